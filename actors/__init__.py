@@ -2,6 +2,9 @@
 
 Every name of the package is imported when it is first asked for: a command that only reads a file
 must not wait for the runtime.
+
+Everything that connects the decider and the executors to a user or a host program belongs here.
+Read `embedding/cluster.py` first, and then the package `driver`.
 """
 
 from typing import TYPE_CHECKING
@@ -28,7 +31,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.errors import StartFailed as StartFailed
     from cluster_reconciler.decider import RetryPolicy as RetryPolicy
     from cluster_reconciler.messages import ShapeRefused as ShapeRefused
-else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
+# Hide the lazy imports from type checkers, which accept any name if they see `__getattr__`.
+else:
     __getattr__, __dir__, __all__ = lazy_names(
         __name__,
         {

@@ -1,6 +1,7 @@
 """Decides the next steps of a cluster: takes its state and returns a plan.
 
-This package uses no clock, random source, I/O, log or thread.
+This package uses no clock, random source, I/O, log or thread.  Read `node.py` first, which has the
+table of rules for one node.
 
 A rule that is marked ‡ was checked against its alternative in a search of the state space; see
 docs/design.md.  The function `observe` hides the submodule of that name.
@@ -53,7 +54,8 @@ if TYPE_CHECKING:
         check_state,
         check_step,
     )
-else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
+else:
+    # Hide `__getattr__` from type checkers, or they would accept any name from this module.
 
     def __getattr__(name: str) -> object:
         """Import the checks of the invariants at their first use, since few runs ask for them."""

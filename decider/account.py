@@ -16,7 +16,7 @@ MICRO = 1_000_000
 """Millionths per dollar.  Prices are summed as whole millionths to avoid rounding errors."""
 
 
-def micros(price: float) -> int:
+def to_microdollars(price: float) -> int:
     """Convert a price in dollars to millionths of a dollar."""
     return round(price * MICRO)
 
@@ -26,7 +26,9 @@ def hours_between(start: datetime, end: datetime) -> float:
     return max(0.0, (end - start) / HOUR)
 
 
-def with_costs(totals: Mapping[str, float], costs: Iterable[tuple[str, float]]) -> dict[str, float]:
+def totals_with_added_costs(
+    totals: Mapping[str, float], costs: Iterable[tuple[str, float]]
+) -> dict[str, float]:
     """Return each provider's total after adding `costs`, which pairs providers with dollars."""
     added = dict(totals)
     for provider, cost in costs:
@@ -69,7 +71,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     This is cleared when the machine reports how long it has run.
     """
 
-    def with_unconfirmed(self, amount: float) -> "Bill":
+    def with_possible_overcharge(self, amount: float) -> "Bill":
         """Return the bill with a note that it may be too high by a further `amount` dollars.
 
         This is for a period in which the machine may have been switched off.  The total does not
@@ -81,7 +83,9 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return what the machine has cost up to `now`."""
         return self.before + self.rate * hours_between(self.since, now)
 
-    def at_rate(self, rate: float, now: datetime, unseen: timedelta = timedelta(0)) -> "Bill":
+    def with_hourly_rate(
+        self, rate: float, now: datetime, unseen: timedelta = timedelta(0)
+    ) -> "Bill":
         """Return this machine's bill, changed to charge `rate` dollars per hour from `now` on.
 
         `unseen` is additional time for which the machine ran without being counted.  That time is
@@ -90,7 +94,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         before = self.cost(now) + self.price * (unseen / HOUR)
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
 
-    def after_absence(
+    def with_unattended_cost(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
         """Return the bill plus the machine's estimated cost while no reconciler was running.
@@ -108,7 +112,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         )
 
 
-class Share(Struct, frozen=True, gc=False):
+class GroupPrices(Struct, frozen=True, gc=False):
     """The number of billed machines in one group, and the sum of their prices."""
 
     machines: int = 0
@@ -116,7 +120,7 @@ class Share(Struct, frozen=True, gc=False):
     """The sum of the machines' hourly prices, in millionths of a dollar."""
 
 
-class Stop(Struct, frozen=True, gc=False):
+class BudgetStop(Struct, frozen=True, gc=False):
     """Records when a run began to stop because it had nearly spent the budget's `total`."""
 
     at: datetime
@@ -135,8 +139,8 @@ class Account(Struct, frozen=True, gc=False):
     rate: int = 0
     """What all machines together cost per hour now, in millionths of a dollar."""
     prices: int = 0
-    groups: dict[NodeGroupId, Share] = {}
-    stop: Stop | None = None
+    groups: dict[NodeGroupId, GroupPrices] = {}
+    stop: BudgetStop | None = None
     used_up: float = 0.0
     """The value that the budget's `total` had when the run was stopped for lack of money, or 0 if
     that has not happened.
@@ -164,14 +168,14 @@ class Account(Struct, frozen=True, gc=False):
         """Return the estimated cost of the run up to `now`."""
         return self.closed + self.open + self.rate / MICRO * hours_between(self.at or now, now)
 
-    def changed(
+    def with_bill_change(
         self, spec: LogicalNodeSpec, old: Bill | None, new: Bill | None, now: datetime
     ) -> "Account":
         """Return the cost totals after one node's bill has changed from `old` to `new`.  None
         stands for a node without a bill.
         """
         group = spec.group_id
-        share = self.groups.get(group, Share())
+        share = self.groups.get(group, GroupPrices())
         closed = self.closed
         by_provider = self.closed_by_provider
         running = self.spent(now) - closed
@@ -179,13 +183,13 @@ class Account(Struct, frozen=True, gc=False):
         for sign, bill in (-1, old), (1, new):
             if bill is not None:
                 running += sign * bill.cost(now)
-                rate += sign * micros(bill.rate)
-                price = sign * micros(bill.price)
+                rate += sign * to_microdollars(bill.rate)
+                price = sign * to_microdollars(bill.price)
                 prices += price
-                share = Share(share.machines + sign, share.prices + price)
+                share = GroupPrices(share.machines + sign, share.prices + price)
         if new is None and old is not None and old.is_certain:
             closed += old.cost(now)
-            by_provider = with_costs(by_provider, [(spec.provider, old.cost(now))])
+            by_provider = totals_with_added_costs(by_provider, [(spec.provider, old.cost(now))])
         groups = {
             name: totals
             for name, totals in (self.groups | {group: share}).items()

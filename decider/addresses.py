@@ -23,7 +23,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     NodeRecord,
 )
-from cluster_reconciler.messages.addresses import LOOPBACK, Addresses, References, named_port
+from cluster_reconciler.messages.addresses import LOOPBACK, Addresses, References, referenced_port
 
 
 def host_of(record: NodeRecord) -> str:
@@ -35,13 +35,13 @@ def host_of(record: NodeRecord) -> str:
     return record.connection.host
 
 
-def value_for(reference: str, record: NodeRecord) -> str:
+def resolve_address(reference: str, record: NodeRecord) -> str:
     """Return the text that replaces an `address:` reference in an environment variable.
 
     `record` describes the node that is referred to.  The text is that node's host, or `host:port`
     if the reference names a port.
     """
-    host, port = host_of(record), named_port(reference)
+    host, port = host_of(record), referenced_port(reference)
     if port is None:
         return host
     mapped = dict(record.connection.peer_ports) if type(record.connection) is HostEndpoint else {}
@@ -49,14 +49,16 @@ def value_for(reference: str, record: NodeRecord) -> str:
     return f"{url_host}:{mapped.get(port, port)}"
 
 
-def addresses_for(
+def resolve_address_variables(
     spec: LogicalNodeSpec, references: References, observed: ClusterState
 ) -> Addresses:
     """Return (variable, address) for each environment variable of `spec` that refers to another
     node with `address:`.  The machines of those nodes must already have addresses.
     """
     env, nodes = spec.boot.env, observed.nodes
-    return tuple((name, value_for(env[name], nodes[named].record)) for name, named in references)
+    return tuple(
+        (name, resolve_address(env[name], nodes[named].record)) for name, named in references
+    )
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
@@ -85,50 +87,59 @@ def decide_with_addresses(
         return NodeDecision(BeginDelete(record.logical_node_id, node.attempt, reason))
     spec = desired.nodes.get(record.logical_node_id)
     decision = reconcile_node(node, spec, now)
-    if decision.action is None or not (references := _needed(node, desired)):
+    if decision.action is None or not (references := _needed_address_references(node, desired)):
         return decision
-    if awaited(node, observed, desired):
-        return NodeDecision()  # Not `NOTHING`, which says that the node is steady.
+    if nodes_awaited_for_address(node, observed, desired):
+        # The node waits for another node's address.  Do not return `NOTHING`, which would mean that
+        # the node has reached its desired state.
+        return NodeDecision()
     if record.lease is None:
         return decision
-    hosts = addresses_for(record.desired, references, observed)
-    return steps.start(replace(node, addresses=hosts), spec, now)
+    hosts = resolve_address_variables(record.desired, references, observed)
+    return steps.start_command(replace(node, addresses=hosts), spec, now)
 
 
-def awaited(
+def nodes_awaited_for_address(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[LogicalNodeId]:
     """Return the sorted ids of the nodes that this node waits for, because it needs their addresses
     and they are not ready.
     """
-    others = {named for _, named in _needed(node, desired)} - {node.record.logical_node_id}
+    others = {named for _, named in _needed_address_references(node, desired)} - {
+        node.record.logical_node_id
+    }
     return sorted(named for named in others if address_of(named, observed, desired) is None)
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return the reason to replace `node` because of a server that it uses, or "" if none.
+    """Return why `node` must be replaced because of a node whose address it uses, or else "".
 
-    The usual reason is that the server's address has changed.  If the server is down, a lost `node`
-    is also replaced at once, because the server may need its machine.
+    The usual reason is that this address has changed.  If the other node is down, a lost `node` is
+    also replaced at once, because the other node may need its machine.
     """
     if not node.addresses:
         return ""
     addresses = dict(node.addresses)
-    for name, named in _references(node, desired):
-        if (given := addresses.get(name)) is None:  # It was text when the node started.
+    for name, named in _env_address_references(node, desired):
+        # Skip a variable for which the node was given no address.  It was still plain text, and not
+        # an `address:` reference, when the node started.
+        if (given := addresses.get(name)) is None:
             continue
         if (address := address_of(named, observed, desired)) is not None:
-            address = value_for(node.record.desired.boot.env[name], observed.nodes[named].record)
+            address = resolve_address(
+                node.record.desired.boot.env[name], observed.nodes[named].record
+            )
         if address is not None and address != given:
             return f"the address of {named} has changed from {given} to {address}"
         if address is None and is_lost(node):
-            # Nodes that wait may have all slots for repairs, and the named node may need this
-            # one's machine, or be this one.
+            # Replace this lost node at once, because `named` might need its machine, or be this
+            # very node.  An ordinary repair could deadlock: only a few repairs run at a time, and
+            # they might all be waiting for `named`.
             return f"{named} is not running"
     return ""
 
 
-def _references(node: ManagedNode, desired: ExpandedShape) -> References:
+def _env_address_references(node: ManagedNode, desired: ExpandedShape) -> References:
     """Return the `address:` references to other nodes in this node's environment.  The result is
     empty if this node is being deleted or replaced.
     """
@@ -138,7 +149,7 @@ def _references(node: ManagedNode, desired: ExpandedShape) -> References:
     return desired.references.get(record.group_id, ()) if stays else ()
 
 
-def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
+def _needed_address_references(node: ManagedNode, desired: ExpandedShape) -> References:
     """Return the nodes whose addresses this node needs now, as (variable name, node) pairs.
 
     They come from the `address:` values in its environment.  They are needed only just before its
@@ -148,4 +159,4 @@ def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
     if node.pending is not None or node.addresses or steps.has_failed(node):
         return ()
     starts = node.record.connection is not None and node.record.bootstrap is None
-    return _references(node, desired) if starts or steps.holds_nothing(node) else ()
+    return _env_address_references(node, desired) if starts or steps.holds_nothing(node) else ()

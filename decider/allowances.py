@@ -13,25 +13,25 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     ProgressDeadline,
     lifecycle_of,
-    starts_alone,
+    starts_without_reconciler,
 )
 from cluster_reconciler.messages import BootstrapStage, RetryPolicy
 from cluster_reconciler.messages.boot import (
     DEFAULT_STOP_TIME,
     KILL_TIME,
     NO_TIME,
-    time_to_get_ready,
-    time_to_verify,
+    ready_check_timeout,
+    verify_commands_timeout,
 )
 
-IN_QUEUE = timedelta(days=3650)
+QUEUE_ALLOWANCE = timedelta(days=3650)
 """The startup timeout of a node whose machine may wait in a queue, such as Slurm's.  Ten years
 stand for "no timeout".
 """
 _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
 
 
-def start_allowance(node: ManagedNode) -> timedelta:
+def extra_startup_timeout(node: ManagedNode) -> timedelta:
     """Return the extra time to add to a node's startup timeout.
 
     It covers the slow steps that may still lie ahead: a scheduler's queue, the setup script,
@@ -40,20 +40,20 @@ def start_allowance(node: ManagedNode) -> timedelta:
     """
     record = node.record
     boot = record.desired.boot
-    if record.swactor is None and starts_alone(node):
-        return IN_QUEUE
+    if record.swactor is None and starts_without_reconciler(node):
+        return QUEUE_ALLOWANCE
     if node.life is not None and node.life.is_setup:
         return lifecycle_of(node).time_to_set_up
     if record.swactor is not None:
         return NO_TIME
     has_checks = boot.ready is not None or boot.verify_time is not None
     if record.bootstrap is not None and record.bootstrap.furthest_stage in _VERIFIED:
-        return time_to_get_ready(boot) if has_checks else NO_TIME
-    checks = time_to_verify(boot) + time_to_get_ready(boot) if has_checks else NO_TIME
+        return ready_check_timeout(boot) if has_checks else NO_TIME
+    checks = verify_commands_timeout(boot) + ready_check_timeout(boot) if has_checks else NO_TIME
     return checks + (boot.lifecycle.time_to_install if boot.lifecycle else NO_TIME)
 
 
-def stop_allowance(node: ManagedNode) -> timedelta:
+def extra_stop_timeout(node: ManagedNode) -> timedelta:
     """Return how much to extend the timeout for stopping the node or destroying its machine.  This
     is zero unless the node has a custom `stop_time`.
     """
@@ -61,12 +61,12 @@ def stop_allowance(node: ManagedNode) -> timedelta:
     return NO_TIME if stop_time == DEFAULT_STOP_TIME else stop_time + KILL_TIME
 
 
-def join_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
+def join_deadline(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
     """Return a new deadline by which the starting node must have joined the swarm (the set of nodes
     known to be alive).
     """
     deadline = deadline_after(now, retry.join_timeout, retry)
-    if more := start_allowance(node):
+    if more := extra_startup_timeout(node):
         deadline = later(deadline, more)
     if node.attach_until is not None:
         deadline = max(deadline, node.attach_until)

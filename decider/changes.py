@@ -33,21 +33,21 @@ from cluster_reconciler.decider.state import (
     is_lost,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
-from cluster_reconciler.messages.addresses import references_among
+from cluster_reconciler.messages.addresses import address_references_to_groups
 
 
-def decide_paced(
+def decide_rolling_update(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> NodeDecision:
     """Decide the next step of a node that is subject to a rolling update or requested restart."""
     record, node_id = node.record, node.record.logical_node_id
-    outdated = is_outdated(node, observed, desired)
+    outdated = must_node_restart(node, observed, desired)
     if outdated and record.stage is DESTROYED:
         spec = desired.nodes[node_id]
         return NodeDecision(Restart(node_id, node.attempt, UNASSIGNED, spec, "change"))
-    if is_spared(node, observed, desired):
+    if may_await_update(node, observed, desired):
         if not is_steady(node, record.desired):
-            if _lacks_addresses(node, desired):
+            if _has_unknown_peer_addresses(node, desired):
                 return decide_with_addresses(node, observed, desired, now)
             return reconcile_node(node, record.desired, now)
         reason = why_replaced(node, observed, desired)
@@ -61,32 +61,37 @@ def decide_paced(
     return decision
 
 
-def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+def must_node_restart(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Return whether the node must be restarted: its spec has changed, another node whose address
     it uses has moved, or the user has asked for it.
     """
-    return is_asked_to_restart(node, desired.shape) or _differs(node, observed, desired)
+    return is_asked_to_restart(node, desired.shape) or _has_old_spec_or_address(
+        node, observed, desired
+    )
 
 
-def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+def _has_old_spec_or_address(
+    node: ManagedNode, observed: ClusterState, desired: ExpandedShape
+) -> bool:
+    """Return whether the node's settings, or the address of a node that it uses, are outdated."""
     spec = desired.spec_for(node.record.logical_node_id, node)
     return node.record.desired != spec or bool(why_replaced(node, observed, desired))
 
 
-def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+def may_await_update(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Return whether an outdated node may keep running until a rolling update reaches it."""
     may_run = node.attach_until is not None and not steps.holds_nothing(node)
     if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
     if desired.is_unfunded(node.record.desired):
         return False
-    if _differs(node, observed, desired):
+    if _has_old_spec_or_address(node, observed, desired):
         is_limited = node.record.group_id in desired.max_unavailable
-        return is_limited and not _lacks_addresses(node, desired)
+        return is_limited and not _has_unknown_peer_addresses(node, desired)
     return is_asked_to_restart(node, desired.shape)
 
 
-def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
+def _has_unknown_peer_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
     """Return whether it is unknown which addresses of other nodes this node was started with.
 
     That happens if the reconciler had no record of the node, and found it in a provider's list of
@@ -94,10 +99,10 @@ def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
     """
     if node.addresses or not (env := node.record.desired.boot.env):
         return False
-    return bool(references_among(env, desired.shape.group_ids()))
+    return bool(address_references_to_groups(env, desired.shape.group_ids()))
 
 
-def trial_end(
+def min_healthy_time_end(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> datetime | None:
     """Return the moment at which a rolling update may move on from this restarted node.
@@ -107,14 +112,14 @@ def trial_end(
     """
     if node is None:
         return None
-    return healthy_at(node, _trial_time(node, desired), observed, desired, now)
+    return ready_long_enough_at(node, _required_healthy_time(node, desired), observed, desired, now)
 
 
-def _trial_time(node: ManagedNode, desired: ExpandedShape) -> timedelta | None:
+def _required_healthy_time(node: ManagedNode, desired: ExpandedShape) -> timedelta | None:
     """Return how long the node must stay ready before a rolling update counts it as available.
 
-    A group's own `min_healthy_time` holds after every start, whatever its cause.  So an edit of it
-    counts at once, and a crash begins the whole time again however late it comes.
+    If the group sets `min_healthy_time`, that applies after every start, including a restart after
+    a crash.  The setting is read from the current shape, so an edit takes effect at once.
     """
     written = desired.min_healthy_time.get(node.record.group_id)
     if written is None:
@@ -125,11 +130,14 @@ def _trial_time(node: ManagedNode, desired: ExpandedShape) -> timedelta | None:
 
 
 def has_crashed_early(node: ManagedNode) -> bool:
-    """Return whether the node's previous command failed before it had run for `stable_after`."""
+    """Return whether the node's previous command failed soon after it started.
+
+    The threshold is the retry policy's `stable_after`, by default one minute.
+    """
     return node.trial_time is not None and node.trial_time > TRIAL_TIME
 
 
-def healthy_at(
+def ready_long_enough_at(
     node: ManagedNode,
     time: timedelta | None,
     observed: ClusterState,
@@ -143,7 +151,7 @@ def healthy_at(
     if not time or node.ready_at is None or not node.record.ready:
         return None
     end = later(node.ready_at, time)
-    return end if end > now and not is_outdated(node, observed, desired) else None
+    return end if end > now and not must_node_restart(node, observed, desired) else None
 
 
 def is_unavailable(
@@ -154,10 +162,10 @@ def is_unavailable(
     """
     if node is None or not node.record.ready or node.missing is not None:
         return True
-    return trial_end(node, observed, desired, now) is not None
+    return min_healthy_time_end(node, observed, desired, now) is not None
 
 
-def unavailable(
+def unavailable_nodes_by_group(
     observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
     """Return, by group, the nodes that a rolling update counts as down under its `max_unavailable`

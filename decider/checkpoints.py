@@ -1,8 +1,8 @@
 """Tracks the copies of a job's checkpoints, and chooses an older copy if the newest may be torn.
 
 Only the job's program can tell whether a checkpoint is whole.  So an unclean end makes the files
-suspect, and a try that then fails without saving rejects them.  The job leaves its machine, which
-brings the rejected files home, and the next machine gets the next older copy.  Providers take no
+suspect, and a try that then fails without saving rejects them.  The job leaves its machine, so the
+rejected files are downloaded, and the next machine gets the next older copy.  Providers take no
 part in this.
 """
 
@@ -20,39 +20,51 @@ days older, and a passing failure would then cost all the work since.
 _NEVER_SUSPECT = frozenset({Integrity.WHOLE, Integrity.DISPUTED_BEFORE_0_7})
 
 
-def with_new_copy(life: Life, new: Copy) -> Life:
+def with_new_checkpoint_copy(life: Life, new: Copy) -> Life:
     """Record a copy of the running command's checkpoints, and forget those that it replaces."""
-    if new.folder == life.saved_to:  # The report was repeated.
+    if new.folder == life.saved_to:
+        # This copy was already reported, so it replaces nothing.
         kept = life.copies
     else:
-        kept = tuple(c for c in used_last(life) if c.was_put_back or c.folder == life.saved_to)
-    return replace(life, saved_to=new.folder, saved_at=new.at, copies=_with(kept, new), suspect="")
+        # Keep only the previous copy (`saved_to`), and those that were restored onto a machine.
+        kept = tuple(
+            c
+            for c in checkpoints_with_current_last(life)
+            if c.was_put_back or c.folder == life.saved_to
+        )
+    return replace(
+        life,
+        saved_to=new.folder,
+        saved_at=new.at,
+        copies=_with_checkpoint_copy(kept, new),
+        suspect="",
+    )
 
 
-def used_last(life: Life) -> tuple[Copy, ...]:
-    """Return a job's checkpoint copies, with the copy that it has continued from at the end.
+def checkpoints_with_current_last(life: Life) -> tuple[Copy, ...]:
+    """Return a job's non-empty checkpoint copies, with the one in use (`saved_to`) moved last.
 
-    If the job's next save is torn, it then goes back to that copy, and not to a rejected one.
-    Folders without checkpoints are left out.
+    If the job's next checkpoint is half written, the job then falls back to that copy, and not to a
+    copy that it has already failed to load.
     """
     copies = (copy for copy in life.copies if not copy.is_empty)
     return tuple(sorted(copies, key=lambda copy: copy.folder == life.saved_to))
 
 
-def put_back(node: ManagedNode, life: Life) -> tuple[Copy, ...]:
+def checkpoints_for_new_machine(node: ManagedNode, life: Life) -> tuple[Copy, ...]:
     """List the checkpoint copies of a job that moves to a new machine, and mark the copy that it
     will start from, so that this copy is kept.
     """
-    folder = life.goes_on_from
-    if not (folder and _gets_copies(node)):
+    folder = life.resume_folder
+    if not (folder and _resumes_from_checkpoint_copies(node)):
         return ()
-    is_empty = type(life.fetch) is Fetched and has_none(node, life.fetch)
+    is_empty = type(life.fetch) is Fetched and lacks_checkpoints(node, life.fetch)
     is_empty = is_empty and folder == life.fetched_to
-    copies = _with(life.copies, Copy(folder, life.saved_at, is_empty=is_empty))
+    copies = _with_checkpoint_copy(life.copies, Copy(folder, life.saved_at, is_empty=is_empty))
     return tuple(replace(c, was_put_back=True) if c.folder == folder else c for c in copies)
 
 
-def suspect_after(node: ManagedNode, life: Life) -> Suspect:
+def suspect_checkpoints_after_try(node: ManagedNode, life: Life) -> Suspect:
     """Return which of a job's checkpoints may be half written, after the try that `life` describes.
 
     "machine" means the files that a try has left on the machine, "copy" the copy that the machine
@@ -63,21 +75,23 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
         return ""
     end = life.command_end
     has_ended = end is not None and end.cause is not EndCause.START
-    # A launcher such as torchrun exits with 1 when its worker is killed.  So any failure counts
-    # once this try has been copied, since little work is lost by going back to that copy.
+    # A kill can interrupt a save.  A kill can also look like an ordinary failure: torchrun exits
+    # with 1 when a worker is killed.  So suspect any failure if this try has a checkpoint copy
+    # (`has_progress`), because going back to that copy loses little work.
     return "machine" if has_ended and (life.was_killed or life.has_progress) else life.suspect
 
 
-def has_none(node: ManagedNode, fetched: Fetched) -> bool:
+def lacks_checkpoints(node: ManagedNode, fetched: Fetched) -> bool:
     """Return whether the `fetched` outputs include none of the node's checkpoints."""
     return {*lifecycle_of(node).checkpoints} <= {*fetched.missing}
 
 
-def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
-    """Return whether the `fetched` checkpoints are too likely half written to continue from them.
+def is_unsafe_to_resume(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
+    """Return whether the job should avoid the `fetched` checkpoints, as possibly half written.
 
-    Files that are merely doubted are tried if all the work on their machine is at stake, or if
-    their save was unwatched.  But a node that could not go back after a failure prefers a copy.
+    Files known to be half written are always avoided.  Doubtful files are avoided only if an
+    earlier copy exists.  Even then they are usually tried, if the job can fall back to that copy
+    after a failure.
     """
     integrity = fetched.integrity
     if integrity in {Integrity.UNKNOWN, Integrity.WHOLE}:
@@ -86,9 +100,11 @@ def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
         return True
     if integrity is Integrity.DISPUTED_BEFORE_0_7:
         return bool(life.saved_to)
-    if integrity is Integrity.DISPUTED:  # It counts as progress, which makes it suspect.
-        return bool(life.saved_to) and not may_fall_back(node)
-    can_go_back = may_fall_back(node) and suspect_after(node, life)
+    # DISPUTED means that the node suspects half-written checkpoints, but the file times look fine.
+    # Trying these files is safe if the job can fall back to an earlier copy afterwards.
+    if integrity is Integrity.DISPUTED:
+        return bool(life.saved_to) and not may_use_older_checkpoint(node)
+    can_go_back = may_use_older_checkpoint(node) and suspect_checkpoints_after_try(node, life)
     if integrity is Integrity.UNWATCHED:
         return bool(life.saved_to) and not can_go_back
     has_copy = bool(life.saved_to or life.resumes)
@@ -96,22 +112,22 @@ def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
     return has_copy_of_this_machine if can_go_back else has_copy
 
 
-def why_in_vain(node: ManagedNode, life: Life) -> str:
-    """Return why a job's next machine gets none of the work of its last, or "" if it gets some.
+def why_work_is_lost(node: ManagedNode, life: Life) -> str:
+    """Return why a job cannot resume the work from its previous machine, or "" if it can.
 
     The fetch from the last machine must have ended.  A job without `checkpoints` may keep its work
     elsewhere, so it is never known to have lost it.
     """
-    if life.has_progress or not _gets_copies(node):
+    if life.has_progress or not _resumes_from_checkpoint_copies(node):
         return ""
     if type(life.fetch) is not Fetched or not life.fetch.files:
         return "its outputs were not fetched"
-    if has_none(node, life.fetch):
+    if lacks_checkpoints(node, life.fetch):
         return "it has written none of its `checkpoints`"
     return "its checkpoints are half written" if life.is_torn else ""
 
 
-def has_rejected(life: Life) -> bool:
+def has_rejected_checkpoints(life: Life) -> bool:
     """Return whether a command has exited with an error after starting from checkpoints that may be
     half written, and before any new save was copied.
     """
@@ -120,34 +136,42 @@ def has_rejected(life: Life) -> bool:
     return not (life.was_killed or life.has_succeeded or life.is_last_on_machine)
 
 
-def may_fall_back(node: ManagedNode) -> bool:
+def may_use_older_checkpoint(node: ManagedNode) -> bool:
     """Return whether the node may be restarted from an older copy of its checkpoints.
 
     Nodes that run together may not, because their copies could be from different training steps.
     """
-    return _gets_copies(node) and not lifecycle_of(node).together
+    return _resumes_from_checkpoint_copies(node) and not lifecycle_of(node).together
 
 
-def falls_back(node: ManagedNode, life: Life) -> bool:
+def should_try_older_copy(node: ManagedNode, life: Life) -> bool:
     """Return whether the job seems unable to load its checkpoints, and has another copy to try."""
     needed = 2 if life.suspect == "copy" else 1
-    return has_rejected(life) and len(life.copies) >= needed and may_fall_back(node)
+    return (
+        has_rejected_checkpoints(life)
+        and len(life.copies) >= needed
+        and may_use_older_checkpoint(node)
+    )
 
 
-def with_older_copy(life: Life, fetched: Fetched) -> Life:
+def with_older_checkpoint(life: Life, fetched: Fetched) -> Life:
     """Choose the next older copy for a job that seems unable to load its checkpoints.
 
     `fetched` reports the fetch from the machine that the job is leaving.  If no copy is left to
     try, the newest is chosen again.
     """
-    loaded, copies = _moved(life.saved_to or life.resumes, life, fetched), life.copies
+    loaded, copies = (
+        _path_after_archiving(life.saved_to or life.resumes, life, fetched),
+        life.copies,
+    )
     folders = [copy.folder for copy in copies]
     index = folders.index(loaded) if loaded in folders else len(copies) - 1
     if life.suspect == "copy" or loaded == life.fetched_to:
         index -= 1
     elif fetched.files and fetched.integrity not in {Integrity.TORN, Integrity.DOUBTED}:
-        # They are the newest, and may be whole.
-        copies = _with(used_last(life), Copy(life.fetched_to))
+        # The job might have failed for another reason, and the fetched checkpoints might be intact.
+        # Keep them as the newest copy, but try the second newest first.
+        copies = _with_checkpoint_copy(checkpoints_with_current_last(life), Copy(life.fetched_to))
         index = len(copies) - 2
     are_all_tried = index < max(0, len(copies) - TRIED_MAX)
     chosen = copies[-1 if are_all_tried else index]
@@ -160,21 +184,27 @@ def with_older_copy(life: Life, fetched: Fetched) -> Life:
     )
 
 
-def after_move(life: Life, fetched: Fetched) -> Life:
+def with_archived_paths(life: Life, fetched: Fetched) -> Life:
     """Update a job's checkpoint paths after a fetch has moved its old outputs to `earlier/`."""
-    copies = tuple(replace(c, folder=_moved(c.folder, life, fetched)) for c in life.copies)
-    return replace(life, copies=copies, saved_to=_moved(life.saved_to, life, fetched))
+    copies = tuple(
+        replace(c, folder=_path_after_archiving(c.folder, life, fetched)) for c in life.copies
+    )
+    return replace(
+        life, copies=copies, saved_to=_path_after_archiving(life.saved_to, life, fetched)
+    )
 
 
-def _moved(folder: str, life: Life, fetched: Fetched) -> str:
+def _path_after_archiving(folder: str, life: Life, fetched: Fetched) -> str:
+    """Return the new path of `folder` if the fetch moved it to `earlier/`, or else `folder`."""
     return fetched.earlier if fetched.earlier and folder == life.fetched_to else folder
 
 
-def _with(copies: tuple[Copy, ...], new: Copy) -> tuple[Copy, ...]:
+def _with_checkpoint_copy(copies: tuple[Copy, ...], new: Copy) -> tuple[Copy, ...]:
+    """Append `new` to a job's checkpoint copies, unless one of them has the same folder."""
     return copies if any(copy.folder == new.folder for copy in copies) else (*copies, new)
 
 
-def _gets_copies(node: ManagedNode) -> bool:
-    """Return whether the node is a job with checkpoints, and without a `workdir` to keep them."""
+def _resumes_from_checkpoint_copies(node: ManagedNode) -> bool:
+    """Return whether the job needs copies of its checkpoints, since no `workdir` preserves them."""
     lifecycle, options = lifecycle_of(node), node.record.desired.shape.options
     return lifecycle.is_job and bool(lifecycle.checkpoints) and not options.get("workdir")

@@ -1,7 +1,7 @@
 """Decides whether the cluster has reached its desired state."""
 
 from cluster_reconciler.decider.addresses import why_replaced
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.node import is_steady
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.retry import END_OF_TIME
@@ -10,7 +10,7 @@ from cluster_reconciler.messages import ClusterShape
 
 
 def is_converged(
-    observed: ClusterState, desired: ClusterShape | ExpandedShape, groups: Groups | None = None
+    observed: ClusterState, desired: ClusterShape | ExpandedShape, groups: GroupCounts | None = None
 ) -> bool:
     """Return whether the cluster has reached its desired state, so that there is nothing to do.
 
@@ -25,11 +25,11 @@ def is_converged(
     """
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     nodes, specs = observed.nodes, expanded.nodes
-    if groups := groups or Groups.of(observed, expanded, END_OF_TIME):
-        if not groups.are_settled(expanded):
+    if groups := groups or GroupCounts.of(observed, expanded, END_OF_TIME):
+        if not groups.are_all_nodes_settled(expanded):
             return False
-        nodes = {node_id: nodes[node_id] for node_id in groups.others(nodes)}
-        specs = {node_id: specs[node_id] for node_id in groups.others(specs)}
+        nodes = {node_id: nodes[node_id] for node_id in groups.nodes_without_lifecycle(nodes)}
+        specs = {node_id: specs[node_id] for node_id in groups.nodes_without_lifecycle(specs)}
     if len(nodes) != len(specs):
         return False
     if any(n in nodes and nodes[n].attempt == old for n, old in expanded.shape.restarts.items()):

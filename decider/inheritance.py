@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from cluster_reconciler.decider import transitions
 from cluster_reconciler.decider.account import Account, Bill
 from cluster_reconciler.decider.life import Life
-from cluster_reconciler.decider.lives.gathering import taken_over
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.gathering import gang_wait_after_takeover
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, MarkDestroyed
 from cluster_reconciler.decider.retry import later
@@ -26,8 +26,8 @@ from cluster_reconciler.decider.state import (
     Gathering,
     ManagedNode,
     RetryState,
-    VainRequests,
-    assignment_of,
+    UnsuccessfulRequests,
+    pool_assignment_of,
 )
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -38,7 +38,7 @@ from cluster_reconciler.messages import (
     RetryPolicy,
 )
 from cluster_reconciler.messages.addresses import Addresses
-from cluster_reconciler.messages.pools import is_pooled
+from cluster_reconciler.messages.pools import is_pooled_task
 
 
 class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -86,8 +86,7 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Inherited(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The state that a restarted reconciler carries over from the previous process, such as its
-    nodes and their restart counts.
+    """The state that a new reconciler takes over from the previous one, such as its nodes.
 
     It is also written at the start of a trace file, so that a replay begins from the same state.
     """
@@ -101,7 +100,7 @@ class Inherited(Struct, frozen=True, gc=False, omit_defaults=True):
     gatherings: dict[NodeGroupId, Gathering] = {}
     waits_since: dict[NodeGroupId, datetime] = {}
     """Since when each job that lists providers has had a task without a machine."""
-    vain_requests: dict[NodeGroupId, VainRequests] = {}
+    vain_requests: dict[NodeGroupId, UnsuccessfulRequests] = {}
 
 
 def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
@@ -112,20 +111,20 @@ def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
     account = inherited.account or Account()
     nodes = dict(state.nodes)
     for earlier in inherited.nodes:
-        spec = _shared_spec(earlier.spec, desired)
-        node = _first_node(earlier, spec, now, situation.retry)
+        spec = _interned_spec(earlier.spec, desired)
+        node = _restore_node(earlier, spec, now, situation.retry)
         if earlier.bill is not None:
-            node = replace(node, bill=_bill_after_absence(earlier, earlier.bill, now))
-            account = account.changed(spec, None, node.bill, now)
+            node = replace(node, bill=_bill_with_unattended_cost(earlier, earlier.bill, now))
+            account = account.with_bill_change(spec, None, node.bill, now)
         nodes[spec.logical_node_id] = node
     backlogs = {}
     for name, since in inherited.waits_since.items():
-        vain = inherited.vain_requests.get(name, VainRequests())
+        vain = inherited.vain_requests.get(name, UnsuccessfulRequests())
         backlogs[name] = Backlog(
             min(since, now), rests=vain.rests, visits=vain.visits, taken_over_at=now
         )
     gatherings = {
-        name: taken_over(gathering, desired.lives[name], now)
+        name: gang_wait_after_takeover(gathering, desired.lives[name], now)
         for name, gathering in inherited.gatherings.items()
         if name in desired.lives and state.rules.limits_gangs
     }
@@ -134,35 +133,44 @@ def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
     return replace(state, gatherings=gatherings)
 
 
-def _shared_spec(spec: LogicalNodeSpec, desired: ExpandedShape) -> LogicalNodeSpec:
-    """Return the shape's own object if it equals `spec`, since that is faster to compare."""
+def _interned_spec(spec: LogicalNodeSpec, desired: ExpandedShape) -> LogicalNodeSpec:
+    """Return the shape's instance of an equal spec, if any.  Identical objects compare faster."""
     wanted = desired.nodes.get(spec.logical_node_id)
-    wanted = wanted and desired.on(wanted, spec.provider)
+    wanted = wanted and desired.spec_on_provider(wanted, spec.provider)
     return wanted if wanted is not None and wanted == spec else spec
 
 
-def _bill_after_absence(earlier: InheritedNode, stored: Bill, now: datetime) -> Bill:
-    bill = stored.after_absence(
+def _bill_with_unattended_cost(earlier: InheritedNode, stored: Bill, now: datetime) -> Bill:
+    """Return the stored bill plus the machine's estimated cost while no reconciler ran."""
+    bill = stored.with_unattended_cost(
         now, earlier.lasts, earlier.stopped_price, keeps_rate=earlier.keeps_rate
     )
     if earlier.stopped_price:
-        bill = bill.with_unconfirmed(bill.before - stored.before)
+        bill = bill.with_possible_overcharge(bill.before - stored.before)
     return replace(bill, rate=0.0) if earlier.costs_nothing else bill
 
 
 def _restore_inputs(state: ClusterState, desired: ExpandedShape, now: datetime) -> None:
-    """Give the running commands in the new table of nodes their inputs, which are not stored."""
-    rules = LifeRules(state, desired, Groups(), now)
+    """Recompute the input folders of running commands, which the state file does not store."""
+    rules = LifeRules(state, desired, GroupCounts(), now)
     for node_id, node in state.nodes.items():
         group = node.record.group_id
         if node.life is not None and node.life.runs and group in desired.lives:
-            life = replace(node.life, inputs=rules.inputs(group), shared=rules.shared(group))
+            life = replace(
+                node.life,
+                inputs=rules.input_folders(group),
+                shared=rules.shared_checkpoint_folders(group),
+            )
             state.nodes[node_id] = replace(node, life=life)
 
 
-def _first_node(
+def _restore_node(
     earlier: InheritedNode, spec: LogicalNodeSpec, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
+    """Rebuild a node's state at a takeover, from what the previous reconciler left.
+
+    The request for its machine normally counts as unanswered, so that the provider is asked again.
+    """
     fresh = transitions.fresh_node(earlier.attempt, spec, min(earlier.started_at or now, now))
     create = OperationId(earlier.attempt, FIRST_SEQUENCE)
     node = replace(
@@ -174,8 +182,9 @@ def _first_node(
         life=earlier.life or fresh.life,
         failed_rentals=earlier.unusable,
     )
-    # A task without a stored assignment cannot have asked for its machine yet.
-    if is_pooled(spec) and assignment_of(node) is None:
+    # The state above says that a machine might have been requested.  That is impossible for a
+    # `reuse` task with no assigned machine, so restore such a task as a fresh node.
+    if is_pooled_task(spec) and pool_assignment_of(node) is None:
         node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
     if earlier.ending:
         about = spec.logical_node_id, earlier.attempt

@@ -11,8 +11,8 @@ from enum import Enum, IntEnum, auto
 from msgspec import Struct
 
 
-class MachineEnd(Enum):
-    """What becomes of a machine whose command has ended without a reconciler."""
+class UnattendedMachineFate(Enum):
+    """What happens to a machine if its command ends while no reconciler is running."""
 
     KEEPS_FILES = auto()
     STOPS = auto()
@@ -23,20 +23,20 @@ class MachineEnd(Enum):
     """The rented machine has no timer, so it stays on."""
 
 
-class Terms(Struct, frozen=True, gc=False):
+class UnattendedBehaviour(Struct, frozen=True, gc=False):
     """How a node and its machine behave without a reconciler."""
 
     is_job: bool
     stops_after: timedelta | None
     """The time after which the command is stopped, or None if it may run to its end."""
-    machine_end: MachineEnd = MachineEnd.KEEPS_FILES
+    machine_end: UnattendedMachineFate = UnattendedMachineFate.KEEPS_FILES
     has_outputs: bool = False
     is_here: bool = False
     """Whether the command runs on the reconciler's computer."""
 
 
 class NodeProgress(Enum):
-    """How far a node without a result has come."""
+    """The stage of an unfinished node, which decides whether it still needs a reconciler."""
 
     IN_LINE = auto()
     """The node waits for other work to end."""
@@ -49,8 +49,8 @@ class NodeProgress(Enum):
     """The node has no work left, but the reconciler has yet to stop it or remove its machine."""
 
 
-class Prospect(Enum):
-    """What happens to a node after the user has left."""
+class UnattendedFate(Enum):
+    """What happens to a node if the user switches off the computer that manages the run."""
 
     FINISHES = auto()
     WAITS = auto()
@@ -58,8 +58,11 @@ class Prospect(Enum):
     KEEPS_MACHINE = auto()
 
 
-class Safe(IntEnum):
-    """Names the moment at which leaving becomes safe.  The earliest moment comes first."""
+class SafeToLeave(IntEnum):
+    """How soon the user can switch off their computer without losing work or wasting money.
+
+    The members are ordered from earliest to latest.
+    """
 
     NOW = auto()
     SOON = auto()
@@ -70,46 +73,57 @@ class Safe(IntEnum):
     NEVER = auto()
 
 
-class Outlook(Struct, frozen=True, gc=False):
-    """Says what happens to one node if the user leaves now, and when leaving becomes safe."""
+class UnattendedOutlook(Struct, frozen=True, gc=False):
+    """What switching off the user's computer now would do to a node, and when it will be safe."""
 
-    fate: Prospect
-    safe: Safe
+    fate: UnattendedFate
+    safe: SafeToLeave
     loses_outputs: bool = False
 
 
-def if_left(terms: Terms, progress: NodeProgress) -> Outlook:
+def outlook_if_user_leaves(terms: UnattendedBehaviour, progress: NodeProgress) -> UnattendedOutlook:
     """Return what happens to a node if the reconciler's computer is switched off now."""
-    loses = terms.has_outputs and terms.machine_end is MachineEnd.VANISHES
-    needs_collecting = terms.machine_end in {MachineEnd.VANISHES, MachineEnd.BILLS}
+    loses = terms.has_outputs and terms.machine_end is UnattendedMachineFate.VANISHES
+    needs_collecting = terms.machine_end in {
+        UnattendedMachineFate.VANISHES,
+        UnattendedMachineFate.BILLS,
+    }
     if progress is NodeProgress.UNWANTED:
-        return Outlook(Prospect.KEEPS_MACHINE, Safe.SOON, loses)
+        return UnattendedOutlook(UnattendedFate.KEEPS_MACHINE, SafeToLeave.SOON, loses)
     if progress is NodeProgress.ENDED:
-        return Outlook(Prospect.FINISHES, Safe.SOON if needs_collecting else Safe.NOW, loses)
+        return UnattendedOutlook(
+            UnattendedFate.FINISHES,
+            SafeToLeave.SOON if needs_collecting else SafeToLeave.NOW,
+            loses,
+        )
     is_cut = terms.is_here or terms.stops_after is not None
-    once_begun = Safe.AT_END if is_cut or needs_collecting else Safe.NOW
-    once_begun = once_begun if terms.is_job else Safe.NEVER
+    once_begun = SafeToLeave.AT_END if is_cut or needs_collecting else SafeToLeave.NOW
+    once_begun = once_begun if terms.is_job else SafeToLeave.NEVER
     if progress is NodeProgress.BEGUN:
-        return Outlook(Prospect.STOPPED if is_cut else Prospect.FINISHES, once_begun, loses)
-    begins = Safe.LATER if progress is NodeProgress.IN_LINE else Safe.SOON
-    return Outlook(Prospect.WAITS, max(begins, once_begun))
+        return UnattendedOutlook(
+            UnattendedFate.STOPPED if is_cut else UnattendedFate.FINISHES, once_begun, loses
+        )
+    begins = SafeToLeave.LATER if progress is NodeProgress.IN_LINE else SafeToLeave.SOON
+    return UnattendedOutlook(UnattendedFate.WAITS, max(begins, once_begun))
 
 
-def safe_from(outlooks: Iterable[Outlook], *, ends_with_jobs: bool) -> Safe:
-    """Return from when on a whole run can be left, given the outlook of each node.
+def when_safe_to_leave(
+    outlooks: Iterable[UnattendedOutlook], *, ends_with_jobs: bool
+) -> SafeToLeave:
+    """Return how soon the user can safely switch off their computer, considering all nodes.
 
     `ends_with_jobs` says that the run's services are shut down after its last job.
     """
-    latest = max((outlook.safe for outlook in outlooks), default=Safe.NOW)
-    return min(latest, Safe.AT_END) if ends_with_jobs else latest
+    latest = max((outlook.safe for outlook in outlooks), default=SafeToLeave.NOW)
+    return min(latest, SafeToLeave.AT_END) if ends_with_jobs else latest
 
 
-def must_stay_awake(safe: Safe, *, has_open_jobs: bool, is_controller: bool) -> bool:
-    """Return whether a run with jobs needs the reconciler's computer now.
+def must_stay_awake(safe: SafeToLeave, *, has_open_jobs: bool, is_controller: bool) -> bool:
+    """Return whether the reconciler's computer must be kept from sleeping for the run's jobs.
 
-    Services alone keep no computer awake, since they never end.  On a controller, `safe` is about
-    the user's computer.
+    Services alone keep no computer awake, since they never end.  A controller stays awake for any
+    unfinished job, because `safe` describes only the user's own computer.
     """
     if has_open_jobs:
-        return is_controller or safe is not Safe.NOW
-    return safe is Safe.SOON
+        return is_controller or safe is not SafeToLeave.NOW
+    return safe is SafeToLeave.SOON

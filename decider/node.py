@@ -82,18 +82,18 @@ def reconcile_node(node: ManagedNode, desired: Desired, now: datetime) -> NodeDe
         and node.missing is None
     ):
         return row_of(node, desired, now).decide(node, desired, now)
-    # Nothing is wrong with the node, so only these rows are left.  Trying all rows takes 1.3 µs
-    # more.  A test compares the two for every combination of facts.
+    # Fast path: the tests below repeat the rules in `ROWS` that can apply to a healthy node.  This
+    # saves 1.3 µs over `row_of`.  A unit test checks that both paths always agree.
     if node.pending is not None:
-        return steps.wait_pending(node, desired, now)
+        return steps.wait_for_provider_call(node, desired, now)
     if record.ready:
         return steps.NOTHING
     if record.lease is None:
-        return steps.create(node, desired, now)
+        return steps.request_machine(node, desired, now)
     if record.connection is None:
-        return steps.look_up(node, desired, now)
+        return steps.look_up_endpoint(node, desired, now)
     if node.active_bootstrap is None:
-        return steps.start(node, desired, now)
+        return steps.start_command(node, desired, now)
     if record.swactor is None:
         return steps.wait_join(node, desired, now)
     return steps.hand_over(node, desired, now)
@@ -105,7 +105,10 @@ def row_of(node: ManagedNode, desired: Desired, now: datetime) -> Row:
     for row in _DESTROYED_ROWS if node.record.stage is DESTROYED else rows:
         if row.holds(node, desired, now):
             return row
-    raise AssertionError(f"{node.record.logical_node_id}: no row holds for {node}")
+    raise AssertionError(
+        f"{node.record.logical_node_id}: internal error: no rule of the decision table matches "
+        f"{node}"
+    )
 
 
 def is_steady(node: ManagedNode, desired: LogicalNodeSpec) -> bool:
@@ -132,7 +135,7 @@ ROWS: tuple[Row, ...] = (
         "`Reap`",
         "The node is not wanted, so it is removed without waiting for a restart deadline.",
         lambda node, desired, now: desired is None,
-        steps.reap,
+        steps.forget_destroyed_node,
     ),
     Row(
         "restart",
@@ -186,7 +189,7 @@ ROWS: tuple[Row, ...] = (
         "wait",
         "A node runs one operation at a time, until its result or its deadline.",
         lambda node, desired, now: node.pending is not None,
-        steps.wait_pending,
+        steps.wait_for_provider_call,
     ),
     Row(
         "mark destroyed",
@@ -213,7 +216,7 @@ ROWS: tuple[Row, ...] = (
         "`CreateLease` (adopt only)",
         "The create may have rented a machine, so it is looked for; no new one is rented.",
         lambda node, desired, now: has_ambiguous_create(node),
-        steps.create,
+        steps.request_machine,
     ),
     Row(
         "adopt start",
@@ -222,9 +225,9 @@ ROWS: tuple[Row, ...] = (
         "`StartBootstrap` (adopt only)",
         "The start may have made a session, which must be found before it can be cancelled.",
         lambda node, desired, now: (
-            has_ambiguous_start(node) and not steps.cancel_gave_way(node, now)
+            has_ambiguous_start(node) and not steps.has_stop_timed_out(node, now)
         ),
-        steps.start,
+        steps.start_command,
     ),
     Row(
         "cancel",
@@ -233,9 +236,9 @@ ROWS: tuple[Row, ...] = (
         "`CancelBootstrap`",
         "A session is ended before its machine is destroyed.",
         lambda node, desired, now: (
-            node.active_bootstrap is not None and not steps.cancel_gave_way(node, now)
+            node.active_bootstrap is not None and not steps.has_stop_timed_out(node, now)
         ),
-        steps.cancel,
+        steps.cancel_startup,
     ),
     Row(
         "destroy",
@@ -262,7 +265,7 @@ ROWS: tuple[Row, ...] = (
         "`LookupEndpoint`",
         "One witness proves nothing, so the machine itself is looked for.",
         lambda node, desired, now: steps.is_suspected_gone(node),
-        steps.look_up,
+        steps.look_up_endpoint,
     ),
     Row(
         "ready",
@@ -271,7 +274,7 @@ ROWS: tuple[Row, ...] = (
         "none; steady state",
         "A ready node needs nothing.",
         lambda node, desired, now: node.record.ready,
-        steps.nothing,
+        steps.do_nothing,
     ),
     Row(
         "create",
@@ -280,7 +283,7 @@ ROWS: tuple[Row, ...] = (
         "`CreateLease`",
         "If an earlier create has an unknown outcome, the executor looks for its machine first.",
         lambda node, desired, now: node.record.lease is None,
-        steps.create,
+        steps.request_machine,
     ),
     Row(
         "look up",
@@ -289,7 +292,7 @@ ROWS: tuple[Row, ...] = (
         "`LookupEndpoint`",
         "A provider may name the endpoint only some time after the create.",
         lambda node, desired, now: node.record.connection is None,
-        steps.look_up,
+        steps.look_up_endpoint,
     ),
     Row(
         "hand over",
@@ -318,7 +321,7 @@ ROWS: tuple[Row, ...] = (
         "`StartBootstrap`",
         "The machine can be reached, and nothing has been started on it.",
         lambda node, desired, now: True,
-        steps.start,
+        steps.start_command,
     ),
 )
 """The ordered rules that decide a node's next step.  The first rule that matches is used, and some

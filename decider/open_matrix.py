@@ -7,11 +7,13 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.messages import NodeGroupId, RunNodeGroupSpec, ShapeError
 from cluster_reconciler.messages.matrix import Row
-from cluster_reconciler.messages.shape import node_name, node_of
+from cluster_reconciler.messages.shape import build_node_spec, node_name
 
 
-def with_tasks(desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row]) -> ExpandedShape:
-    """Return the shape in which the group's matrix is open, and also has these valid `rows`.
+def with_open_matrix_rows(
+    desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row]
+) -> ExpandedShape:
+    """Return the shape with the validated `rows` added to the group's matrix, which is reopened.
 
     Each row is given by its number: either that of a removed row, or the next unused one.
     """
@@ -29,7 +31,7 @@ def with_tasks(desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row
     affects_others = name in desired.shape.closed or group.pools != was.pools
     if affects_others or not {*ids}.isdisjoint(shape.cancelled):
         return expand_shape(shape, desired)
-    specs = {n: node_of(group, n, row) for n, row in zip(ids, rows.values(), strict=True)}
+    specs = {n: build_node_spec(group, n, row) for n, row in zip(ids, rows.values(), strict=True)}
     servers = (node for _, node in desired.references.get(name, ()))
     return replace(
         desired,
@@ -44,15 +46,18 @@ def with_tasks(desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row
     )
 
 
-def closed(names: Iterable[str], desired: ExpandedShape) -> ExpandedShape:
+def close_matrices(names: Iterable[str], desired: ExpandedShape) -> ExpandedShape:
     """Return the shape in which the matrices of these groups are closed.  Raises ShapeError."""
-    groups = (open_matrix_called(name, desired).group_id for name in names)
+    groups = (find_open_matrix(name, desired).group_id for name in names)
     return expand_shape(replace(desired.shape, closed=(*desired.shape.closed, *groups)), desired)
 
 
-def open_matrix_called(name: str, desired: ExpandedShape) -> RunNodeGroupSpec:
+def find_open_matrix(name: str, desired: ExpandedShape) -> RunNodeGroupSpec:
     """Return the named group, which must have `open_matrix`.  Raises ShapeError."""
     group = desired.lives.get(NodeGroupId(name))
     if group is None or not group.open_matrix:
-        raise ShapeError(f"there is no group {name!r} with open_matrix = true; name such a group")
+        raise ShapeError(
+            f"cannot add rows or close the matrix: there is no group {name!r} with open_matrix = "
+            "true"
+        )
     return group

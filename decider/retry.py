@@ -43,12 +43,12 @@ def backoff(
     cap = policy.max_delay // _MICROSECOND
     whole = min(cap, initial << min(max(failures - 1, 0), _DOUBLINGS_MAX))
     shortened = whole - int(
-        whole * policy.jitter * sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
+        whole * policy.jitter * hash_to_fraction(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
     )
     return max(policy.least_delay, timedelta(microseconds=shortened))
 
 
-def spread(
+def jitter_for_wait(
     policy: RetryPolicy,
     run: RunId,
     node: LogicalNodeId,
@@ -60,11 +60,11 @@ def spread(
 
     The value looks random, but depends only on the arguments, so that a run can be replayed.
     """
-    share = sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
+    share = hash_to_fraction(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
     return timedelta(microseconds=int((span // _MICROSECOND) * policy.jitter * share))
 
 
-def sample(key: str) -> float:
+def hash_to_fraction(key: str) -> float:
     """Return a number from 0 to below 1 that depends only on the key."""
     digest = blake2b(key.encode("utf-8", "surrogatepass"), digest_size=7).digest()
     return int.from_bytes(digest, "big") / 2**56

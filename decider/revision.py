@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.notices import ClusterNotice, NodeNotice, ShapeNotice
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
@@ -19,7 +19,7 @@ from cluster_reconciler.messages import LogicalNodeId, NodeObserved, RetryPolicy
 
 
 class Situation(NamedTuple):
-    """Holds all that a rule may read."""
+    """The input of every rule: the cluster's state, the desired shape and the current time."""
 
     state: ClusterState
     desired: ExpandedShape
@@ -27,30 +27,30 @@ class Situation(NamedTuple):
     retry: RetryPolicy
     is_draining: bool = False
     """Whether the cluster is shutting down, and takes no further shape."""
-    count_groups: Callable[[ClusterState, ExpandedShape, datetime], Groups] = Groups.of
+    count_groups: Callable[[ClusterState, ExpandedShape, datetime], GroupCounts] = GroupCounts.of
     """The driver passes the planner's method, which counts only the nodes that have changed."""
 
-    def groups(self) -> Groups:
-        """Return the counts of each group's nodes."""
+    def groups(self) -> GroupCounts:
+        """Return each group's node counts by condition, such as how many need a machine."""
         return self.count_groups(self.state, self.desired, self.now)
 
     def with_nodes(self, nodes: Iterable[ManagedNode]) -> "Situation":
-        """Return the situation as it will be with these nodes.  This copies the table of nodes."""
+        """Return a copy in which `nodes` replace their namesakes.  The node table is copied too."""
         changed = {node.record.logical_node_id: node for node in nodes}
         state = replace(self.state, nodes=self.state.nodes | changed)
-        return self._replace(state=state, count_groups=Groups.of)
+        return self._replace(state=state, count_groups=GroupCounts.of)
 
 
 class NodeRevision(Struct, frozen=True, gc=False):
-    """A new value of a node, within its present attempt."""
+    """An update to one node's state that keeps its attempt, with an optional notice."""
 
     node: ManagedNode
     notice: NodeNotice | None = None
-    """What the user should hear about the node, beyond the events of the change itself."""
+    """The notice for the user about the node, beyond the events of the change itself."""
 
 
-class ShapeOffer(NamedTuple):
-    """A valid shape that is to replace the desired one, by the rules in `orders/shapes.py`."""
+class ShapeProposal(NamedTuple):
+    """A validated shape that a rule proposes as the new desired shape.  See `orders/shapes.py`."""
 
     desired: ExpandedShape
     notices: Sequence[ShapeNotice]
@@ -60,7 +60,10 @@ class ShapeOffer(NamedTuple):
 
 
 class Revision(NamedTuple):
-    """The changes that a rule has decided.  The driver commits them in the order of the fields."""
+    """A set of changes to the cluster's state or shape, which the decider returns to the driver.
+
+    The driver commits them in the order of the fields.
+    """
 
     state: ClusterState | None = None
     """The state with another account, backlog or the like.  Its `nodes` must be the same table."""
@@ -79,7 +82,7 @@ class Revision(NamedTuple):
     """The nodes whose next step may have changed, although their own values have not."""
     reports: Sequence[NodeObserved] = ()
     """The reports that the driver sends itself, and folds like any other."""
-    offer: ShapeOffer | None = None
+    offer: ShapeProposal | None = None
     drains: bool = False
     """Whether the cluster shuts down."""
     needs_cycle: bool = False
@@ -93,6 +96,11 @@ UNCHANGED = Revision()
 Rule = Callable[[Situation], Revision]
 
 
-def offering(desired: ExpandedShape, notice: ShapeNotice) -> Revision:
-    """Return the revision that only replaces the shape."""
-    return Revision(offer=ShapeOffer(desired, [notice]))
+def revision_with_node(node: ManagedNode, state: ClusterState | None = None) -> Revision:
+    """Return a set of changes that updates one node, and the rest of the state if that is given."""
+    return Revision(state=state, nodes=(NodeRevision(node),))
+
+
+def revision_with_shape(desired: ExpandedShape, notice: ShapeNotice) -> Revision:
+    """Return a set of changes that only proposes a new shape, with `notice` as the reason."""
+    return Revision(offer=ShapeProposal(desired, [notice]))

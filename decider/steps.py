@@ -25,9 +25,9 @@ from cluster_reconciler.decider.state import (
     FAILED,
     NO_FAILURES,
     ManagedNode,
-    assignment_of,
+    has_unread_result,
     needs_repair,
-    owes_result,
+    pool_assignment_of,
 )
 from cluster_reconciler.messages import (
     BootSpec,
@@ -44,8 +44,8 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     StartBootstrap,
 )
-from cluster_reconciler.messages.matrix import filled
-from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.matrix import substitute_variables
+from cluster_reconciler.messages.pools import is_pool_machine_holder, is_pooled_task
 from cluster_reconciler.messages.spec_changes import COPY
 
 NOTHING = NodeDecision()
@@ -96,7 +96,7 @@ def is_deleting(node: ManagedNode) -> bool:
     return node.intent is DELETING
 
 
-def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
+def has_stop_timed_out(node: ManagedNode, now: datetime) -> bool:
     """Return whether to destroy the node's machine without first stopping its command cleanly.
 
     This is True once a stop request has failed and `node.cancel_deadline` has passed, so that an
@@ -108,11 +108,11 @@ def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
         and node.cancel_failures > 0
         and node.cancel_deadline is not None
         and node.cancel_deadline <= now
-        and not owes_result(node)
+        and not has_unread_result(node)
     )
 
 
-def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
+def next_deadline(node: ManagedNode, now: datetime) -> datetime | None:
     """Return the node's earliest future deadline, such as the end of a backoff, or None.  Its next
     step must be decided again at that time.
     """
@@ -130,7 +130,7 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
 # -- the decisions -------------------------------------------------------------------------------
 
 
-def _progress_alarm(node: ManagedNode) -> datetime | None:
+def _join_deadline(node: ManagedNode) -> datetime | None:
     """Return the deadline by which the node must join the cluster, or None if its startup is not in
     progress.
 
@@ -142,8 +142,9 @@ def _progress_alarm(node: ManagedNode) -> datetime | None:
     return node.progress.deadline
 
 
-def _wait(node: ManagedNode, until: datetime) -> NodeDecision:
-    alarm = _progress_alarm(node)
+def _decide_to_wait(node: ManagedNode, until: datetime) -> NodeDecision:
+    """Decide to wait until `until`, or until the node's deadline for joining if that is sooner."""
+    alarm = _join_deadline(node)
     return NodeDecision(None, until if alarm is None or until < alarm else alarm)
 
 
@@ -151,10 +152,10 @@ def dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
     """Return the decision to make the provider call `command` for this node."""
     operation = OperationId(node.attempt, node.next_operation_sequence)
     effect = PlannedEffect(node.record.logical_node_id, operation, command)
-    return NodeDecision(Dispatch(effect), _progress_alarm(node))
+    return NodeDecision(Dispatch(effect), _join_deadline(node))
 
 
-def insert(desired: LogicalNodeSpec) -> NodeDecision:
+def decide_to_add_node(desired: LogicalNodeSpec) -> NodeDecision:
     """Return the decision to add the node that `desired` describes to the cluster.
 
     A new node needs a unique attempt id.  That is left as UNASSIGNED here, and `reconcile`
@@ -163,7 +164,7 @@ def insert(desired: LogicalNodeSpec) -> NodeDecision:
     return NodeDecision(Insert(UNASSIGNED, desired))
 
 
-def reap(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def forget_destroyed_node(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to remove the destroyed node from the state."""
     return NodeDecision(Reap(node.record.logical_node_id, node.attempt))
 
@@ -206,29 +207,29 @@ def wait_restart(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDe
     return NodeDecision(None, node.retry.restart_at)
 
 
-def wait_pending(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def wait_for_provider_call(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to wait until the node's running provider call returns or times out."""
     assert node.pending is not None, f"{node.record.logical_node_id}: nothing is pending"
-    return _wait(node, node.pending.deadline)
+    return _decide_to_wait(node, node.pending.deadline)
 
 
 def wait_backoff(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to wait until the backoff before the node's next provider call is over."""
     assert node.retry.next_effect_at is not None, f"{node.record.logical_node_id}: no backoff"
-    return _wait(node, node.retry.next_effect_at)
+    return _decide_to_wait(node, node.retry.next_effect_at)
 
 
 def wait_join(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to wait until the node joins the cluster, or its deadline for joining passes."""
-    return NodeDecision(None, _progress_alarm(node))
+    return NodeDecision(None, _join_deadline(node))
 
 
-def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def do_nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide that the node needs no action."""
     return NOTHING
 
 
-def price_max(node: ManagedNode, now: datetime) -> float:
+def hourly_price_limit(node: ManagedNode, now: datetime) -> float:
     """Return the price limit, in dollars per hour, for the node's next request for a machine.
 
     This is the price that the provider has quoted.  Without a valid quote it is 0, so that a paid
@@ -241,21 +242,23 @@ def price_max(node: ManagedNode, now: datetime) -> float:
     return node.quote.price
 
 
-def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
+def request_machine(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
     """Return the decision to ask the provider for a machine for this node.
 
     For a node that is being deleted, the request creates nothing.  It only looks for a machine that
     an earlier request may have created.
     """
-    price = price_max(node, now)
-    command = CreateLease(node.record.desired, is_deleting(node), price, assignment_of(node))
+    price = hourly_price_limit(node, now)
+    command = CreateLease(node.record.desired, is_deleting(node), price, pool_assignment_of(node))
     decision = dispatch(node, command)
     if price and node.bill is None and node.quote is not None:
-        return NodeDecision(decision.action, node.quote.until)  # The budget may hold it back.
+        # Plan this node again when its price quote expires.  If the hourly budget is still delaying
+        # the request by then, the node needs a new quote.
+        return NodeDecision(decision.action, node.quote.until)
     return decision
 
 
-def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def look_up_endpoint(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to ask the provider for the address of the node's machine, which also shows whether
     the machine still exists.
     """
@@ -263,12 +266,14 @@ def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisio
     return dispatch(node, LookupEndpoint(node.record.lease))
 
 
-def start(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def start_command(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Decide to ask the provider to start the node's command.
 
     If the node is being deleted, only ask whether the command was started and so needs stopping.
     """
-    return dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
+    return dispatch(
+        node, StartBootstrap(_bootstrap_session_spec(node), adopt_only=is_deleting(node))
+    )
 
 
 def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
@@ -281,7 +286,7 @@ def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecis
     return dispatch(node, BootstrapConvergenceObserved(session, swactor.swactor_id))
 
 
-def cancel(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def cancel_startup(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Return the decision to ask the provider to abort the node's startup, which must be in
     progress.
     """
@@ -298,12 +303,13 @@ def destroy(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisio
 # -- what a provider is told to run --------------------------------------------------------------
 
 
-def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
+def _bootstrap_session_spec(node: ManagedNode) -> BootstrapSessionSpec:
+    """Build the request that a provider needs to start the node's command on its machine."""
     record = node.record
     assert record.lease is not None, f"{record.logical_node_id}: a bootstrap needs a lease"
     assert record.connection is not None, f"{record.logical_node_id}: a bootstrap needs an endpoint"
     life, boot = node.life, record.desired.boot_with_values
-    boot = boot if life is None else _boot_of(life, boot)
+    boot = boot if life is None else _boot_spec_for_life(life, boot)
     return BootstrapSessionSpec(
         run_id=record.run_id,
         logical_node_id=record.logical_node_id,
@@ -316,7 +322,7 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
     )
 
 
-def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
+def _boot_spec_for_life(life: Life, boot: BootSpec) -> BootSpec:
     """Return the start settings `boot`, changed to run the `setup` command instead of the main
     command if `life.is_setup` is set.
     """
@@ -344,10 +350,12 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
     if life.peers:
         variables |= _gang_variables(life, spec)
     copy = spec.shape.options.get(COPY, "")
-    named = spec.boot.lifecycle.inputs if spec.boot.lifecycle and not is_pooled(spec) else {}
-    if spec.boot.lifecycle and spec.boot.lifecycle.task_inputs and not is_pool(spec):
+    named = spec.boot.lifecycle.inputs if spec.boot.lifecycle and not is_pooled_task(spec) else {}
+    if spec.boot.lifecycle and spec.boot.lifecycle.task_inputs and not is_pool_machine_holder(spec):
         own = spec.boot.lifecycle.task_inputs
-        named = named | {name: filled(path, spec.values) for name, path in own.items()}
+        named = named | {
+            name: substitute_variables(path, spec.values) for name, path in own.items()
+        }
     asked = LifeSpec(
         life.number,
         life.is_setup,
@@ -369,10 +377,13 @@ def _gang_variables(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:
     rank = spec.logical_node_id.rpartition("-")[2]
     size = str(len(life.peers))
     env = spec.boot.env
-    # Gangs may share a host.  If the port is taken all the same, the next life gets another.
+    # Derive the port from the gang's name, because several gangs may share a host.  Use a different
+    # port after each restart, in case the previous one was taken.
     port = PORTS[(crc32(f"{spec.run_id}/{spec.group_id}".encode()) + life.number) % len(PORTS)]
     rendezvous = {"MASTER_ADDR": life.peers[0], "MASTER_PORT": str(port), "NODE_RANK": rank}
-    # A value with a colon may name a secret, which is not read here.
+    # If the user has set one of these variables, copy the value to torchrun's `PET_` variable.
+    # Skip a value with a colon, such as `env:NAME`: it might be a secret, which the decider cannot
+    # read.
     overrides = {name: env[name] for name in rendezvous if name in env and ":" not in env[name]}
     return {
         **rendezvous,

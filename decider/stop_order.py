@@ -26,7 +26,7 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     StopCommand,
 )
-from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.addresses import address_references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 STOPS = frozenset({CancelBootstrap, StopCommand, DestroyLease})
@@ -44,7 +44,7 @@ class Gang(Struct, frozen=True, gc=False):
 Unit = LogicalNodeId | Gang
 
 
-def unit_of(node: ManagedNode) -> Unit:
+def stop_unit_of(node: ManagedNode) -> Unit:
     """Return the key under which the node is tracked when working out the order of stops.
 
     Nodes of a group with `together = true` stop as one, so they share a `Gang` key.  Any other
@@ -54,14 +54,16 @@ def unit_of(node: ManagedNode) -> Unit:
     return Gang(record.group_id) if lifecycle_of(node).together else record.logical_node_id
 
 
-def others_named(node: ManagedNode) -> set[LogicalNodeId]:
+def referenced_peers(node: ManagedNode) -> set[LogicalNodeId]:
     """Return the other nodes whose addresses appear in this node's environment variables.
 
     The variables are those that the node was started with, even if the configuration has changed
     since.  Members of the node's own gang are never included.
     """
     record = node.record
-    return {named for _, named in references_in(record.desired.boot.env)} - {record.logical_node_id}
+    return {named for _, named in address_references_in(record.desired.boot.env)} - {
+        record.logical_node_id
+    }
 
 
 def stopping_since(node: ManagedNode) -> datetime | None:
@@ -79,7 +81,7 @@ def stopping_since(node: ManagedNode) -> datetime | None:
     return None
 
 
-def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
+def stop_deadline(node: ManagedNode, begun: datetime) -> datetime:
     """Return the moment by which the node should have stopped, if it was told to stop at `begun`.
 
     This allows for its grace period and then for killing it.  It assumes that the machine responds.
@@ -87,7 +89,7 @@ def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
     return later(begun, node.record.desired.boot.stop_time + KILL_TIME)
 
 
-def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
+def peer_wait_deadline(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
     """Return the latest moment until which other nodes wait for this node to finish stopping.
 
     Clients stop before their servers, so the nodes whose addresses this node uses wait for it.
@@ -95,19 +97,25 @@ def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> d
     """
     if not (node.record.desired.boot.env and observed.rules.orders_stops):
         return None
-    if (since := stopping_since(node)) is None or not others_named(node):
+    if (since := stopping_since(node)) is None or not referenced_peers(node):
         return None
     if node.stopped_by is not None:
-        until = node.stopped_by if node.pending is not None else now  # A failure ends the wait.
+        # The provider has been asked to stop this node.  Let other nodes wait only while that call
+        # is pending, so that a failed call does not block them.
+        until = node.stopped_by if node.pending is not None else now
     elif node.pending or node.retry.next_effect_at or node.record.lease is None:
-        until = end_of_stop(node, since)  # Its machine may not answer at all.
+        # The node is waiting for its provider or machine, which might never answer.  Let other
+        # nodes wait for it only until its stop deadline.
+        until = stop_deadline(node, since)
     else:
-        until = observed.ordered_until  # It waits for its turn, behind stops that have limits.
+        # This node is itself waiting for other nodes to stop.  Their stops have deadlines, so apply
+        # only the overall deadline of the shutdown here.
+        until = observed.ordered_until
     until = min(until, observed.ordered_until)
     return until if until > now else None
 
 
-def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
+def max_wait_for_clients(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
     """Return how much of a shutdown's time `limit` servers may spend waiting for their clients to
     stop.
 
@@ -117,7 +125,8 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
     waits = [max(limit, NO_TIME)]
     for boot in boots:
         stop_time = boot.stop_time + KILL_TIME
-        # The default stop time is shortened to fit the limit; few commands need all of it.
+        # Reserve at most 75% of `limit` for a command with the default `stop_time`, because most
+        # commands exit much sooner.  A `stop_time` that the user has chosen is reserved in full.
         if boot.stop_time == DEFAULT_STOP_TIME:
             stop_time = min(stop_time, limit * 0.75)
         fetches = boot.lifecycle is not None and boot.lifecycle.outputs
@@ -125,7 +134,9 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
     return min(waits)
 
 
-def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> ClusterState:
+def with_stop_order_deadline(
+    observed: ClusterState, wait: timedelta, now: datetime
+) -> ClusterState:
     """Return the cluster state with a time limit on stopping nodes in dependency order.
 
     Once `wait` has passed, nodes stop without waiting for each other.  An existing limit that ends
@@ -134,9 +145,9 @@ def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> C
     return replace(observed, ordered_until=min(observed.ordered_until, later(now, wait)))
 
 
-def named_nodes(observed: ClusterState) -> list[ManagedNode]:
+def nodes_whose_address_is_used(observed: ClusterState) -> list[ManagedNode]:
     """Return the nodes whose addresses are used by other nodes."""
-    names = {named for node in observed.nodes.values() for named in others_named(node)}
+    names = {named for node in observed.nodes.values() for named in referenced_peers(node)}
     return [observed.nodes[name] for name in sorted(names & observed.nodes.keys())]
 
 
@@ -165,7 +176,7 @@ class StopOrder:
 
     @classmethod
     def of(cls, observed: ClusterState, now: datetime) -> "StopOrder":
-        """Compute the stop order of all nodes from scratch."""
+        """Work out from scratch which nodes must wait for their clients to stop first."""
         order = cls()
         order.update(observed.nodes, observed, now)
         return order
@@ -184,39 +195,44 @@ class StopOrder:
         nodes = observed.nodes
         for node_id in changed:
             if node_id in self.until:
-                self._remove(node_id)
+                self._stop_waiting_for(node_id)
             node = nodes.get(node_id)
-            if node and node.record.desired.boot.env and (at := awaited_until(node, observed, now)):
-                self.until[node_id], self._names[node_id] = at, others_named(node)
+            if (
+                node
+                and node.record.desired.boot.env
+                and (at := peer_wait_deadline(node, observed, now))
+            ):
+                self.until[node_id], self._names[node_id] = at, referenced_peers(node)
                 for named in self._names[node_id]:
                     self._named_by.setdefault(named, set()).add(node_id)
         if not (self._named_by or self._held):
             return set()
         held: dict[Unit, list[ManagedNode]] = {}
         for named in self._named_by.keys() & nodes.keys():
-            held.setdefault(unit_of(nodes[named]), []).append(nodes[named])
+            held.setdefault(stop_unit_of(nodes[named]), []).append(nodes[named])
         before = self._held
-        self._held = {} if _is_circular(held, observed) else held
+        self._held = {} if _has_stop_deadlock(held, observed) else held
         return before.keys() ^ self._held.keys()
 
-    def holds(self, node: ManagedNode) -> bool:
+    def must_wait(self, node: ManagedNode) -> bool:
         """Return whether the node is due to stop, but must wait for other nodes to stop first."""
-        return unit_of(node) in self._held and stopping_since(node) is not None
+        return stop_unit_of(node) in self._held and stopping_since(node) is not None
 
-    def awaited(self, node: ManagedNode) -> set[LogicalNodeId]:
+    def nodes_to_stop_first(self, node: ManagedNode) -> set[LogicalNodeId]:
         """Return the nodes that must stop before this node, whose stop is being held back."""
-        named = (member.record.logical_node_id for member in self._held[unit_of(node)])
+        named = (member.record.logical_node_id for member in self._held[stop_unit_of(node)])
         return {node_id for name in named for node_id in self._named_by[name]}
 
-    def revise(self, node: ManagedNode, decision: NodeDecision) -> NodeDecision:
+    def defer_early_stop(self, node: ManagedNode, decision: NodeDecision) -> NodeDecision:
         """Return the decision unchanged, unless it would stop a node that must wait for others to
         stop first.  In that case return a decision to wait.
         """
         action = decision.action
         is_stop = type(action) is Dispatch and type(action.effect.command) in STOPS
-        return NodeDecision() if is_stop and self.holds(node) else decision
+        return NodeDecision() if is_stop and self.must_wait(node) else decision
 
-    def _remove(self, node_id: LogicalNodeId) -> None:
+    def _stop_waiting_for(self, node_id: LogicalNodeId) -> None:
+        """Forget this client node, so that its servers no longer wait for it to stop."""
         del self.until[node_id]
         for named in self._names.pop(node_id):
             self._named_by[named].remove(node_id)
@@ -224,7 +240,7 @@ class StopOrder:
                 del self._named_by[named]
 
 
-def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
+def _has_stop_deadlock(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
     """Return whether the nodes that are waiting to stop have deadlocked.
 
     A node's stop is delayed until the nodes that use its address have stopped.  `held` has the
@@ -233,8 +249,8 @@ def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) ->
     """
     nodes, graph = observed.nodes, TopologicalSorter[Unit]()
     for unit, members in held.items():
-        names = (name for member in members for name in others_named(member))
-        graph.add(unit, *(unit_of(nodes[name]) for name in names if name in nodes))
+        names = (name for member in members for name in referenced_peers(member))
+        graph.add(unit, *(stop_unit_of(nodes[name]) for name in names if name in nodes))
     try:
         graph.prepare()
     except CycleError:

@@ -1,7 +1,7 @@
 """Carries out the decider's plans: creates and destroys machines, and starts and stops nodes.
 
 `Executors` takes the driver's effects.  `Provider` is the contract for making machines, and
-`MemoryProvider` is a scripted provider for tests.
+`MemoryProvider` is a scripted provider for tests.  Read `provider.py` first.
 
 A name is imported when it is first used, so that a program that only checks a shape file does not
 wait for the import of actors and threads.
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.redaction.secret_references import (
         looks_like_secret as looks_like_secret,
     )
-else:  # A type checker must not see this `__getattr__`: it would accept any name.
+else:
+    # Hide `__getattr__` from type checkers, or they would accept any name imported from here.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__,
         {

@@ -151,7 +151,7 @@ class Capabilities(Struct, frozen=True):
     @staticmethod
     def of(provider: object) -> "Capabilities":
         """Detect a provider's capabilities.  The protocol checks are cached for each provider."""
-        parts: dict[str, Any] = dict.fromkeys(_implemented_by(provider), provider)
+        parts: dict[str, Any] = dict.fromkeys(_implemented_protocols(provider), provider)
         prices: Any = getattr(provider, "machine_prices", None)
         supply = getattr(provider, "machine_supply", None)
         return Capabilities(
@@ -220,16 +220,19 @@ The key is the provider's `id`, since it may be unhashable and must not be kept 
 """
 
 
-def _implemented_by(provider: object) -> list[str]:
+def _implemented_protocols(provider: object) -> list[str]:
+    """Return the names of the optional interfaces that the provider implements, using a cache."""
     if (names := _implemented.get(id(provider))) is None:
         names = [name for name, protocol in PROTOCOLS.items() if isinstance(provider, protocol)]
-        with suppress(TypeError):  # A class with slots may allow no weak reference.
+        # Remove the cache entry when the provider is freed, because Python may reuse its `id`.  A
+        # provider that does not support weak references raises TypeError, and is not cached.
+        with suppress(TypeError):
             weakref.finalize(provider, _implemented.pop, id(provider), None)
             _implemented[id(provider)] = names
     return names
 
 
-def by_kind(
+def capabilities_by_kind(
     providers: Iterable[Provider], part: Callable[[Capabilities], T | None]
 ) -> dict[str, T]:
     """Collect one optional feature from all providers that have it, keyed by `provider.kind`.

@@ -12,7 +12,7 @@ from cluster_reconciler.messages import AttemptIdentity, Saved
 COPY_NAME = r"\d{8}-\d{6}-[0-9a-f]{12}"
 
 
-def name_of_copy(mark: str) -> str:
+def new_checkpoint_folder_name(mark: str) -> str:
     """Return a folder name for a new copy of a job's checkpoints, as `YYYYMMDD-HHMMSS-MARK`.
 
     `mark` must be twelve hex digits.  When old copies are deleted, only folders with such a name
@@ -27,7 +27,8 @@ class CopyOrder(Struct, frozen=True):
     life: int
     paths: tuple[str, ...]
     home: str
-    """The local folder in which each copy becomes a new subfolder, named by `name_of_copy`."""
+    """The local folder in which each copy becomes a new subfolder, named by
+    `new_checkpoint_folder_name`."""
     last: str
     """The path of the node's newest checkpoint copy, or empty if there is none."""
     patience: float

@@ -15,6 +15,11 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import ENTRY_POOL
 
+NO_OTHER_PROVIDER = (
+    "no other listed provider works and reports capacity within its `parallel` and the budget"
+)
+"""Explains why a service with a list of providers stays on a drained host."""
+
 Cordon = Literal["drained", "gone"]
 """A status that the user gives a host to keep new nodes off it.
 
@@ -100,6 +105,13 @@ class HasHosts(Protocol):
         lost).
         """
 
+    def old_drains(self, run_id: RunId) -> Collection[str]:
+        """Return the hosts that the user last took out of use with release 0.8.0 or earlier.
+
+        Their nodes do not move to another provider, because an upgrade must restart no node.  An
+        implementation must not block.
+        """
+
     def removed_hosts(self) -> Collection[str]:
         """Return the hosts that were removed from the provider's configuration but still have
         nodes.  Do not block.
@@ -121,14 +133,14 @@ class HasHosts(Protocol):
         """
 
 
-class Demand(Protocol):
+class NodeDemand(Protocol):
     """Tells a provider which nodes the run needs.  It is thread-safe and never blocks."""
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
         """Return the groups of nodes in the cluster's current configuration."""
 
     def is_idle(self, node: LogicalNodeId) -> bool:
-        """Return False if the node's command or setup script is running or starting, else True."""
+        """Return whether neither the node's command nor its `setup` is running or starting."""
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
         """Return whether the provider should keep the node's slot on its host, because the node is
@@ -138,8 +150,8 @@ class Demand(Protocol):
         """
 
 
-def lists_providers(demand: Demand, node: LogicalNodeId) -> bool:
-    """Return whether the node's job, or the job that its pool serves, lists several providers."""
+def job_has_several_providers(demand: NodeDemand, node: LogicalNodeId) -> bool:
+    """Return whether the node's job lists several providers.  A pool counts as part of its job."""
     job = group_of(node).partition(ENTRY_POOL)[0]
     jobs = [group.group_id.partition(ENTRY_POOL)[0] for group in demand.groups()]
     return jobs.count(job) > 1
@@ -149,7 +161,7 @@ def lists_providers(demand: Demand, node: LogicalNodeId) -> bool:
 class KeepsSlots(Protocol):
     """Optional: a provider that reserves a node's slot on its host while the node restarts."""
 
-    def watch_demand(self, run_id: RunId, demand: Demand) -> None:
+    def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:
         """Store `demand`, through which the provider can ask which nodes the run still needs.  This
         is called once, before any machine is created.
         """

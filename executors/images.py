@@ -25,10 +25,10 @@ class ImagePins(Protocol):
     the same one even if the tag has moved.  It is thread-safe.
     """
 
-    def covers(self, node: LogicalNodeId) -> bool:
-        """Return whether the node uses its group's image, and has not kept an earlier `image`."""
+    def uses_group_image(self, node: LogicalNodeId) -> bool:
+        """Return whether the node uses its group's current `image` setting, not an older one."""
 
-    def choose(
+    def choose_and_pin(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
         """Return the id of the image from which to create the group's next container.
@@ -37,7 +37,7 @@ class ImagePins(Protocol):
         exists.  Otherwise it is `latest`, the image to which the group's tag points now.
         """
 
-    def adopt(self, group: NodeGroupId, used: ImageId) -> None:
+    def pin_if_unpinned(self, group: NodeGroupId, used: ImageId) -> None:
         """Record that an existing container of the group uses the image `used`, so that later
         containers get it too.  Do nothing if the group's image is already recorded.
         """
@@ -52,8 +52,9 @@ class RunsImages(Protocol):
     """
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
-        """Return the image that the group's tag refers to now, or None if that is unknown.  Return
-        within a few seconds, and do not pull the image.
+        """Return the container image that the group's `image` names now, or None if unknown.
+
+        An implementation must return within a few seconds, and must not pull the image.
         """
 
     def pin_images_in(self, pins: ImagePins) -> None:

@@ -22,7 +22,7 @@ from typing import Protocol, Self, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.frames import SIZE, FrameKind, framed, frames_of
+from cluster_reconciler.executors.node.frames import SIZE, FrameKind, encode_frames, read_frames
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -171,7 +171,7 @@ class Visit:
 
     def output(self) -> Iterator[tuple[bool, bytes]]:
         """Yield (is standard error, data) until the session ends, or raise VisitFailed."""
-        for kind, data in frames_of(self._connection):
+        for kind, data in read_frames(self._connection):
             if kind in {FrameKind.DATA, FrameKind.STDERR}:
                 yield kind == FrameKind.STDERR, data
             elif kind == FrameKind.EXIT and data:
@@ -194,11 +194,11 @@ class Visit:
         """
         from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
 
-        pieces, name = (data for _, data in self.output()), copies.name_of(os.fsdecode(source))
+        pieces, name = (data for _, data in self.output()), copies.copy_name(os.fsdecode(source))
         try:
             return copies.unpack(pieces, os.fspath(path), name, progress)
         except OSError as error:
-            raise VisitFailed(copies.why(error)) from error
+            raise VisitFailed(copies.describe_os_error(error)) from error
 
     def send_files(
         self, path: str | os.PathLike[str], progress: Callable[[int], object] = int
@@ -215,7 +215,7 @@ class Visit:
             if all(map(self.send, packed)):
                 self.end_input()
         except OSError as error:
-            raise VisitFailed(copies.why(error)) from error
+            raise VisitFailed(copies.describe_os_error(error)) from error
         for _ in self.output():
             pass
         return packed.files, packed.size
@@ -223,11 +223,13 @@ class Visit:
     def close(self) -> None:
         """Close the session's connection.  This may be called more than once."""
         with suppress(OSError):
-            self._connection.shutdown(socket.SHUT_RDWR)  # This wakes the other threads.
+            # Shut the socket down first, to wake the threads that are blocked on it.
+            self._connection.shutdown(socket.SHUT_RDWR)
         self._connection.close()
 
     def _send(self, kind: FrameKind, data: bytes = b"") -> bool:
+        """Send one message of this kind to the node.  Return False if the connection fails."""
         with self._sending, suppress(OSError):
-            self._connection.sendall(framed(kind, data), getattr(socket, "MSG_NOSIGNAL", 0))
+            self._connection.sendall(encode_frames(kind, data), getattr(socket, "MSG_NOSIGNAL", 0))
             return True
         return False

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from cluster_reconciler.messages import AttemptIdentity
 
-ANSWER_S = 60.0
+ANSWER_TIMEOUT_S = 60.0
 Span = tuple[int, int]
 """An offset and a length, in bytes."""
 _Time = Annotated[float, Meta(ge=-1e10, le=1e10)]
@@ -42,10 +42,10 @@ class LiveSource(Protocol):
     """About how much to read in one call."""
 
     def listing(self, summary: str) -> SourceListing:
-        """List the files that the glob `summary` stands for."""
+        """List the node's metrics files that match the glob `summary`, with the node's time."""
 
     def read(self, path: str, spans: Sequence[Span]) -> bytes:
-        """Return the joined spans of a file.  The result is short if the file has shrunk."""
+        """Return these byte ranges of a file, concatenated, or less if the file has shrunk."""
 
 
 @runtime_checkable
@@ -53,20 +53,20 @@ class HasLiveSources(Protocol):
     """Optional: a provider that can read a running job's files.  Any thread may call it."""
 
     def live_source_of(self, identity: AttemptIdentity) -> LiveSource:
-        """Return the reader of the node's working folder, or raise ProviderError."""
+        """Return an object that reads the node's files while it runs, or raise ProviderError."""
 
 
-class AskedSource(Struct):
-    """A `LiveSource` whose questions are answered by `node/live.py`."""
+class RemoteLiveSource(Struct):
+    """Reads a running job's summary files from another machine, by requests to `node/live.py`."""
 
     ask: Callable[[dict[str, Any]], dict[str, Any]]
     piece_bytes: int = 128 * 1024
     """The pieces are small, because they share a connection with heartbeats."""
 
     def listing(self, summary: str) -> SourceListing:
-        """List the files that the glob `summary` stands for."""
+        """List the node's metrics files that match the glob `summary`, with the node's time."""
         return msgspec.convert(self.ask({"summary": summary}), SourceListing)
 
     def read(self, path: str, spans: Sequence[Span]) -> bytes:
-        """Return the joined spans of a file."""
+        """Read these (offset, length) ranges of a file, and return them concatenated."""
         return msgspec.convert(self.ask({"path": path, "spans": spans}).get("data"), bytes)

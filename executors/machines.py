@@ -290,8 +290,9 @@ class OfferGone(ProviderError):
 
 
 class NeverOrdered(ProviderError):
-    """Raised by a search for a machine that is known not to have been ordered, so that the search
-    need not last for the provider's `settle_time`.
+    """Raised when a machine is looked up that was certainly never requested.
+
+    The caller can then stop at once, instead of searching for the provider's `settle_time`.
     """
 
 
@@ -305,12 +306,12 @@ class Throttled(ProviderError):
 
 
 class NoRoom(Throttled):
-    """Raised by a create that must wait because the provider is full, and not for a rate limit."""
+    """Raised by `create` when the provider has no free capacity, so that the node must wait."""
 
 
 class NoQuota(Throttled):
-    """Raised by a create at a scheduler's quota that none of the user's own work fills.  The node
-    waits, and the user is notified.
+    """Raised by `create` when a scheduler's quota blocks the request, although none of the user's
+    own jobs count against that quota.  The node waits, and the user is notified.
     """
 
 
@@ -482,6 +483,9 @@ class HasBootLog(Protocol):
 
 
 def traits_of(machines: object) -> Traits | None:
-    """Return the object's `Traits`, or None if its `traits` is missing or of another type."""
+    """Return the optional features that a plug-in declares in its `traits` attribute.
+
+    Return None if that attribute is missing, or is not a `Traits`.
+    """
     traits: object = getattr(machines, "traits", None)
     return traits if isinstance(traits, Traits) else None

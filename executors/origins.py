@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.synced import sync_folder, write_synced
+from cluster_reconciler.executors.support.synced import sync_folder, write_synced
 
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
 RESULTS = ".results"
@@ -85,30 +85,35 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     written: tuple[str, ...] | UnsetType = UNSET
     """The required outputs that the job has written.  They count for its next try."""
 
-    def was_absent(self, glob: str) -> bool:
-        """Return whether `glob` certainly matched no file before the job's first start there."""
+    def was_absent_at_start(self, glob: str) -> bool:
+        """Return whether `glob` certainly matched no file in `workdir` before the job ran."""
         return self.absent_at_start is not UNSET and glob in self.absent_at_start
 
 
-class _Ids(Struct, gc=False):
+class _OriginIds(Struct, gc=False):
+    """Only the download ids from an output folder's label (`Origin`), which are faster to decode
+    than the whole label.
+    """
+
     ids: tuple[str, ...]
 
 
-_IDS = msgspec.json.Decoder(_Ids)
+_IDS = msgspec.json.Decoder(_OriginIds)
 
 
 def read(folder: str) -> Origin | None:
     """Return the record of which job produced this output folder, or None if that record is missing
     or unreadable.
     """
-    with suppress(OSError, AttributeError, ValueError):  # Python has these calls only on Linux.
+    # `os.getxattr` exists only on Linux, hence the AttributeError.
+    with suppress(OSError, AttributeError, ValueError):
         return msgspec.json.decode(os.getxattr(folder, ATTRIBUTE), type=Origin)
-    with suppress(OSError, ValueError), open(_file_of(folder), "rb") as file:
+    with suppress(OSError, ValueError), open(_origin_file(folder), "rb") as file:
         return msgspec.json.decode(file.read(), type=Origin)
     return None
 
 
-def fetches_of(folder: str) -> tuple[str, ...] | None:
+def fetch_ids_of(folder: str) -> tuple[str, ...] | None:
     """Return the ids of the downloads that filled an output folder, or None if they are unknown.
 
     This is a quicker form of `read(folder).ids`.
@@ -128,10 +133,10 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
     try:
         record = msgspec.json.encode(origin)
     except UnicodeError:
-        record = msgspec.json.encode(as_text(msgspec.to_builtins(origin)))
+        record = msgspec.json.encode(escape_non_utf8(msgspec.to_builtins(origin)))
     with suppress(OSError, AttributeError):
         return os.setxattr(folder, ATTRIBUTE, record)
-    path = _file_of(folder, beside)
+    path = _origin_file(folder, beside)
     os.makedirs(os.path.dirname(path), exist_ok=True)
     write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, record + b"\n")
     os.replace(f"{path}.new", path)
@@ -141,7 +146,7 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
     return None
 
 
-def drop_file(folder: str, *, beside: str = "") -> None:
+def remove_origin_file(folder: str, *, beside: str = "") -> None:
     """Delete an output folder's label file in `.origins/`, if it has one.  The label says which job
     produced the folder.  Raises OSError.
 
@@ -151,19 +156,23 @@ def drop_file(folder: str, *, beside: str = "") -> None:
     If `folder` is a temporary path, pass its final path as `beside`.
     """
     with suppress(FileNotFoundError):
-        os.unlink(_file_of(folder, beside))
+        os.unlink(_origin_file(folder, beside))
 
 
-def as_text(value: object) -> object:
+def escape_non_utf8(value: object) -> object:
     """Escape the non-UTF-8 bytes in all strings of a value, so that it can be written as JSON."""
     if isinstance(value, dict):
-        return {as_text(key): as_text(item) for key, item in value.items()}
+        return {escape_non_utf8(key): escape_non_utf8(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [*map(as_text, value)]
+        return [*map(escape_non_utf8, value)]
     return value.encode(errors="backslashreplace").decode() if isinstance(value, str) else value
 
 
-def _file_of(folder: str, beside: str = "") -> str:
+def _origin_file(folder: str, beside: str = "") -> str:
+    """Return the path of the file in `.origins/` that says which job produced `folder`.
+
+    If `folder` is still at a temporary path, `beside` is its final path.
+    """
     above = os.path.dirname(os.path.abspath(beside or folder))
     path = os.path.join(above, BESIDE, f"{os.stat(folder).st_ino}.json")
     if os.path.basename(above) == EARLIER and not os.path.exists(path):
@@ -179,12 +188,13 @@ def names_in(folder: str) -> list[str]:
     return []
 
 
-def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
+def output_folder_versions(folder: str, listed: Listing = names_in) -> Iterator[str]:
     """Yield a node's output folder, and then its older versions in `earlier/`, the latest first."""
     yield folder
     above, name = os.path.split(folder)
     names = listed(f"{above}/{EARLIER}")
-    # "." follows "-" in ASCII, so this selects the names that start with "NAME-".
+    # Select the names that start with "NAME-" by binary search.  This works because `names` is
+    # sorted, and "." directly follows "-" in ASCII.
     moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]
     yield from (f"{above}/{EARLIER}/{moved_name}" for moved_name in reversed(moved))
 
@@ -197,14 +207,14 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     matches but `folder` exists without a label, return `folder`: the user may have copied the
     outputs there.
     """
-    for candidate in versions_of(folder, listed):
-        if fetch in (fetches_of(candidate) or ()):
+    for candidate in output_folder_versions(folder, listed):
+        if fetch in (fetch_ids_of(candidate) or ()):
             return candidate
     return folder if os.path.isdir(folder) and read(folder) is None else None
 
 
-class Demand(Struct, frozen=True):
-    """Says what a job must have written, for the fetch of its outputs."""
+class RequiredOutputs(Struct, frozen=True):
+    """The outputs that a job is required to write.  They are checked during the download."""
 
     required: tuple[str, ...]
     carried_files: frozenset[str] = frozenset()
@@ -217,7 +227,7 @@ class Demand(Struct, frozen=True):
     checkpoints: tuple[str, ...] = ()
 
 
-class Stamp:
+class OriginStamp:
     """Labels the output folders of one download with a record of the job that produced them.  Its
     methods may raise OSError.
     """
@@ -231,7 +241,7 @@ class Stamp:
         """
         self.needs_digest = needs_digest
         self.absent_at_start: tuple[str, ...] = ()
-        self.demand: Demand | None = None
+        self.demand: RequiredOutputs | None = None
         self.written: tuple[str, ...] | UnsetType = UNSET
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
@@ -241,29 +251,33 @@ class Stamp:
 
         The candidates are `folder` itself and its older versions, which were moved to `earlier/`.
         """
-        for candidate in versions_of(folder):
-            if (origin := read(candidate)) and job_of(origin) == job_of(self._describe(self.id)):
+        for candidate in output_folder_versions(folder):
+            if (origin := read(candidate)) and job_key(origin) == job_key(self._describe(self.id)):
                 yield candidate
 
     @contextmanager
-    def placing(self, staged: str, folder: str, digest: str = "") -> Iterator[None]:
+    def label_while_moving(self, staged: str, folder: str, digest: str = "") -> Iterator[None]:
         """Record which job produced some fetched outputs, while the caller moves them into place.
 
         On entry, this labels the temporary folder `staged`.  In the `with` block, the caller must
         flush `staged` to disk and rename it to `folder`.  That way `folder` never appears without a
         label.
         """
-        write(staged, self._label(digest), beside=folder)
+        write(staged, self._build_origin(digest), beside=folder)
         yield
-        if os.path.lexists(staged):  # The folder has these files already.
-            drop_file(staged, beside=folder)
+        if os.path.lexists(staged):
+            # The caller did not rename `staged`, because `folder` already has the same files.
+            # Record the origin of the outputs on `folder` instead.
+            remove_origin_file(staged, beside=folder)
             old = read(folder)
             if old and not (old.digest and digest):
-                digest = old.digest  # Later steps know these files by the id that they have had.
-            self.put(folder, digest)
+                # One of the two digests is empty.  Keep the old value, so that later pipeline steps
+                # do not mistake the same files for changed inputs.
+                digest = old.digest
+            self.label_folder(folder, digest)
         self._placed.add(os.path.abspath(folder))
 
-    def put(self, folder: str, digest: str = "") -> None:
+    def label_folder(self, folder: str, digest: str = "") -> None:
         """Label a folder of downloaded outputs with the job that produced them.
 
         Does nothing if this download already labelled `folder` while moving it into place, because
@@ -271,10 +285,11 @@ class Stamp:
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
-            write(folder, replace(self._label(digest), ids=(self.id, *before)[:IDS_MAX]))
+            write(folder, replace(self._build_origin(digest), ids=(self.id, *before)[:IDS_MAX]))
             sync_folder(folder, is_optional=True)
 
-    def _label(self, digest: str) -> Origin:
+    def _build_origin(self, digest: str) -> Origin:
+        """Build the record of which job produced the outputs of this download."""
         origin = self._describe(self.id)
         return replace(
             origin,
@@ -284,23 +299,23 @@ class Stamp:
         )
 
 
-def job_of(origin: Origin) -> object:
+def job_key(origin: Origin) -> object:
     """Return a key that is equal for all folders that the same job has produced."""
-    return as_text((origin.run, origin.file, origin.run_id, origin.node))
+    return escape_non_utf8((origin.run, origin.file, origin.run_id, origin.node))
 
 
-def placing(
-    stamp: Stamp | None, staged: str, folder: str, digest: str = ""
+def labelling_outputs(
+    stamp: OriginStamp | None, staged: str, folder: str, digest: str = ""
 ) -> AbstractContextManager[None]:
     """Return a context manager to wrap around moving fetched outputs from `staged` to `folder`.
 
     It uses `stamp` to label the outputs with the job that produced them.  Without a stamp, it does
     nothing.
     """
-    return stamp.placing(staged, folder, digest) if stamp else nullcontext()
+    return stamp.label_while_moving(staged, folder, digest) if stamp else nullcontext()
 
 
-STAMP: ContextVar[Stamp | None] = ContextVar("stamp", default=None)
+STAMP: ContextVar[OriginStamp | None] = ContextVar("stamp", default=None)
 """The object that labels downloaded outputs with the job that produced them, for the current
 provider call.
 

@@ -13,7 +13,7 @@ stops waiting for it.
 """
 
 
-class Unchecked(Struct, frozen=True):
+class UncheckedHost(Struct, frozen=True):
     """A note about a host that could not be checked for leftover nodes at the end of a run."""
 
     text: str
@@ -24,7 +24,7 @@ class Unchecked(Struct, frozen=True):
     """
 
 
-class Silence(Struct, frozen=True):
+class HostSilence(Struct, frozen=True):
     """Says which host of a node has stopped answering, and for how long."""
 
     host: str
@@ -45,7 +45,7 @@ class HostLogin(Struct, frozen=True):
     state_dir: str | None
 
 
-class GivenUp(Struct, frozen=True):
+class AbandonedDirectory(Struct, frozen=True):
     """Locates the directory of a node that was abandoned on an unreachable host, and may still be
     running there.
     """
@@ -59,8 +59,8 @@ class GivenUp(Struct, frozen=True):
     tags: dict[str, str]
 
 
-class JobNews(Struct, frozen=True):
-    """The present state of jobs that no reconciler is watching."""
+class JobStates(Struct, frozen=True):
+    """A provider's report on which jobs have ended or are queued, read while no reconciler runs."""
 
     ends: Mapping[AttemptIdentity, LifeEnd] = {}
     """How the commands have ended.  An end that only the scheduler knows has `ANY_LIFE`."""
@@ -72,10 +72,10 @@ class JobNews(Struct, frozen=True):
 
 @runtime_checkable
 class ReadsEnds(Protocol):
-    """Optional: a provider that can tell without a reconciler what has become of its jobs."""
+    """Optional: a provider that can look up its jobs' states while no reconciler is running."""
 
-    def read_ends(self, leases: Mapping[AttemptIdentity, LeaseFacts]) -> JobNews:
-        """Look up the jobs on the given machines, within a time limit.
+    def read_ends(self, leases: Mapping[AttemptIdentity, LeaseFacts]) -> JobStates:
+        """Return whether the job on each machine is queued, running or ended, within a time limit.
 
         This must not change anything, because the caller may not hold the run's lock.
         """
@@ -86,7 +86,7 @@ class KeepsOutputs(Protocol):
     """Optional: a provider that keeps working folders whose outputs were not downloaded."""
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """Return the run's working folders that were kept for their unfetched outputs.
+        """List the run's working folders that were not deleted, because of unfetched outputs.
 
         Each is PATH, HOST:PATH or CONTAINER:PATH.  This may run concurrently with other calls.
         """
@@ -113,7 +113,7 @@ class HasOutages(Protocol):
     These methods may be called concurrently with any other provider call.
     """
 
-    def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
+    def silent_nodes(self) -> Mapping[AttemptIdentity, HostSilence]:
         """Return the nodes whose host has stopped answering.  They may still be running, so the
         provider is waiting for the host to come back.
         """
@@ -131,16 +131,17 @@ class HasOutages(Protocol):
         outputs are included.
         """
 
-    def owns(self, directory: GivenUp) -> bool:
+    def owns(self, directory: AbandonedDirectory) -> bool:
         """Return whether this abandoned node directory has the same owner as this provider's nodes.
 
         If so, the provider must warn about the leftover node in `HasOutages.unchecked`.
         """
 
     def tries(self, login: HostLogin) -> bool:
-        """Return whether the provider keeps trying to connect to the host in `login`, to remove the
-        nodes that were abandoned there.
+        """Return whether the provider is still retrying the unreachable host in `login`.
+
+        It retries in order to remove the nodes that were abandoned there.
         """
 
-    def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
+    def unchecked(self, run_id: RunId) -> Sequence[UncheckedHost]:
         """Return a message for each host that could not be checked for the run's leftover nodes."""

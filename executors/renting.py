@@ -29,7 +29,7 @@ FEW_OFFERS = 10
 because some clouds have a quota on search results.
 """
 
-BY_ITS_TIMER = (
+DESTROYED_BY_TIMER = (
     "its timer has probably destroyed it, with its files, because the reconciler was away for "
     'longer than `unattended`; with unattended = "finish", an on-demand machine stops instead'
 )
@@ -101,7 +101,7 @@ def failed_check(
     return Finding(topic, "warning" if is_passing else "error", parts.cause, parts.advice or advice)
 
 
-def without_limit(group: str) -> str:
+def unlimited_cost_message(group: str) -> str:
     """Return the error message for a group whose jobs could cost money forever: they keep running
     without a reconciler, and have neither a time limit nor a total budget.
     """
@@ -165,7 +165,10 @@ class HasTimers(Protocol):
 
 
 class Namesake(Struct, frozen=True):
-    """A machine that belongs to another owner's run with the same name as this run."""
+    """A machine of another run that has the same name as this run, but a different owner tag.
+
+    It may be a colleague's, or the user's own if they have lost their state directory.
+    """
 
     machine: str
     node: str
@@ -202,8 +205,8 @@ class FindsNamesakes(Protocol):
 class Spending(Protocol):
     """Gives a provider access to the run's budget.  It is thread-safe and never blocks.
 
-    An implementation needs only `is_limited`, `seconds_left` and `costs`.  The function `completed`
-    supplies defaults for the other methods.
+    An implementation needs only `is_limited`, `seconds_left` and `costs`.  The function
+    `with_spending_defaults` supplies defaults for the other methods.
     """
 
     def is_limited(self) -> bool:
@@ -220,7 +223,7 @@ class Spending(Protocol):
         """
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """Report the machine's hourly rate from now on, as when it has booted or was stopped."""
+        """Report that the machine now costs `per_hour`, for example after it boots or stops."""
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
         """Return whether the run stays within its hourly budget if the machine of `identity` costs
@@ -264,14 +267,14 @@ class NoSpending:
         """Return None, because without a budget the money never runs out."""
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """Ignore the machine's new rate."""
+        """Ignore a report of the machine's new hourly price, because no costs are tracked."""
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:  # noqa: ARG002
         """Return True, because there is no hourly limit."""
         return True
 
     def has_total(self) -> bool:
-        """Return False, because there is no budget."""
+        """Return False, because no budget limits the run's total cost."""
         return False
 
     def share(self, spec: LogicalNodeSpec) -> float:  # noqa: ARG002
@@ -285,11 +288,13 @@ class NoSpending:
         """Ignore a correction of a machine's estimated cost, because no costs are tracked."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
-        """Return False, because there is no cost estimate to confirm."""
+        """Return whether the machine's recorded cost is partly a guess.  That is always False here,
+        because no costs are recorded.
+        """
         return False
 
 
-def completed(spending: Spending) -> Spending:
+def with_spending_defaults(spending: Spending) -> Spending:
     """Wrap a budget tracker that may implement only part of the `Spending` protocol, so that every
     method can be called.
 
@@ -346,3 +351,9 @@ class Rents(Protocol):
         """Store `spending`, through which the provider reads the budget and reports costs.  This is
         called once, before any machine is created.
         """
+
+
+# Plug-ins may import these names, which were in use up to version 0.8.0.
+completed = with_spending_defaults
+without_limit = unlimited_cost_message
+BY_ITS_TIMER = DESTROYED_BY_TIMER

@@ -1,5 +1,8 @@
 """The messages that actors exchange, and the values in them.  All are frozen.
 
+Read `shape.py` first, which describes the desired cluster.  Then see `control.py` for the messages
+that the driver accepts, and `commands.py` and `outcomes.py` for calls to providers.
+
 Imports nothing else of this project, and no clock, thread, log or socket.  Every name can be
 imported from this package.
 

@@ -42,15 +42,17 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
         return None if self.outcome in {"started", "stopped"} else self.outcome
 
 
-def account_in(job: JobRecord, home: str) -> JobAccount:
-    """Return the account that a record stores.  `home` is the folder that its paths start from."""
+def job_summary_from_record(job: JobRecord, home: str) -> JobAccount:
+    """Build the summary of a job's outcome from its stored record.  The record's paths are relative
+    to the folder `home`.
+    """
     is_undone = job.is_outdated and job.outcome == "failed"
     cause = job.pruned.text if job.pruned else job.cause
     return JobAccount(
         outcome="stopped" if is_undone else job.outcome,
         cause="" if is_undone else cause,
         attempt=job.attempt,
-        provider=job.ran_on,
+        provider=job.attempt_provider,
         exit_code=job.exit_code,
         ended_at=job.ended_at,
         duration=None if job.duration is None else timedelta(seconds=job.duration),

@@ -19,12 +19,12 @@ Addresses = tuple[tuple[str, str], ...]
 """Pairs of an environment variable and its resolved address, as `host` or `host:port`."""
 
 
-def is_host(text: str) -> bool:
+def is_host_name_or_ip(text: str) -> bool:
     """Return whether the text can be a host name or an IP address, without a port."""
     return re.fullmatch(r"\w[\w.-]*|([\dA-Fa-f]*:){2,}[\dA-Fa-f.]*(%[\w.-]+)?", text) is not None
 
 
-def named_node(value: str) -> LogicalNodeId | None:
+def referenced_node(value: str) -> LogicalNodeId | None:
     """Return the node that a reference such as "address:db-0" points to.
 
     Return None for any other text, even with the same prefix, as in "address: 1 Main St".
@@ -33,20 +33,20 @@ def named_node(value: str) -> LogicalNodeId | None:
     return LogicalNodeId(match[1]) if match else None
 
 
-def named_port(value: str) -> int | None:
+def referenced_port(value: str) -> int | None:
     """Return the port in a value such as "address:server-0:8000", or None if it has none."""
     match = re.fullmatch(_REFERENCE, value)
     return int(match[2]) if match and match[2] else None
 
 
-def references_in(env: Mapping[str, str]) -> References:
+def address_references_in(env: Mapping[str, str]) -> References:
     """Return a `(variable name, node)` pair for each environment variable whose value is
     `address:NODE`.  This does not check that the nodes exist.
     """
-    return tuple(sorted((name, node) for name in env if (node := named_node(env[name]))))
+    return tuple(sorted((name, node) for name in env if (node := referenced_node(env[name]))))
 
 
-def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
+def is_reference_to_unknown_group(value: str, groups: Container[NodeGroupId]) -> bool:
     """Return whether a value looks like the reference `address:NODE:PORT`, but names a node outside
     all of `groups`.
 
@@ -56,14 +56,20 @@ def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
     return bool(match and match[2] and group_of(match[1]) not in groups)
 
 
-def references_among(env: Mapping[str, str], groups: Container[NodeGroupId]) -> References:
+def address_references_to_groups(
+    env: Mapping[str, str], groups: Container[NodeGroupId]
+) -> References:
     """Return a `(variable name, node)` pair for each environment variable that refers to a node's
     address, as "address:db-0" does.
 
     A value with a port, such as "address:db-0:5432", counts as a reference only if the node's group
     is in `groups`.
     """
-    return tuple(pair for pair in references_in(env) if not stays_text(env[pair[0]], groups))
+    return tuple(
+        pair
+        for pair in address_references_in(env)
+        if not is_reference_to_unknown_group(env[pair[0]], groups)
+    )
 
 
 def group_of(node: str) -> NodeGroupId:
@@ -71,13 +77,13 @@ def group_of(node: str) -> NodeGroupId:
     return NodeGroupId(node.rpartition("-")[0])
 
 
-def natural_order(node: str) -> tuple[str, int, str]:
+def natural_sort_key(node: str) -> tuple[str, int, str]:
     """Return a sort key that puts g-2 before g-10."""
     group, _, index = node.rpartition("-")
     return (group, int(index) if index.isdecimal() else 0, node)
 
 
-def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
+def why_node_is_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
     """Return why the node does not exist, given each group's count, or None if it does."""
     group, index = group_of(node), int(node.rpartition("-")[2])
     count = counts.get(group)
@@ -90,7 +96,7 @@ def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str |
     return f"group {group} has only {group}-0" if count else f"group {group} has count 0"
 
 
-def circle_in(references: Mapping[NodeGroupId, References]) -> list[LogicalNodeId]:
+def find_address_cycle(references: Mapping[NodeGroupId, References]) -> list[LogicalNodeId]:
     """Return a cycle of nodes that wait for each other's addresses, or [] if there is none.
 
     The first node is repeated at the end.  A node that refers to itself does not wait, because it
@@ -98,7 +104,7 @@ def circle_in(references: Mapping[NodeGroupId, References]) -> list[LogicalNodeI
     """
     done: set[LogicalNodeId] = set()
     way: dict[LogicalNodeId, None] = {}
-    # No recursion: a chain of groups may be longer than Python's stack.
+    # Use an explicit stack, because a long chain of groups could exceed Python's recursion limit.
     left = [iter([pair for pairs in references.values() for pair in pairs])]
     while left:
         _, node = next(left[-1], (None, None))

@@ -7,7 +7,7 @@ from datetime import timedelta
 from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
-from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
+from cluster_reconciler.messages.lifecycle import Lifecycle, lifecycle_setting_errors
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.row_files import RowFiles
 
@@ -24,7 +24,7 @@ the command still has time to handle its signal.
 """
 TIME_MAX = timedelta(days=7)
 """The longest duration that a setting may have.  A longer one is probably in the wrong unit."""
-TIMES = frozenset(
+DURATION_FIELDS = frozenset(
     {
         "stop_time",
         "verify_time",
@@ -163,27 +163,37 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     env_file: tuple[str, ...] = ()
     """Absolute paths of `.env` files on the reconciler's machine, which are read at each start.  A
     later one overrides an earlier one, and `env` overrides all."""
+    copy_exclude: tuple[str, ...] = ()
+    """Patterns, as in `.gitignore`, for the files in `copy` that the node does not get."""
 
     @property
     def matrix_files(self) -> MatrixFiles | None:
-        """Return which files each task gets for itself, if the `matrix` was made from `files`."""
+        """Return the glob pattern and related settings of a sweep over input files, or else
+        None.
+        """
         return self.lifecycle.matrix_files if self.lifecycle else None
 
     @property
     def matrix_table(self) -> str:
-        """Return the path of the table that the `matrix` was read from, or "" if there is none."""
+        """Return the path of the file from which the sweep's rows were read, or "" if there is
+        none.
+        """
         return self.lifecycle.matrix_table if self.lifecycle else ""
 
     @property
     def row_files(self) -> RowFiles | None:
-        """Return which values of a task name files of its own, if any do."""
+        """Return the `row_files` setting, which says which matrix variables name files to upload
+        for each task.  Return None if it is not set.
+        """
         if self.lifecycle is None or not self.lifecycle.row_files:
             return None
         return RowFiles(tuple(self.lifecycle.row_files), self.lifecycle.row_folder)
 
     @property
     def has_own_files(self) -> bool:
-        """Return whether each task gets files for itself, through `files` or `row_files`."""
+        """Return whether each task of the sweep gets its own input files, which a `files` pattern
+        or the paths in its row (`row_files`) select.
+        """
         return bool(self.matrix_files or self.row_files)
 
     @property
@@ -197,7 +207,9 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
         The values are not sorted, so that stored data and checksums keep their order.
         """
         if Struct.__eq__(self, other) is True:
-            return True  # The rest takes ten times as long, and most specs are equal to the letter.
+            # Fast path: most specs are exactly equal, and the comparison below takes ten times as
+            # long.
+            return True
         if type(other) is not type(self):
             return NotImplemented
         both = zip(self.__struct_fields__, astuple(self), astuple(other), strict=True)
@@ -207,14 +219,14 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
         )
 
 
-def time_to_verify(boot: BootSpec) -> timedelta:
+def verify_commands_timeout(boot: BootSpec) -> timedelta:
     """Return the total time allowed for `verify_commands`, the checks that run before a node's
     command.
     """
     return NO_TIME if boot.verify_time is None else boot.verify_time * len(boot.verify_commands)
 
 
-def time_to_get_ready(boot: BootSpec) -> timedelta:
+def ready_check_timeout(boot: BootSpec) -> timedelta:
     """Return the timeout of the spec's ready check, or zero if it has none."""
     return NO_TIME if boot.ready is None else boot.ready.timeout
 
@@ -228,7 +240,7 @@ def time_before_stop(boot: BootSpec) -> timedelta:
     return boot.stop_time - min(LEFT_TO_COMMAND, boot.stop_time / 2)
 
 
-def signs_of(ready: ReadyCheck) -> list[str]:
+def ready_check_kinds(ready: ReadyCheck) -> list[str]:
     """Return the names of the readiness tests that are set, out of `port`, `http`, `command` and
     `output`.
     """
@@ -236,7 +248,7 @@ def signs_of(ready: ReadyCheck) -> list[str]:
     return [name for name in signs if getattr(ready, name) not in {None, ""}]
 
 
-def port_of(ready: ReadyCheck) -> int | None:
+def ready_check_port(ready: ReadyCheck) -> int | None:
     """Return the port on the node that this readiness check connects to, or None if there is none.
 
     The port comes from the check's `port` field, or from its `http` URL if that points to
@@ -247,12 +259,12 @@ def port_of(ready: ReadyCheck) -> int | None:
     return ready.port
 
 
-def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
+def ready_check_for_node(ready: ReadyCheck, node: str) -> ReadyCheck:
     """Return the group's readiness check, adjusted to this node's port.
 
     For example, with port 8000 and a `port_step` of 10, "web-2" is checked on port 8020.
     """
-    if not ready.port_step or (first := port_of(ready)) is None:
+    if not ready.port_step or (first := ready_check_port(ready)) is None:
         return ready
     port = first + ready.port_step * int(node.rpartition("-")[2])
     if (url := re.fullmatch(_LOCAL_URL, ready.http)) is None:
@@ -260,40 +272,40 @@ def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
     return replace(ready, http=f"{url['origin']}:{port}{url['rest'] or ''}", port_step=0)
 
 
-def expected_url(url: str) -> str | None:
+def url_hint_if_invalid(url: str) -> str | None:
     """Describe what `ready.http` must be if this URL is invalid, or return None if it is valid."""
     if len(url) > URL_MAX:
         return f"a URL of at most {URL_MAX} characters"
     if " " in url or not url.isprintable():
         return "a URL without spaces and control characters"
-    port = port_of(ReadyCheck(http=url))
+    port = ready_check_port(ReadyCheck(http=url))
     if url and port is None:
         return 'a URL on the node\'s localhost, such as "http://localhost:8000/health"'
     is_allowed = port is None or 1 <= port <= PORT_MAX
     return None if is_allowed else f"a URL with a port from 1 to {PORT_MAX}"
 
 
-def signal_name(text: str) -> str:
+def normalize_signal_name(text: str) -> str:
     """Normalise the name of a signal: "SIGQUIT" and "quit" both become "QUIT"."""
     return text.upper().removeprefix("SIG")
 
 
-def expected_signal(text: str) -> str | None:
+def signal_hint_if_invalid(text: str) -> str | None:
     """Describe what `stop_signal` must be if this text is invalid,
     or return None if it is valid."""
-    if not text or signal_name(text) in STOP_SIGNALS:
+    if not text or normalize_signal_name(text) in STOP_SIGNALS:
         return None
     return f"the name of a signal ({', '.join(STOP_SIGNALS)})"
 
 
-def expected_time(field: str, value: timedelta) -> str | None:
+def duration_hint_if_invalid(field: str, value: timedelta) -> str | None:
     """Describe the field's allowed range if this duration is outside it, or else return None."""
     if field in {"stop_time", "replace_after", "idle_timeout", "min_healthy_time", "wait"}:
         return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
     return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
 
 
-def faults_of(boot: BootSpec) -> Iterator[str]:
+def boot_setting_errors(boot: BootSpec) -> Iterator[str]:
     """Yield an error message for each invalid startup setting of a node.
 
     The caller must already have checked the fields' types.
@@ -301,9 +313,11 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
     ready, lifecycle = boot.ready, boot.lifecycle
     for prefix, table in ("", boot), ("ready.", ready), ("", lifecycle):
         for field, value in asdict(table).items() if table else ():
-            if isinstance(value, timedelta) and (expected := expected_time(field, value)):
+            if isinstance(value, timedelta) and (
+                expected := duration_hint_if_invalid(field, value)
+            ):
                 yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
-    if expected := expected_signal(boot.stop_signal):
+    if expected := signal_hint_if_invalid(boot.stop_signal):
         yield f"stop_signal must be {expected}, found {boot.stop_signal!r}"
     if boot.before_stop and not boot.stop_time:
         yield "before_stop runs within stop_time, which is 0; raise stop_time"
@@ -312,19 +326,35 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
     for file in boot.env_file:
         if not file.startswith("/") or "\0" in file:
             yield f"env_file needs absolute paths, found {file!r}"
+    for pattern in boot.copy_exclude:
+        if why := why_invalid_exclusion(pattern):
+            yield f"copy_exclude cannot have {pattern!r}: {why}"
     if lifecycle is not None:
-        yield from faults_of_lifecycle(lifecycle)
+        yield from lifecycle_setting_errors(lifecycle)
     if ready is not None:
-        yield from _faults_of_ready(ready)
+        yield from _ready_check_setting_errors(ready)
 
 
-def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
-    if len(signs := signs_of(ready)) != 1:
+def why_invalid_exclusion(pattern: str) -> str | None:
+    """Explain why `pattern` cannot be an entry of `copy_exclude`, or return None if it can."""
+    if pattern.startswith("!"):
+        return "exceptions with ! are not supported; list only the files to exclude"
+    if not pattern.strip("/ ") or "\n" in pattern or "\0" in pattern:
+        return 'write one pattern in each entry, as in ["evaluate.py", "notes/"]'
+    if pattern.startswith("~/") or {".", ".."}.intersection(pattern.split("/")):
+        return 'write the path inside the copied folder without ./, ../ or ~/, as in "/notes"'
+    return None
+
+
+def _ready_check_setting_errors(ready: ReadyCheck) -> Iterator[str]:
+    """Yield an error message for each invalid setting of a readiness check."""
+    if len(signs := ready_check_kinds(ready)) != 1:
         found = " and ".join(signs) or "none"
         yield f"ready needs exactly one of port, http, command and output, found {found}"
     if ready.port is not None and not 1 <= ready.port <= PORT_MAX:
         yield f"ready.port must be from 1 to {PORT_MAX}, found {ready.port}"
-    if expected := expected_url(ready.http):  # Not quoted: it may have a password.
+    # The message does not quote the URL, which may contain a password.
+    if expected := url_hint_if_invalid(ready.http):
         yield f"ready.http must be {expected}"
     if not 0 <= ready.port_step < PORT_MAX:
         yield f"ready.port_step must be from 0 to {PORT_MAX - 1}, found {ready.port_step}"
@@ -343,7 +373,7 @@ def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
             yield f"ready.{field} has a NUL character; remove it"
 
 
-IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
+IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources", "copy_exclude"})
 
 
 def _has_same_items(first: object, second: object) -> bool:

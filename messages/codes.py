@@ -50,13 +50,13 @@ class WaitKind(StrEnum):
     POOL = auto()
     """A task waits for a reusable machine (`reuse`), or such a machine waits for a task."""
     BUDGET = auto()
-    """The node waits until `budget.per_hour` has room for its machine, or `total` is raised."""
+    """The node waits until its machine fits within `budget.per_hour`, or `total` is raised."""
     TRIAL = auto()
     """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets."""
     LOGIN_BUILD = auto()
     """The node's job is not submitted until the login node has built an environment."""
     PROVIDER = auto()
-    """The node waits until one of the providers that its group lists is open and has room."""
+    """The node waits until a provider in its group's list may be used and has capacity."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
@@ -92,9 +92,9 @@ class Step(StrEnum):
     FETCH_FAILED = auto()
     """The fetch of the node's outputs has failed, and will be tried again."""
     OUTPUTS_LOST = auto()
-    """The fetch of the node's outputs has been given up."""
+    """The fetch of the node's outputs was abandoned."""
     TRANSIENT_FAILURE = auto()
-    """A failure of the network, or of a provider that is slow.  It may pass by itself."""
+    """The network failed, or a provider was slow.  The problem may be temporary."""
     CONVERGED_WITH_JOBS = auto()
     OUTPUT_DROPPED = auto()
     """A slow or late reader of events has missed lines of the nodes' output, but no other events.
@@ -106,4 +106,4 @@ class Step(StrEnum):
     NAME_COLLISION = auto()
     """Another owner has machines of a run with the same name.  `down` does not remove them."""
     MOVED = auto()
-    """A node leaves its provider for another in its group's list.  This uses no try."""
+    """A node leaves its provider for another in its group's list.  No try is used up."""

@@ -35,6 +35,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     - "rerun": restart only the failed jobs.
     - "update": restart the nodes with outdated code, except jobs that have succeeded.
     - "move": restart services on another machine.
+    - "displace": look for another listed provider for exactly these nodes on drained hosts.
     - "evict": make nodes leave their machines at once, without counting a failure.
     - "resume": clear the failures recorded for some hosts.  `names` then holds host names.
     - "anew": forget the results of finished jobs, so that they run again.
@@ -62,6 +63,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
         "withdraw",
         "close",
         "remove",
+        "displace",
     ]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
@@ -93,7 +95,9 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     pruned: Pruned | None = None
     """The cause of a "cancel" that prunes a trial.  It needs `attempt` and `life`."""
     life: int | None = None
-    """The number of the life whose numbers have got the trial pruned."""
+    """The number of the life whose metrics caused the pruning."""
+    new_machine: bool = False
+    """Whether a "restart" of services also replaces their machines."""
 
 
 @final
@@ -156,12 +160,14 @@ class Room(StrEnum):
     FREE = auto()
     FULL = auto()
     UNKNOWN = auto()
-    """Only a request would show it."""
+    """The provider's capacity cannot be known without requesting a machine."""
 
 
 @final
 class RoomSeen(Struct, frozen=True, gc=False, tag=True):
-    """The result of a look at a provider in a job's list, which has reserved and rented nothing."""
+    """The result of checking a listed provider's capacity.  The check reserves and rents
+    nothing.
+    """
 
     group: NodeGroupId
     provider: ProviderKind

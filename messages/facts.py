@@ -22,7 +22,7 @@ from cluster_reconciler.messages.money import (
     PRICE,
     RENTED_AT,
     STARTS_ALONE,
-    as_price,
+    parse_price_or_zero,
 )
 from cluster_reconciler.messages.shape import LogicalNodeSpec
 
@@ -84,7 +84,8 @@ class DestroyHandle(Struct, frozen=True, gc=False):
     lease_id: ProviderLeaseId
     provider_contract_id: str | None = None
 
-    if TYPE_CHECKING:  # Providers may write plain strings for the ids.
+    # Declare a looser signature for type checkers, so that providers may pass plain strings as ids.
+    if TYPE_CHECKING:
 
         def __init__(
             self, provider: str, lease_id: str, provider_contract_id: str | None = None
@@ -98,7 +99,7 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def host(self) -> str | None:
-        """Return the machine's name."""
+        """Return the host name that the provider has reported for the machine, if any."""
         return self.texts.get("host")
 
     @property
@@ -113,7 +114,7 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
         """Return the running machine's hourly price: None if the provider gave none, 0 if it is
         invalid.
         """
-        return as_price(self.texts[PRICE]) if PRICE in self.texts else None
+        return parse_price_or_zero(self.texts[PRICE]) if PRICE in self.texts else None
 
     @property
     def stopped_price(self) -> float | None:
@@ -121,7 +122,7 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
         The result is 0 if the price is unknown, and None if the machine cannot be kept that way.
         """
-        return as_price(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
+        return parse_price_or_zero(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
 
     @property
     def is_rented(self) -> bool:
@@ -129,7 +130,7 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
         return RENTED_AT in self.texts
 
     @property
-    def is_free(self) -> bool:
+    def is_free_of_charge(self) -> bool:
         """Return whether the machine is borrowed at no cost, as from a shared cluster."""
         return IS_FREE in self.texts
 
@@ -166,7 +167,8 @@ class LeaseFacts(Struct, frozen=True, gc=False):
     name, even before it has an address.
     """
 
-    if TYPE_CHECKING:  # Providers may write plain strings for the ids.
+    # Declare a looser signature for type checkers, so that providers may pass plain strings as ids.
+    if TYPE_CHECKING:
 
         def __init__(
             self,
@@ -214,7 +216,8 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """
 
     host: str
-    # Defaults are not encoded, so the checksums in older traces stay valid.
+    # The fields below are not encoded while they have their defaults, so traces that were recorded
+    # without them keep valid checksums.
     machine: str | None = None
     """The name by which the user knows the machine that the node runs on."""
     ports: tuple[str, ...] = ()

@@ -21,7 +21,12 @@ _OPTIONS_OF_ANY_KIND = ("copy", "workdir")
 
 
 class FormerProviders(Struct, frozen=True, gc=False):
-    """The providers that a job no longer lists.  They get no new work, but theirs still counts."""
+    """The providers that were removed from a job's list.  They get no new tasks, but the tasks that
+    ran or still run there remain valid.
+
+    Later edits of the job are also applied to its settings for these providers.  The usual
+    comparison of specs can then decide whether to keep those tasks' results and running commands.
+    """
 
     entries: Entries
     beside: Entries
@@ -30,58 +35,71 @@ class FormerProviders(Struct, frozen=True, gc=False):
     """
 
 
-def entries_of(group: RunNodeGroupSpec) -> Entries:
-    """Return the group's entries by provider.  A group that names one provider has one."""
+def entries_by_provider(group: RunNodeGroupSpec) -> Entries:
+    """Return the group's settings for each of its providers, by provider name.
+
+    This also works for a group with a single provider instead of a list.
+    """
     entries = group.providers or (ListedProvider(group.provider, group.shape, group.boot),)
     return {entry.provider: entry for entry in entries}
 
 
-def former_after(
+def updated_former_providers(
     old: RunNodeGroupSpec,
     new: RunNodeGroupSpec,
     known: FormerProviders | None,
     offered: FormerProviders | None,
 ) -> FormerProviders | None:
-    """Return the former providers of a group that changes from `old` to `new`, if it has any.
+    """Return the providers that edits have removed from a job's list, with their settings, after
+    the job changes from `old` to `new`.  Return None if there are none.
 
-    `known` are those of `old`.  `offered` came with `new`, and wins if it was made for `new`.
+    `known` are the providers that had been removed before.  `offered` came with `new`, and wins if
+    it was made for `new`.
     """
     has_had_list = bool(old.providers or new.providers or known or offered)
-    if not (has_had_list and may_list(old) and may_list(new)):
+    if not (has_had_list and has_independent_tasks(old) and has_independent_tasks(new)):
         return None
-    before = entries_of(old)
-    after = entries_of(new)
+    before = entries_by_provider(old)
+    after = entries_by_provider(new)
     staying = [name for name in before if name in after]
     were = [before[name] for name in staying or before]
     are = [after[name] for name in staying or after]
     used = known.entries | before if known else before
-    entries = {name: _edited(used[name], were, are) for name in used if name not in after}
+    entries = {name: _apply_job_edits(used[name], were, are) for name in used if name not in after}
     if offered and offered.beside == after:
         entries |= offered.entries
     return FormerProviders(entries, after) if entries else None
 
 
-def before_edits(provider: ProviderKind, latest: Entries, earlier: Entries) -> ListedProvider:
-    """Return the settings that a job would have had on a provider that it has listed only later.
+def infer_earlier_settings(
+    provider: ProviderKind, latest: Entries, earlier: Entries
+) -> ListedProvider:
+    """Work out an earlier version of a job's settings for `provider`, which was added to the job's
+    list only later.
 
-    `latest` has that provider, and at least one of `earlier`.  The difference between the two shows
-    the job's own edits, which are undone.  The machine is the one that the entry asks for now.
+    `earlier` and `latest` hold the old and new settings by provider, and must share a provider.
+    The edits between them are undone in the settings of `provider`.  Its machine settings stay as
+    they are now.
     """
     known = [name for name in earlier if name in latest]
-    return _edited(latest[provider], [latest[at] for at in known], [earlier[at] for at in known])
+    return _apply_job_edits(
+        latest[provider], [latest[at] for at in known], [earlier[at] for at in known]
+    )
 
 
-def may_list(group: RunNodeGroupSpec) -> bool:
-    """Return whether the group's nodes are jobs whose results count one by one."""
+def has_independent_tasks(group: RunNodeGroupSpec) -> bool:
+    """Return whether the group is a job whose tasks succeed or fail separately, unlike a gang."""
     lifecycle = group.boot.lifecycle
     return lifecycle is not None and lifecycle.is_job and not lifecycle.together
 
 
-def _edited(
+def _apply_job_edits(
     entry: ListedProvider, were: Sequence[ListedProvider], are: Sequence[ListedProvider]
 ) -> ListedProvider:
-    """Give `entry` the edits of the job, leaving out settings that depend on a provider's kind."""
-    followed: ListedProvider = _following(entry, were, are)
+    """Apply to one provider's settings, `entry`, the edits that changed the job's other providers
+    from `were` to `are`.  Settings that depend on the provider's kind are not changed.
+    """
+    followed: ListedProvider = _apply_shared_changes(entry, were, are)
     options = {k: v for k, v in entry.shape.options.items() if k not in _OPTIONS_OF_ANY_KIND}
     options |= {k: v for k, v in followed.shape.options.items() if k in _OPTIONS_OF_ANY_KIND}
     image = entry.shape.image and followed.shape.image
@@ -90,8 +108,12 @@ def _edited(
     return replace(entry, shape=shape, boot=replace(followed.boot, mounts=mounts))
 
 
-def _following(own: Any, were: Sequence[Any], are: Sequence[Any]) -> Any:  # noqa: ANN401
-    """Return `own` with each part changed that it shared with all others, and they still share."""
+def _apply_shared_changes(own: Any, were: Sequence[Any], are: Sequence[Any]) -> Any:  # noqa: ANN401
+    """Apply to one provider's settings, `own`, the edits that were made on all other providers.
+
+    `were` and `are` hold the other providers' settings before and after the edit.  A value changes
+    only if all of them had the same value as `own`, and now agree on a new value.
+    """
     was_shared = all(value == own for value in were)
     is_shared = all(value == are[0] for value in are)
     if was_shared and is_shared:
@@ -99,11 +121,13 @@ def _following(own: Any, were: Sequence[Any], are: Sequence[Any]) -> Any:  # noq
     if isinstance(own, dict):
         keys = own | are[0]
         parts = {
-            key: _following(own.get(key), [d.get(key) for d in were], [d.get(key) for d in are])
+            key: _apply_shared_changes(
+                own.get(key), [d.get(key) for d in were], [d.get(key) for d in are]
+            )
             for key in keys
         }
         return {key: value for key, value in parts.items() if value is not None}
     if all(isinstance(value, Struct) for value in (own, *were, *are)):
-        fields = _following(asdict(own), [*map(asdict, were)], [*map(asdict, are)])
+        fields = _apply_shared_changes(asdict(own), [*map(asdict, were)], [*map(asdict, are)])
         return replace(own, **{name: fields.get(name) for name in own.__struct_fields__})
     return own

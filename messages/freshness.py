@@ -1,8 +1,8 @@
 """Decides whether each task is done, stale or not done, and which tasks a start must run.
 
-`assess` compares what each result was made from with what its group would get now.  Staleness is
-always shown, but `to_run` repeats a stale task only on request.
-It never runs a cancelled task, but repeats a pruned one as it would a success.
+`assess_task_freshness` compares what each result was made from with what its group would get now.
+Staleness is always shown, but `tasks_to_run` repeats a stale task only on request.  It never runs a
+cancelled task, but repeats a pruned one as it would a success.
 
 This is outside `decider/` because `status` needs it, and importing that package loads all of it.
 """
@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.lifecycle import Lifecycle, tidy_name
+from cluster_reconciler.messages.lifecycle import Lifecycle, normalize_input_name
 from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
@@ -31,8 +31,8 @@ from cluster_reconciler.messages.records import (
     Settings,
     TableDigest,
     TaskKey,
-    earlier_step,
-    table_digest,
+    hash_earlier_step,
+    results_table_digest,
     task_key,
 )
 from cluster_reconciler.messages.start_mode import Mode
@@ -65,16 +65,18 @@ from cluster_reconciler.messages.verdicts import (
 )
 
 
-class OwnFiles(Struct, frozen=True, gc=False):
-    """The files that `files` in a `matrix` would give to one task now."""
+class TaskFiles(Struct, frozen=True, gc=False):
+    """The current hash of the input files that a sweep gives to one particular task."""
 
     fingerprint: str | None
     name: str = OWN_FILES
     """The file's path, unless the task has a shard."""
 
 
-class Tag(Struct, frozen=True, gc=False):
-    """Says which tries had the image that a group's tag names now."""
+class ImageTag(Struct, frozen=True, gc=False):
+    """A group's container image tag, such as `app:latest`, and whether it still points to the image
+    that each earlier try used.
+    """
 
     name: str = ""
     is_current: dict[str, bool] = {}
@@ -82,7 +84,7 @@ class Tag(Struct, frozen=True, gc=False):
     image_id: str = ""
 
 
-class Wanted(Struct, frozen=True, gc=False):
+class WantedTasks(Struct, frozen=True, gc=False):
     """The tasks that a group of jobs should have, and how they depend on other tasks."""
 
     tasks: tuple[TaskKey, ...]
@@ -91,10 +93,10 @@ class Wanted(Struct, frozen=True, gc=False):
     input_paths: dict[str, str] = {}
     """The paths by which the user knows the group's inputs, by their keys."""
     code_gaps: CodeGaps = CodeGaps()
-    own_files: tuple[tuple[TaskKey, OwnFiles], ...] = ()
+    own_files: tuple[tuple[TaskKey, TaskFiles], ...] = ()
     new_files: tuple[str, ...] = ()
     """The files that `files` in a `matrix` matches now, but that belong to none of the tasks."""
-    tags: dict[str, Tag] = {}
+    tags: dict[str, ImageTag] = {}
     """The group's tag on each provider whose images are to be compared."""
     lifecycle: Lifecycle | None = None
     """The group's present settings, which say what outputs it requires."""
@@ -105,10 +107,10 @@ class Wanted(Struct, frozen=True, gc=False):
         return bool(self.tasks) and not isinstance(self.tasks[0][1], str)
 
 
-class Assessment(NamedTuple):
+class FreshnessAssessment(NamedTuple):
     """Says for each task of a run whether it is done, out of date, or not done yet."""
 
-    groups: dict[str, Wanted]
+    groups: dict[str, WantedTasks]
     """The groups in the order of their dependencies, the earliest steps first."""
     verdicts: dict[TaskKey, Verdict]
     reproducible: Mapping[TaskKey, str] = {}
@@ -123,7 +125,7 @@ stale.
 """
 
 
-class Differences(Protocol):
+class ChangedFilesLookup(Protocol):
     """Looks up which files changed between two versions of a job's code or data.
 
     A dict keyed by `(old hash, new hash)` satisfies this protocol.
@@ -136,7 +138,7 @@ class Differences(Protocol):
         """
 
 
-class _Step(Struct, frozen=True, gc=False):
+class _UpstreamResults(Struct, frozen=True, gc=False):
     """The current results of a group of jobs that other groups depend on."""
 
     gives: EarlierStep
@@ -151,16 +153,18 @@ _ALTERED: dict[Condition, Reason] = {
     "edited": OutputsEdited(),
 }
 _NEVER_RUN = NotDone()
-DEALT_ANEW = SettingChanged("shards")
-"""Such work is never kept.  Beside the new shards, it would count some files twice or never."""
-_OF_THE_PRESENT = frozenset({"not_done", "stale"})
+SHARDS_CHANGED = SettingChanged("shards")
+"""Results from another number of shards are never kept: together with the new shards, they would
+cover some files twice or not at all.
+"""
+_CURRENT_STATE_REASONS = frozenset({"not_done", "stale"})
 """The reasons that describe an earlier step as it is now, and not what a job has got from it."""
 
 
-def wanted_in(shape: ClusterShape) -> dict[str, Wanted]:
+def wanted_tasks(shape: ClusterShape) -> dict[str, WantedTasks]:
     """Return the tasks of each group of jobs in the shape."""
     return {
-        group.group_id: Wanted(
+        group.group_id: WantedTasks(
             tuple(task_key(group.group_id, *task) for task in shape.tasks_of(group).items()),
             group.after,
             group.boot.lifecycle.together,
@@ -171,16 +175,16 @@ def wanted_in(shape: ClusterShape) -> dict[str, Wanted]:
     }
 
 
-def assess(
-    wanted: Mapping[str, Wanted],
+def assess_task_freshness(
+    wanted: Mapping[str, WantedTasks],
     current: Mapping[str, Fingerprints],
     records: Mapping[TaskKey, JobRecord],
     outputs: Mapping[str, Condition] | None = None,
-    differences: Differences | None = None,
+    differences: ChangedFilesLookup | None = None,
     successes: Mapping[TaskKey, Sequence[JobRecord]] | None = None,
     *,
     elsewhere: Mapping[str, Mapping[str, Fingerprints]] | None = None,
-) -> Assessment:
+) -> FreshnessAssessment:
     """Decide whether each task in `wanted` is done, out of date, or not done yet.
 
     `records` describes each task's last job.  `current` has the hashes of each group's present code
@@ -190,16 +194,16 @@ def assess(
 
     Raises ValueError if the groups depend on each other in a cycle.
     """
-    groups = _in_order(wanted)
+    groups = _sort_by_dependencies(wanted)
     followed = {name for group in groups.values() for name in group.after}
     jobs = _RecordedJobs(records, outputs or {}, successes or {})
-    mixed = jobs.mixed_inputs()
-    tabled = jobs.in_tables(groups.values())
-    steps: dict[str, _Step] = {}
+    mixed = jobs.inputs_changed_during_jobs()
+    tabled = jobs.groups_in_results_files(groups.values())
+    steps: dict[str, _UpstreamResults] = {}
     verdicts: dict[TaskKey, Verdict] = {}
     reproducible: dict[TaskKey, str] = {}
     for name, group in groups.items():
-        now = _Present(
+        now = _CurrentSources(
             now=current.get(name, Fingerprints()),
             steps={step: steps[step] for step in group.after},
             differences={} if differences is None else differences,
@@ -213,14 +217,16 @@ def assess(
         own = jobs.verdicts(group, now)
         verdicts |= own
         if name in followed:
-            same = jobs.reproducible(group, own, now)
+            same = jobs.reproducible_tasks(group, own, now)
             reproducible |= {task: job.result_id or job.id for task, job in same.items()}
-            steps[name] = jobs.as_step(group, own, same, has_table=name in tabled)
-    return Assessment(groups, verdicts, reproducible)
+            steps[name] = jobs.results_for_later_steps(group, own, same, has_table=name in tabled)
+    return FreshnessAssessment(groups, verdicts, reproducible)
 
 
-def assess_reads(then: Reads, now: Reads) -> Done | Stale:
-    """Decide whether a call's result is out of date, given what it would read now."""
+def assess_cached_call_freshness(then: Reads, now: Reads) -> Done | Stale:
+    """Decide whether the cached result of a Python function call is stale, by comparing the files,
+    variables and libraries that it read (`then`) with their current state (`now`).
+    """
     paths = _changed_keys(then.files, now.files) + _changed_keys(then.listings, now.listings)
     variables = _changed_keys(then.variables, now.variables)
     libraries = _changed_keys(then.libraries, now.libraries)
@@ -230,27 +236,31 @@ def assess_reads(then: Reads, now: Reads) -> Done | Stale:
     return Stale(tuple(reasons)) if reasons else Done(then.unchecked)
 
 
-def to_rerun(assessment: Assessment, chosen: Container[TaskKey]) -> Running:
-    """Return the tasks that run from scratch if the user names those in `chosen`, and why.
+def tasks_to_rerun(assessment: FreshnessAssessment, chosen: Container[TaskKey]) -> Running:
+    """Return the tasks that must run from scratch when the user asks to rerun `chosen`, each with
+    the reason.
 
-    Their gangs and all steps after them are among these, but no cancelled task is.
+    This includes their gangs and all later pipeline steps, but not tasks that the user has
+    cancelled.
     """
     running: Running = {}
     renewed: set[str] = set()
     for name, group in assessment.groups.items():
-        tasks = [task for task in group.tasks if not _is_given_up(assessment.verdicts[task])]
+        tasks = [
+            task for task in group.tasks if not _is_cancelled_by_user(assessment.verdicts[task])
+        ]
         due: Running = {task: Along(name, "chosen") for task in tasks if task in chosen}
         for step in group.after:
             if step in renewed:
                 due = dict.fromkeys(tasks, Along(step, "after")) | due
         if due:
             renewed.add(name)
-        running |= _with_gang(due, name, group)
+        running |= _with_all_gang_members(due, name, group)
     return running
 
 
-def to_run(
-    assessment: Assessment,
+def tasks_to_run(
+    assessment: FreshnessAssessment,
     mode: Mode,
     under_way: Container[TaskKey] = (),
     rerun: Running | None = None,
@@ -264,38 +274,44 @@ def to_run(
 
     `under_way` has the tasks that an interrupted run had already started.  These just continue, so
     they cause no repeat of the tasks that depend on them.  The tasks in `rerun`, which comes from
-    `to_rerun`, run in any case.
+    `tasks_to_rerun`, run in any case.
     """
     groups, verdicts = assessment.groups, assessment.verdicts
     running: dict[str, Running] = {}
     renewed: set[str] = set()
     for name, group in groups.items():
-        tasks = [task for task in group.tasks if not _is_given_up(verdicts[task])]
-        due: Running = {task: None for task in tasks if is_due(verdicts[task], mode, groups)}
+        tasks = [task for task in group.tasks if not _is_cancelled_by_user(verdicts[task])]
+        due: Running = {
+            task: None for task in tasks if needs_run_for_own_sake(verdicts[task], mode, groups)
+        }
         if rerun:
             due |= {task: rerun[task] for task in tasks if task in rerun}
         steps = [step for step in group.after if step in renewed]
         for step in steps:
             due = dict.fromkeys(tasks, Along(step, "after")) | due
-        running[name] = _with_gang(due, name, group)
+        running[name] = _with_all_gang_members(due, name, group)
         may_differ = steps or group.is_matrix or not due.keys() <= assessment.reproducible.keys()
         if may_differ and any(task not in under_way for task in running[name]):
             renewed.add(name)
-    # This round repeats no later step, because outputs that are only made again may be identical.
+    # Also rerun a task if its outputs were deleted and a later step is about to need them.  Go
+    # backwards through the pipeline, because that rerun can need an earlier step's outputs in turn.
     needed: dict[str, Along] = {}
     for name, group in reversed(groups.items()):
         if name in needed:
             lacking = {task: needed[name] for task in group.tasks if _lacks_outputs(verdicts[task])}
-            running[name] = _with_gang(lacking | running[name], name, group)
+            # These reruns do not make other later steps rerun, since the outputs might be the same.
+            running[name] = _with_all_gang_members(lacking | running[name], name, group)
         if running[name]:
             needed |= dict.fromkeys(group.after, Along(name, "needed"))
     return {task: cause for tasks in running.values() for task, cause in tasks.items()}
 
 
-def presumptions(assessment: Assessment, mode: Mode) -> dict[str, Presumed]:
-    """Return, by group, the repeats of earlier steps that must give the same files as before.
+def expected_upstream_results(assessment: FreshnessAssessment, mode: Mode) -> dict[str, Presumed]:
+    """Return, for each group, the upstream jobs that will rerun but should produce the same files
+    as before.  Each job is paired with the id of that expected result.
 
-    If one does not, `--stale` runs the group in the same start.  Other modes keep stale results.
+    If the files turn out to differ, `--stale` reruns the group too.  Other modes keep stale
+    results, so the result is empty for them.
     """
     presumed: dict[str, dict[str, str]] = {}
     for name, group in assessment.groups.items():
@@ -303,26 +319,38 @@ def presumptions(assessment: Assessment, mode: Mode) -> dict[str, Presumed]:
         for step in group.after if mode is Mode.STALE else ():
             presumed[name] |= presumed[step]
             for task in assessment.groups[step].tasks:
-                node = task[1]  # The steps after a `matrix` are always repeated with it.
+                # `task[1]` is the node's name, or the row's values for a `matrix` task.  Skip
+                # `matrix` tasks, because rerunning one always reruns the later steps.
+                node = task[1]
                 if isinstance(node, str) and task in assessment.reproducible:
                     presumed[name][node] = assessment.reproducible[task]
     return {name: tuple(jobs.items()) for name, jobs in presumed.items() if jobs}
 
 
 def changes_since_checkpoint(made: MadeFrom) -> list[Change]:
-    """Return how a job's code, settings, data and earlier steps differ from its checkpoint's."""
+    """Return what changed in a job's code, settings, data and upstream results between the saving
+    of a checkpoint and the try that resumed from it.
+
+    `made` holds the hashes of both.
+    """
     hashed = {name: data for name, data in (made.inputs or {}).items() if STAMPED not in str(data)}
-    # Without the lists of files, the job's own writes in a `workdir` would pass for edits.
+    # Do not compare the `workdir` hash.  The job's own writes change that hash too, so a difference
+    # does not prove that the user has edited anything.
     now = replace(made, inputs=hashed, workdir=None)
-    # The command's digest includes the provider's defaults, so after a move it proves nothing.
+    # For a try that ran on another provider, do not compare the command's hash.  That hash includes
+    # the provider's default settings, so it can differ without any edit.
     others = {old.provider for old in made.checkpoint} - {made.provider, ""}
     elsewhere = dict.fromkeys(others, replace(now, command=None))
     after = made.after or {}
-    steps = {name: _Step(got, is_stale=False) for name, got in after.items() if got.results}
-    return _Present(now, steps, {}, {}, {}, elsewhere, (*after,)).changes_since(made.checkpoint)
+    steps = {
+        name: _UpstreamResults(got, is_stale=False) for name, got in after.items() if got.results
+    }
+    return _CurrentSources(now, steps, {}, {}, {}, elsewhere, (*after,)).changes_since(
+        made.checkpoint
+    )
 
 
-def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
+def _sort_by_dependencies(wanted: Mapping[str, WantedTasks]) -> dict[str, WantedTasks]:
     """Sort the groups so that dependencies come first, dropping dependencies outside `wanted`."""
     after = {
         name: tuple(step for step in group.after if step in wanted)
@@ -332,13 +360,16 @@ def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
     return {name: replace(wanted[name], after=after[name]) for name in order}
 
 
-def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
-    """Return whether a start in this mode runs a task for its own sake."""
+def needs_run_for_own_sake(verdict: Verdict, mode: Mode, groups: Mapping[str, WantedTasks]) -> bool:
+    """Return whether `up` in this mode must run a task because it is unfinished or stale.
+
+    A task may also have to run because other tasks do, which is not considered here.
+    """
     if isinstance(verdict, Cancelled) and is_stale(verdict):
         verdict = Stale(verdict.reasons)
     if not isinstance(verdict, Stale):
         return isinstance(verdict, NotDone)
-    if mode is Mode.STALE or DEALT_ANEW in verdict.reasons:
+    if mode is Mode.STALE or SHARDS_CHANGED in verdict.reasons:
         return True
     return any(
         type(reason) is AfterStep
@@ -348,25 +379,30 @@ def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
     )
 
 
-def _is_given_up(verdict: Verdict) -> bool:
+def _is_cancelled_by_user(verdict: Verdict) -> bool:
     return isinstance(verdict, Cancelled) and not verdict.is_pruned
 
 
-def _with_gang(tasks: Running, name: str, group: Wanted) -> Running:
+def _with_all_gang_members(tasks: Running, name: str, group: WantedTasks) -> Running:
+    """Return the `tasks` that must run, plus all other members if their group `name` is a gang.
+
+    If `tasks` is empty, so is the result.
+    """
     members = group.tasks if tasks and group.is_gang else ()
     return dict.fromkeys(members, Along(name, "gang")) | tasks
 
 
 def _lacks_outputs(verdict: Verdict) -> bool:
+    """Return whether the task's result is stale because its downloaded outputs are gone."""
     return isinstance(verdict, Stale) and _GONE in verdict.reasons
 
 
-class _Present(NamedTuple):
+class _CurrentSources(NamedTuple):
     """The code, data and upstream results that a group's jobs would use if they started now."""
 
     now: Fingerprints
-    steps: dict[str, _Step]
-    differences: Differences
+    steps: dict[str, _UpstreamResults]
+    differences: ChangedFilesLookup
     input_paths: dict[str, str]
     mixed: dict[str, str]
     """Identifies input data that changed while a job ran, and that the job may have written.
@@ -377,42 +413,53 @@ class _Present(NamedTuple):
     after: tuple[str, ...] = ()
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
     code_gaps: CodeGaps = CodeGaps()
-    tags: Mapping[str, Tag] = {}
+    tags: Mapping[str, ImageTag] = {}
 
-    def with_own_files(self, own: OwnFiles) -> "_Present":
-        """Return what one task would use, which has its own files among its inputs."""
+    def with_task_files(self, own: TaskFiles) -> "_CurrentSources":
+        """Return a copy for one task, whose inputs include the files that it gets from its
+        `matrix`.
+        """
 
-        def extended(now: Fingerprints) -> Fingerprints:
+        def add_own_files(now: Fingerprints) -> Fingerprints:
+            """Return the hashes `now`, with the hash of this task's files added as an input."""
             return replace(now, inputs=(now.inputs or {}) | {OWN_FILES: own.fingerprint})
 
         return self._replace(
-            now=extended(self.now),
-            elsewhere={provider: extended(now) for provider, now in self.elsewhere.items()},
+            now=add_own_files(self.now),
+            elsewhere={provider: add_own_files(now) for provider, now in self.elsewhere.items()},
             input_paths=self.input_paths | {OWN_FILES: own.name},
         )
 
-    def _now_for(self, old: Fingerprints) -> Fingerprints:
-        """Return what a job would get now on the provider of `old`, so that a move is no change."""
+    def _current_fingerprints(self, old: Fingerprints) -> Fingerprints:
+        """Return the hashes that the job would have if it started now on the same provider as the
+        try `old`.  Using that provider keeps a switch of providers from looking like an edit.
+        """
         if old.provider in self.elsewhere:
             return self.elsewhere[old.provider]
-        # The provider's table is gone.  If another entry has its old command, the job was hardly
-        # edited.  That is no proof, since a new setting of the job may equal that entry's default.
+        # The try's provider is no longer configured.  Fall back to another provider whose command
+        # hash has not changed since that try, which suggests that the job was not edited.
         for provider, command in old.other_commands.items():
             there = self.elsewhere.get(provider)
             if there and there.command == command:
                 settings = there.settings and replace(there.settings, pod_template=None)
+                # Mark the command as unknown, because the equal hashes are no proof.  They would
+                # miss an edit that sets a value which is already this provider's default.
                 return replace(there, command=None, settings=settings)
         return self.now
 
-    def compare(self, made: MadeFrom) -> Done | Stale:
-        """Compare a job's recorded code, data and earlier steps (`made`) with the present ones."""
-        reasons: list[Reason] = [*self._changes(made)]
-        of_steps = [*self._changed_steps(made)]
-        unknown = [*self._unknown(made)]
+    def decide_done_or_stale(self, made: MadeFrom) -> Done | Stale:
+        """Decide whether a job's result is stale, by comparing the hashes that it started with
+        (`made`) with the current code, settings, data and upstream results.
+        """
+        reasons: list[Reason] = [*self._changes_since_try(made)]
+        of_steps = [*self._changed_upstream_steps(made)]
+        unknown = [*self._uncomparable_parts(made)]
         older = self.changes_since(made.checkpoint)
         if changes := tuple(change for change in older if change not in (*reasons, *of_steps)):
             reasons.append(OldCheckpoint(changes))
-        if any(part not in unknown for old in made.checkpoint for part in self._unknown(old)):
+        if any(
+            part not in unknown for old in made.checkpoint for part in self._uncomparable_parts(old)
+        ):
             unknown.append("checkpoint")
         reasons += of_steps
         if reasons:
@@ -421,19 +468,26 @@ class _Present(NamedTuple):
             unknown.append("after")
         code_files: tuple[str, ...] = ()
         if "code" not in unknown:
-            code_files = self._unchecked_files(made)
+            code_files = self._possibly_edited_files(made)
             if code_files:
                 unknown.append("code_files")
             if self.code_gaps.lacks_git:
                 unknown.append("untracked")
-        files = self._difference(made.any_code, self.now.any_code) or FolderDiff()
-        return Done(tuple(unknown), files.added, (*self._rewritten(made),), code_files)
+        files = self._changed_files(made.code_hash, self.now.code_hash) or FolderDiff()
+        return Done(
+            tuple(unknown),
+            files.added,
+            (*self._inputs_changed_during_other_jobs(made),),
+            code_files,
+        )
 
-    def _unchecked_files(self, made: MadeFrom) -> tuple[str, ...]:
-        """Return the files of a `workdir` that may have been edited since any try of the job."""
+    def _possibly_edited_files(self, made: MadeFrom) -> tuple[str, ...]:
+        """Return the files in the job's `workdir` for which we cannot tell whether the user has
+        edited them since the job ran.
+        """
         paths = {*self.code_gaps.files}
         for old in (made, *made.checkpoint):
-            if files := self._difference(old.any_code, self.now.any_code):
+            if files := self._changed_files(old.code_hash, self.now.code_hash):
                 paths.update(files.unchecked)
         return tuple(sorted(paths))
 
@@ -441,36 +495,44 @@ class _Present(NamedTuple):
         """Return what has changed since any of these earlier tries of a job, without duplicates."""
         changes: list[Change] = []
         for old in tries:
-            changes += self._changes(old)
-            of_steps = self._changed_steps(old)
-            changes += (change for change in of_steps if change.why not in _OF_THE_PRESENT)
+            changes += self._changes_since_try(old)
+            of_steps = self._changed_upstream_steps(old)
+            changes += (change for change in of_steps if change.why not in _CURRENT_STATE_REASONS)
         return [*dict.fromkeys(changes)]
 
-    def _rewritten(self, made: Fingerprints) -> Iterator[InputChanged]:
+    def _inputs_changed_during_other_jobs(self, made: Fingerprints) -> Iterator[InputChanged]:
+        """Yield the inputs that changed while another job was running, and that this job then used
+        in their changed form.
+        """
         for name, data in (made.inputs or {}).items():
-            if (files := self._difference(self.mixed.get(data or ""), data)) is not None:
+            if (files := self._changed_files(self.mixed.get(data or ""), data)) is not None:
                 yield InputChanged(self.input_paths.get(name, name), files)
 
-    def _command_of(self, made: Fingerprints) -> str | None:
+    def _comparable_command_hash(self, made: Fingerprints) -> str | None:
         """Return the recorded hash of the command, or None if it cannot be compared.
 
-        A record that lacks `inputs` was rebuilt from a status, whose hash also covers the paths of
-        inputs and `.env` files.
+        A record without `inputs` was reconstructed from a saved status.  Its command hash also
+        covers the paths of inputs and `.env` files, so a mismatch need not mean an edit.
         """
         has_paths = made.inputs is None and (self.now.inputs or self.now.env_file)
         return None if has_paths and made.command != self.now.command else made.command
 
     def matches(self, job: JobRecord) -> bool:
-        """Return whether the job is known to have had the present code, data and earlier steps."""
-        verdict = self.compare(job.made_from_with_software)
+        """Return whether the job is known to have run with the current code, settings, data and
+        upstream results.
+        """
+        verdict = self.decide_done_or_stale(job.made_from_with_software)
         return isinstance(verdict, Done) and not verdict.unknown
 
-    def _changes(self, old: Fingerprints) -> Iterator[Change]:
-        now = self._now_for(old)
-        files = self._difference(old.any_code, now.any_code)
+    def _changes_since_try(self, old: Fingerprints) -> Iterator[Change]:
+        """Yield the changes to the code, command, image, settings and inputs since the
+        try `old`.
+        """
+        now = self._current_fingerprints(old)
+        files = self._changed_files(old.code_hash, now.code_hash)
         if files is not None and (files.changed or files.removed or files == FolderDiff()):
             yield CodeChanged(files)
-        if _differs(self._command_of(old), now.command):
+        if _are_known_and_differ(self._comparable_command_hash(old), now.command):
             before = old.settings or Settings()
             after = now.settings or Settings()
             yield CommandChanged(
@@ -479,17 +541,18 @@ class _Present(NamedTuple):
             )
         elif (tag := self.tags.get(old.provider)) and tag.is_current.get(old.software) is False:
             yield ImageChanged(tag.name)
-        if _differs(old.env_file, now.env_file):
+        if _are_known_and_differ(old.env_file, now.env_file):
             yield EnvFileChanged()
         if old.settings and now.settings and old.settings != now.settings:
             yield from _changed_settings(old.settings, now.settings)
-        # An input that was added or removed changes the command's digest.
+        # Report inputs whose content has changed.  Added and removed inputs need no check here,
+        # because they change the command's hash.
         for name, fingerprint in (now.inputs or {}).items():
-            files = self._difference(self._comparable(old, name, fingerprint), fingerprint)
+            files = self._changed_files(self._comparable_hash(old, name, fingerprint), fingerprint)
             if files is not None:
                 yield InputChanged(self.input_paths.get(name, name), files)
 
-    def _comparable(self, made: Fingerprints, name: str, new: str | None) -> str | None:
+    def _comparable_hash(self, made: Fingerprints, name: str, new: str | None) -> str | None:
         """Return the recorded hash of the input `name`, or None if comparing it with the present
         hash `new` would not tell whether the data has changed.
         """
@@ -498,7 +561,7 @@ class _Present(NamedTuple):
             return None
         return old
 
-    def _difference(self, old: str | None, new: str | None) -> FolderDiff | None:
+    def _changed_files(self, old: str | None, new: str | None) -> FolderDiff | None:
         """Return the files that changed between the hashes `old` and `new` of a job's code or data.
 
         The result is empty if the changed files are unknown.  It is None if nothing changed or a
@@ -509,26 +572,32 @@ class _Present(NamedTuple):
         files = self.differences.get((old, new))
         return None if files == FolderDiff() else files or FolderDiff()
 
-    def _unknown(self, old: Fingerprints) -> Iterator[Part]:
-        now = self._now_for(old)
-        if _is_unknown(old.any_code, now.any_code):
+    def _uncomparable_parts(self, old: Fingerprints) -> Iterator[Part]:
+        """Yield the parts of a job, such as "code" or "inputs", for which we cannot tell whether
+        they have changed since the try `old`.
+        """
+        now = self._current_fingerprints(old)
+        if _is_change_undecidable(old.code_hash, now.code_hash):
             yield "code"
-        if _is_unknown(self._command_of(old), now.command):
+        if _is_change_undecidable(self._comparable_command_hash(old), now.command):
             yield "command"
-        if _is_unknown(old.env_file, now.env_file):
+        if _is_change_undecidable(old.env_file, now.env_file):
             yield "env_file"
         if (tag := self.tags.get(old.provider)) and old.software not in tag.is_current:
             yield "image"
-        yield from _unknown_settings(old.settings or Settings(), now.settings or Settings())
+        yield from _uncomparable_settings(old.settings or Settings(), now.settings or Settings())
         if now.inputs is None:
             if old.inputs != {}:
                 yield "inputs"
         elif any(
-            None in (self._comparable(old, name, new), new) for name, new in now.inputs.items()
+            None in (self._comparable_hash(old, name, new), new) for name, new in now.inputs.items()
         ):
             yield "inputs"
 
-    def _changed_steps(self, old: Fingerprints) -> Iterator[AfterStep]:
+    def _changed_upstream_steps(self, old: Fingerprints) -> Iterator[AfterStep]:
+        """Yield a reason for each earlier pipeline step that makes the result of the try `old`
+        stale, for example because that step now has other results.
+        """
         after = old.after
         for name, step in self.steps.items():
             got = EarlierStep(step.gives.tasks) if after is None else after.get(name)
@@ -538,23 +607,25 @@ class _Present(NamedTuple):
                 yield AfterStep(name, "other_tasks")
             elif step.gives.results is None:
                 yield AfterStep(name, "not_done")
-            elif _differs(got.results, step.gives.results):
+            elif _are_known_and_differ(got.results, step.gives.results):
                 yield AfterStep(name, "other_results")
-            elif _is_other_table(got.table, step.gives.table):
+            elif _has_results_table_changed(got.table, step.gives.table):
                 yield AfterStep(name, "other_numbers")
             elif got.was_altered:
                 yield AfterStep(name, "altered")
             elif step.is_stale:
                 yield AfterStep(name, "stale")
-        if old.is_rebuilt:
-            return  # Its `after` may name all groups of its run.
+        if old.is_reconstructed:
+            # Do not report removed dependencies.  This record was reconstructed after the job ran,
+            # so its `after` may list every group of the run and not only the real dependencies.
+            return
         for name in after or ():
             if name not in self.after:
                 yield AfterStep(name, "dropped")
 
 
 class _RecordedJobs(NamedTuple):
-    """The jobs that a run has had so far, from which `assess` judges one group after another."""
+    """The stored records of a run's jobs, with methods that decide which results are stale."""
 
     last: Mapping[TaskKey, JobRecord]
     outputs: Mapping[str, Condition]
@@ -562,60 +633,75 @@ class _RecordedJobs(NamedTuple):
     successes: Mapping[TaskKey, Sequence[JobRecord]]
     """The successes of the tasks that others depend on, oldest first."""
 
-    def mixed_inputs(self) -> dict[str, str]:
-        """Return the inputs that changed while a job ran, in the form of `_Present.mixed`."""
+    def inputs_changed_during_jobs(self) -> dict[str, str]:
+        """Return the hashes of the input files and folders that changed while a job was running.
+
+        The job's record stores both hashes as "BEFORE+AFTER".  The result maps AFTER to that text.
+        """
         inputs = (job.made_from.inputs or {} for job in self.last.values())
         used = (data for of_job in inputs for data in of_job.values())
         return {data.partition(MIXED)[2]: data for data in used if data and MIXED in data}
 
-    def in_tables(self, groups: Iterable[Wanted]) -> set[str]:
-        """Return the names of the groups whose rows a job of `groups` has got in a table."""
+    def groups_in_results_files(self, groups: Iterable[WantedTasks]) -> set[str]:
+        """Return the names of the earlier pipeline steps whose table of results was given to a job
+        in `groups`, as its `results_file`.
+        """
         steps = (self.last.get(task) for group in groups if group.after for task in group.tasks)
         got = (job.made_from.after or {} for job in steps if job)
         return {name for after in got for name, step in after.items() if step.table}
 
-    def verdicts(self, group: Wanted, now: _Present) -> dict[TaskKey, Verdict]:
-        """Return the verdict on each task of the group.  One cancelled member cancels a gang."""
-        own = dict(_verdicts(group, self.last, self.outputs, now))
+    def verdicts(self, group: WantedTasks, now: _CurrentSources) -> dict[TaskKey, Verdict]:
+        """Return whether each task of the group is done, stale, not done or cancelled.
+
+        If one member of a gang is cancelled, all members count as cancelled.
+        """
+        own = dict(_task_verdicts(group, self.last, self.outputs, now))
         if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
             return dict.fromkeys(own, cancelled[0])
         return own
 
-    def reproducible(
-        self, group: Wanted, verdicts: Mapping[TaskKey, Verdict], now: _Present
+    def reproducible_tasks(
+        self, group: WantedTasks, verdicts: Mapping[TaskKey, Verdict], now: _CurrentSources
     ) -> dict[TaskKey, JobRecord]:
-        """Return the group's tasks whose repeat should give the same files, each with the success
-        that has given those files.
+        """Return the tasks that should produce the same files if they run again.  Each maps to the
+        record of the successful job that produced those files.
         """
         same: dict[TaskKey, JobRecord] = {}
         for task, verdict in verdicts.items():
-            successes = self._successes_if_due(task, verdict)
+            successes = self._successes_if_stale_or_not_done(task, verdict)
             if successes and _is_reproducible(successes, self.last.get(task), self.outputs, now):
                 same[task] = successes[-1]
-        if same and group.is_gang:  # The other members run again too.
+        # A gang runs again as a whole, so include its members that are done.
+        if same and group.is_gang:
             same |= {task: self.last[task] for task in verdicts if type(verdicts[task]) is Done}
         return same
 
-    def as_step(
+    def results_for_later_steps(
         self,
-        group: Wanted,
+        group: WantedTasks,
         verdicts: Mapping[TaskKey, Verdict],
         reproducible: dict[TaskKey, JobRecord],
         *,
         has_table: bool,
-    ) -> _Step:
-        """Return what the group gives to the groups that depend on it."""
+    ) -> _UpstreamResults:
+        """Summarise the group's tasks and results, for checking whether later pipeline steps are
+        stale.
+        """
         last = {task: self.last[task] for task in verdicts if task in self.last}
-        # What was made from a reproducible result still holds, even if its repeat was interrupted.
-        gives = earlier_step(group.tasks, last | reproducible)
+        # The `reproducible` tasks will run again, but are expected to write the same files.  Hash
+        # their earlier successes, so that an interrupted rerun does not make later steps stale.
+        gives = hash_earlier_step(group.tasks, last | reproducible)
         if has_table:
-            table = table_digest(group.tasks, last | reproducible, group.lifecycle)
+            table = results_table_digest(group.tasks, last | reproducible, group.lifecycle)
             gives = replace(gives, table=table)
         others = verdicts.keys() - reproducible.keys()
         has_stale = any(is_stale(verdicts[task]) for task in others)
-        return _Step(gives, has_stale, lacks_tasks=bool(group.new_files))
+        return _UpstreamResults(gives, has_stale, lacks_tasks=bool(group.new_files))
 
-    def _successes_if_due(self, task: TaskKey, verdict: Verdict) -> Sequence[JobRecord]:
+    def _successes_if_stale_or_not_done(
+        self, task: TaskKey, verdict: Verdict
+    ) -> Sequence[JobRecord]:
+        """Return the task's successful records, oldest first, if the task is stale or not done."""
         if isinstance(verdict, Stale):
             return [*self.successes.get(task, ()), self.last[task]]
         if isinstance(verdict, NotDone):
@@ -627,28 +713,29 @@ def _is_reproducible(
     successes: Sequence[JobRecord],
     latest: JobRecord | None,
     outputs: Mapping[str, Condition],
-    now: _Present,
+    now: _CurrentSources,
 ) -> bool:
-    """Return whether the last of a task's `successes` is stale, but a repeat should give its files.
+    """Return whether rerunning a task should produce the same files as the last of its `successes`.
 
-    That is so if its outputs were only removed, or if the present code and data have given the same
-    files before.  The task's `latest` try may have done that, and then failed.
+    That is so if its outputs were merely deleted, or if the current code and data have produced
+    those files before.  The task's `latest` try counts for this even if it failed afterwards.
     """
     last = successes[-1]
     condition = outputs.get(last.id)
-    if isinstance(now.compare(last.made_from_with_software), Done):
+    if isinstance(now.decide_done_or_stale(last.made_from_with_software), Done):
         remade = latest.result_id if latest and latest.outcome == "failed" else ""
         return condition in {"gone", "partial"} or remade == last.result_id != ""
     identical = (job for job in successes[:-1] if job.result_id == last.result_id != "")
     return condition != "edited" and any(map(now.matches, identical))
 
 
-def _verdicts(
-    group: Wanted,
+def _task_verdicts(
+    group: WantedTasks,
     records: Mapping[TaskKey, JobRecord],
     outputs: Mapping[str, Condition],
-    now: _Present,
+    now: _CurrentSources,
 ) -> Iterator[tuple[TaskKey, Verdict]]:
+    """Yield each task of the group with its state: done, stale, not done or cancelled."""
     own_files = dict(group.own_files)
     compared: MadeFrom | None = None
     verdict: Done | Stale = Done()
@@ -659,18 +746,21 @@ def _verdicts(
             continue
         made = record.made_from_with_software if now.tags else record.made_from
         if own := own_files.get(task):
-            verdict = now.with_own_files(own).compare(made)
-        elif made != compared:  # Neighbours in a sweep are mostly made from the same.
+            verdict = now.with_task_files(own).decide_done_or_stale(made)
+        elif made != compared:
+            # Compare again only if the hashes differ from the previous task's.  Adjacent tasks of a
+            # sweep usually have equal hashes, and can share the verdict.
             compared = made
-            verdict = now.compare(made)
+            verdict = now.decide_done_or_stale(made)
         reasons = verdict.reasons if isinstance(verdict, Stale) else ()
         if record.outcome == "cancelled":
-            yield task, Cancelled(reasons, is_pruned=record.pruned is not None)
+            is_pruned = record.pruned is not None and not record.pruned.cancelled
+            yield task, Cancelled(reasons, is_pruned=is_pruned)
         elif record.outcome != "succeeded":
             yield task, NotDone(reasons)
         elif (condition := outputs.get(record.id, "intact")) in _ALTERED:
             yield task, Stale((*reasons, _ALTERED[condition]))
-        elif lacking := _lacking(record, group.lifecycle):
+        elif lacking := _missing_required_outputs(record, group.lifecycle):
             yield task, Stale((*reasons, *map(OutputLacking, lacking)))
         elif condition == "unchecked" and isinstance(verdict, Done):
             yield task, replace(verdict, unknown=(*verdict.unknown, "outputs"))
@@ -678,8 +768,8 @@ def _verdicts(
             yield task, verdict
 
 
-def _lacking(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]:
-    """Return the outputs for whose lack the job would fail under the present settings."""
+def _missing_required_outputs(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]:
+    """Return the outputs that a successful job lacks, but that `require_outputs` now requires."""
     if lifecycle is None or not lifecycle.require_outputs:
         return ()
     if success.outputs and not (success.missing_outputs or success.unwritten_outputs):
@@ -688,45 +778,64 @@ def _lacking(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]
     settings = success.made_from.settings
     declared = settings.outputs if settings else None
     examined = replace(lifecycle, outputs=declared or ()).with_values(success.values).outputs
-    # The fetch has judged its own entries, and one glob says little about another.
+    # Find the paths that the user added to `outputs` after this job's files were fetched.
     added = [path for path in task.outputs if path not in examined]
 
-    def within(entries: tuple[str, ...]) -> tuple[str, ...]:
-        return (*entries, *(path for path in added if any(_covers(old, path) for old in entries)))
+    def with_added_outputs_inside(entries: tuple[str, ...]) -> tuple[str, ...]:
+        """Return these output paths, plus the newly declared outputs that lie inside them."""
+        return (
+            *entries,
+            *(path for path in added if any(_output_entry_covers(old, path) for old in entries)),
+        )
 
-    missing = within(success.missing_outputs)
-    unwritten = within(success.unwritten_outputs)
+    # An added path, such as `out/model.pt`, is missing if the record lists `out` as missing.
+    missing = with_added_outputs_inside(success.missing_outputs)
+    unwritten = with_added_outputs_inside(success.unwritten_outputs)
     if not success.outputs:
         if not (task.names_results or unwritten):
-            missing = task.outputs  # A record does not list a missing `summary`.
-        unwritten = task.outputs  # Older releases did not record that a folder was empty.
+            # The job's only output is its `summary` file, which was not fetched.  Set `missing`
+            # here, because `success.missing_outputs` never includes the summary.
+            missing = task.outputs
+        # Nothing was fetched, so treat all outputs as unwritten.  `success.unwritten_outputs` is
+        # not enough, because older releases did not list empty output folders there.
+        unwritten = task.outputs
     return task.lacking(missing, unwritten)
 
 
 def _changed_settings(old: Settings, new: Settings) -> Iterator[Change]:
+    """Yield the changes that make a result stale although the command is the same, such as a
+    different `count` or a new entry in `outputs`.
+    """
     for key in ("count", "together", "shell", "shards"):
         if getattr(old, key) != getattr(new, key):
             yield SettingChanged(key)
-    if _differs(old.pod_template, new.pod_template):
+    if _are_known_and_differ(old.pod_template, new.pod_template):
         yield SettingChanged("pod_template")
     for name, digest in new.env.items():
-        if _differs(old.env.get(name), digest):
+        if _are_known_and_differ(old.env.get(name), digest):
             yield SettingChanged(f"${name}")
     for path in new.outputs or ():
-        if old.outputs is not None and not any(_covers(entry, path) for entry in old.outputs):
+        if old.outputs is not None and not any(
+            _output_entry_covers(entry, path) for entry in old.outputs
+        ):
             yield OutputAdded(path)
 
 
-def _covers(entry: str, path: str) -> bool:
+def _output_entry_covers(entry: str, path: str) -> bool:
     """Return whether fetching this entry of `outputs` also fetches the entry `path`."""
-    outer, inner = ([*filter(None, tidy_name(text).split("/"))] for text in (entry, path))
+    outer, inner = (
+        [*filter(None, normalize_input_name(text).split("/"))] for text in (entry, path)
+    )
     return len(outer) <= len(inner) and all(
         name == glob or fnmatchcase(name, glob) for glob, name in zip(outer, inner, strict=False)
     )
 
 
-def _unknown_settings(old: Settings, new: Settings) -> Iterator[Part]:
-    if any(_is_unknown(old.env.get(name), digest) for name, digest in new.env.items()):
+def _uncomparable_settings(old: Settings, new: Settings) -> Iterator[Part]:
+    """Yield the settings, such as "env" or "mounts", for which we cannot tell whether they have
+    changed since the job ran.
+    """
+    if any(_is_change_undecidable(old.env.get(name), digest) for name, digest in new.env.items()):
         yield "env"
     if old.has_mounts or new.has_mounts:
         yield "mounts"
@@ -738,17 +847,21 @@ def _changed_keys(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     return sorted(key for key in old if old[key] != new[key])
 
 
-def _is_other_table(old: TableDigest | None, new: TableDigest | None) -> bool:
+def _has_results_table_changed(old: TableDigest | None, new: TableDigest | None) -> bool:
+    """Return whether the table of an earlier pipeline step's results is known to have changed,
+    given its old and new hashes.
+    """
     if old is None or new is None:
         return False
-    return old.rows != new.rows or _differs(old.keys, new.keys)
+    return old.rows != new.rows or _are_known_and_differ(old.keys, new.keys)
 
 
-def _differs(old: str | None, new: str | None) -> bool:
+def _are_known_and_differ(old: str | None, new: str | None) -> bool:
+    """Return whether two hashes differ.  Return False if either is unknown (None)."""
     return None not in (old, new) and old != new
 
 
-def _is_unknown(old: str | None, new: str | None) -> bool:
+def _is_change_undecidable(old: str | None, new: str | None) -> bool:
     """Return whether a missing hash (None) makes it impossible to tell if a job's input changed.
 
     The result is False if either hash is "", which means that the job has no such input.

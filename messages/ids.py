@@ -46,7 +46,7 @@ class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
         return f"run {self.run_id}, node {self.node}, attempt {self.attempt}"
 
 
-def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
+def duplicate_machine_node_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
     """Return a made-up node id, `NODE~ATTEMPT`, for tracking a duplicate machine until it is
     destroyed.
 
@@ -55,7 +55,7 @@ def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
     return LogicalNodeId(f"{node}~{attempt}")
 
 
-def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
+def attempt_identity(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
     """Build the identity (run, node and attempt number) that names a machine in calls to a
     provider.
 
@@ -73,13 +73,17 @@ ENTRY_POOL = f"{POOL}@"
 """What joins the names of a job and of a listed provider, to name the job's pool there."""
 
 
-def pool_of(group: str, entry: str = "") -> NodeGroupId:
+def pool_group_id(group: str, entry: str = "") -> NodeGroupId:
     """Return the name of the internal group that owns the machines on which the tasks of `group`
-    run one after another.  A job that lists providers has one for each `entry`.
+    run one after another.
+
+    A job with a list of providers has such a group for each provider, whose name is `entry`.
     """
     return NodeGroupId(group + ENTRY_POOL + entry if entry else group + POOL)
 
 
 def is_pool_name(group: str) -> bool:
-    """Return whether the name has the form that `pool_of` gives."""
+    """Return whether this is the name of a pool: the internal group that owns the machines of a job
+    with `reuse`.
+    """
     return group.endswith(POOL) or ENTRY_POOL in group

@@ -4,16 +4,16 @@ A *life* is one numbered start of a command on a node's machine.  Only nodes wit
 lives.  Other nodes run one command on each machine.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from hashlib import sha256
 from typing import Literal
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
-from cluster_reconciler.messages.matrix import MatrixFiles, Row, Rows, filled
-from cluster_reconciler.messages.row_files import values_on_node
+from cluster_reconciler.messages.matrix import MatrixFiles, Row, Rows, substitute_variables
+from cluster_reconciler.messages.row_files import row_with_node_paths
 
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
@@ -42,7 +42,7 @@ GANG_MAX = 2_000
 variable of 128 KiB.
 """
 
-_AS_TEXT = str.maketrans({wildcard: f"[{wildcard}]" for wildcard in "*?["})
+_ESCAPE_WILDCARDS = str.maketrans({wildcard: f"[{wildcard}]" for wildcard in "*?["})
 
 RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
@@ -51,26 +51,59 @@ WRITTEN = "written"
 WRITTEN_OPTION = 'require_outputs = "written"'
 """The name of that setting in a provider's `boot_options`."""
 
+TRIALS_MIN = 3
+"""How many trials must have reached a rung before any is pruned there."""
+TrainingStep = float | int
+"""A point in a training, in steps or epochs.  A whole number is an integer, also in JSON."""
+STEP_TOLERANCE = 1e-5
+"""How far a reported step may fall short through rounding.  TensorBoard has 0.69999999 for 0.7."""
+
+
+def normalize_training_step(number: float) -> TrainingStep:
+    """Return a training step as an integer if it is whole, such as 100 for 100.0."""
+    return int(number) if isinstance(number, float) and number.is_integer() else number
+
 
 class Prune(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """Says by which number a sweep's poor trials are stopped.  Give `minimize` or `maximize`."""
+    """Says by which metric a sweep's poor trials are stopped.  Give `minimize` or `maximize`."""
 
-    after: int
+    after: float
     """The step of the first rung.  Each further rung is at twice the step of the one before."""
     minimize: str = ""
     maximize: str = ""
+    within: tuple[str, ...] = ()
+    """The variables of the matrix on which trials must agree to be compared."""
+    step: str = ""
+    """The pattern or column that counts the training steps, if the user has chosen one."""
+    last_step: float | None = None
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "after", normalize_training_step(self.after))
+        if self.last_step is not None:
+            force_setattr(self, "last_step", normalize_training_step(self.last_step))
+
+    def comparison_group_values(self, row: Mapping[str, str]) -> tuple[str | None, ...]:
+        """Return the values that another trial must share with this `row` to be compared with it
+        for pruning.  The setting `within` names those matrix variables.
+        """
+        return tuple(map(row.get, self.within))
+
+    @property
+    def step_name(self) -> str:
+        """Return the name under which a trial reports its training step, by default "step"."""
+        return self.step or "step"
 
     @property
     def number(self) -> str:
-        """Return the name of the number, as `results` shows it."""
+        """Return the name of the metric by which trials are compared for pruning."""
         return self.minimize or self.maximize
 
 
-class Pruned(Struct, frozen=True, gc=False):
+class Pruned(Struct, frozen=True, gc=False, omit_defaults=True):
     """Says why a trial was pruned."""
 
     number: str
-    step: int
+    step: TrainingStep
     """The step of the rung at which the trial was compared."""
     value: float | None
     """The trial's best value up to that rung, or None if it was NaN or infinite there."""
@@ -78,17 +111,20 @@ class Pruned(Struct, frozen=True, gc=False):
     """One more than the number of trials that were strictly better."""
     among: int
     """How many trials had reached the rung, including this one."""
+    cancelled: bool = False
+    """Whether the user has cancelled the trial since, so that no edit repeats it."""
 
     @property
     def text(self) -> str:
-        """Return the whole cause for people."""
+        """Return the message for the user, such as "pruned at step 100: loss 0.5, rank 3 of 4"."""
         return f"pruned {self.details}"
 
     @property
     def details(self) -> str:
-        """Return the comparison for people, such as "at step 100: loss 0.5, rank 3 of 4"."""
+        """Describe how the trial ranked, such as "at step 100: loss 0.5, rank 3 of 4"."""
         value = "not finite" if self.value is None else f"{self.value:.6g}"
-        return f"at step {self.step}: {self.number} {value}, rank {self.rank} of {self.among}"
+        text = f"at step {self.step}: {self.number} {value}, rank {self.rank} of {self.among}"
+        return f"{text}, then cancelled" if self.cancelled else text
 
 
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -172,7 +208,9 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def environment_digest(self) -> str:
-        """Return a digest of `requirements` and `install`, or "" if the node has neither."""
+        """Return a hash of the settings for the node's Python packages (`requirements` and
+        `install`), or "" if it has neither.
+        """
         if not self.install:
             return self.requirements_digest
         text = ascii((self.requirements_digest, *self.install))
@@ -182,13 +220,16 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     def setup_line(self) -> str:
         """Return the command line of the node's setup, or "" if it has none.
 
-        A node with an environment always has a setup, because that is built then.
+        A node with `requirements` or `install` gets at least `true`, because its Python environment
+        is built during the setup.
         """
         return self.setup or ("true" if self.environment_digest else "")
 
     @property
     def setup_key(self) -> str:
-        """Return a text that changes whenever a machine must repeat its setup, or "" for none."""
+        """Return a text that identifies the `setup` command and the Python packages, or "" if there
+        are none.  A machine repeats its setup when this text changes.
+        """
         return "\n".join(filter(None, (self.setup_line, self.environment_digest)))
 
     @property
@@ -198,7 +239,9 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def time_to_install(self) -> timedelta:
-        """Return how long a command may have to wait while its edited code is installed."""
+        """Return the time allowed for reinstalling the packages in `install` before a command
+        starts, or zero if there are none.
+        """
         return self.time_to_set_up if self.install else timedelta(0)
 
     @property
@@ -254,17 +297,25 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def signs_of_life(self) -> tuple[str, ...]:
-        """Return the entries of `outputs` whose changes renew `silence_limit`."""
+        """Return the paths of the files whose changes show that a job is not hanging.
+
+        These are its `summary` and checkpoints.  A change counts as activity for the
+        `silence_limit` timeout.
+        """
         return tuple(filter(None, (self.summary, *self.checkpoints)))
 
     @property
     def required_outputs(self) -> tuple[str, ...]:
-        """Return the entries of `outputs` that `require_outputs` looks at."""
+        """Return the output paths that are checked if `require_outputs` is set: the job's main
+        results, or all `outputs` if there are no main results.
+        """
         return self.main_outputs or self.outputs
 
     @property
     def requires_written(self) -> bool:
-        """Return whether only files that a try has written count as outputs."""
+        """Return whether a job must write its required outputs itself, so that files that were
+        already there do not count.
+        """
         return self.require_outputs == WRITTEN
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
@@ -272,14 +323,15 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
         The table of results already reports a missing summary.
         """
-        spellings = self.summary, self.summary.translate(_AS_TEXT)
+        spellings = self.summary, self.summary.translate(_ESCAPE_WILDCARDS)
         return tuple(path for path in missing if path not in spellings)
 
     def lacking(self, missing: tuple[str, ...], unwritten: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Return those of the `missing` entries of `outputs` that `require_outputs` insists on.
+        """Return those `missing` outputs that make a job fail if `require_outputs` is set.
 
-        A glob may match nothing, as long as another of the main outputs exists.  With "written",
-        the `unwritten` entries count as missing.
+        A glob may match nothing, as long as another required output exists.  `unwritten` are
+        outputs that the job did not write itself, which count as missing if the setting is
+        "written".
         """
         if self.requires_written:
             missing += unwritten
@@ -287,19 +339,21 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         absent = tuple(path for path in required if path in missing)
         if absent == required:
             return absent
-        return tuple(path for path in absent if _is_plain_name(path))
+        return tuple(path for path in absent if _is_literal_path(path))
 
     def with_values(self, row: Row) -> "Lifecycle":
         """Return the settings of one task, with its matrix values filled into the paths."""
         if not row or "$" not in "".join(self.outputs):
             return self
-        row = values_on_node(row, self.row_files)
-        escaped = {name: value.translate(_AS_TEXT) for name, value in row.items()}
+        row = row_with_node_paths(row, self.row_files)
+        escaped = {name: value.translate(_ESCAPE_WILDCARDS) for name, value in row.items()}
         return replace(
             self,
-            outputs=tuple(dict.fromkeys(filled_path(path, escaped) for path in self.outputs)),
-            checkpoints=tuple(filled_path(path, escaped) for path in self.checkpoints),
-            summary=filled_summary(self.summary, row),
+            outputs=tuple(
+                dict.fromkeys(path_with_row_values(path, escaped) for path in self.outputs)
+            ),
+            checkpoints=tuple(path_with_row_values(path, escaped) for path in self.checkpoints),
+            summary=summary_path_with_row_values(self.summary, row),
         )
 
     def outputs_of_all(self, rows: Rows) -> tuple[str, ...]:
@@ -337,20 +391,23 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         )
 
 
-def folder_name(node: str) -> str:
+def output_folder_name(node: str) -> str:
     """Return the name of a node's folder in `outputs_to`, with unsafe characters escaped."""
     return node.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
 
 
 def folder_and_extras(entry: str) -> tuple[str, list[str]]:
-    """Split an entry of `install`, such as ".[train, test]"."""
+    """Split a local package in `install` into its folder and its pip extras.
+
+    For example, ".[train, test]" gives `(".", ["train", "test"])`.
+    """
     if not (entry.endswith("]") and "[" in entry):
         return entry, []
     folder, _, extras = entry.removesuffix("]").rpartition("[")
     return folder.rstrip(), extras.replace(",", " ").split()
 
 
-def why_no_output(path: str) -> str | None:
+def why_invalid_output(path: str) -> str | None:
     """Return why the path is not a valid entry of `outputs`, or None if it is valid."""
     if not path.strip() or "\0" in path:
         return "it is empty or has a NUL character"
@@ -359,13 +416,13 @@ def why_no_output(path: str) -> str | None:
     return None
 
 
-def filled_path(path: str, row: Row) -> str:
+def path_with_row_values(path: str, row: Row) -> str:
     """Replace each `$name` in `path` with the task's parameter `row[name]`.
 
     Return `path` unchanged if the result would point outside the task's working folder.
     """
-    result = filled(path, row)
-    return path if why_no_output(result) else result
+    result = substitute_variables(path, row)
+    return path if why_invalid_output(result) else result
 
 
 def has_wildcard(path: str) -> bool:
@@ -373,22 +430,27 @@ def has_wildcard(path: str) -> bool:
     return "*" in path or "?" in path or "[" in path
 
 
-def _is_plain_name(path: str) -> bool:
-    """Return whether the path has no wildcard, apart from the escaped ones of a task's values."""
-    for escaped in _AS_TEXT.values():
+def _is_literal_path(path: str) -> bool:
+    """Return whether the path has no wildcard.  An escaped one, such as `[*]`, does not count."""
+    for escaped in _ESCAPE_WILDCARDS.values():
         path = path.replace(escaped, "")
     return not has_wildcard(path)
 
 
-def filled_summary(summary: str, row: Row) -> str:
-    """Fill a task's values into `summary`.  In a glob, each value matches only itself."""
+def summary_path_with_row_values(summary: str, row: Row) -> str:
+    """Replace each `$name` in the path of a task's metrics file, `summary`, with `row[name]`.
+
+    If the path is a glob, wildcards in the values are escaped.
+    """
     if has_wildcard(summary):
-        row = {name: value.translate(_AS_TEXT) for name, value in row.items()}
-    return filled_path(summary, row)
+        row = {name: value.translate(_ESCAPE_WILDCARDS) for name, value in row.items()}
+    return path_with_row_values(summary, row)
 
 
-def may_name_events(summary: str) -> bool:
-    """Return whether `summary` may stand for TensorBoard's event files, or a folder of them."""
+def may_be_tensorboard_path(summary: str) -> bool:
+    """Guess from its name whether a job's metrics path, `summary`, means TensorBoard's event files
+    or a folder of them.
+    """
     name = summary.rpartition("/")[2]
     _, dot, suffix = name.rpartition(".")
     return bool(summary) and (
@@ -396,24 +458,24 @@ def may_name_events(summary: str) -> bool:
     )
 
 
-def tidy_name(name: str) -> str:
+def normalize_input_name(name: str) -> str:
     """Normalise the name of an input: "./data/" becomes "data"."""
     parts = [part for part in name.split("/") if part not in {"", "."}]
     return "/" * name.startswith("/") + "/".join(parts)
 
 
-def why_no_input(name: str, others: Iterable[str]) -> str | None:
+def why_invalid_input(name: str, others: Iterable[str]) -> str | None:
     """Return why an input file or folder cannot be placed at the path `name` on a node, or None if
     it can.
 
     `others` are the other inputs' paths.  No input may lie inside another.
     """
-    if not tidy_name(name):
+    if not normalize_input_name(name):
         return "an input cannot be the working folder itself"
-    if why := why_no_output(name):
+    if why := why_invalid_output(name):
         return why
-    if name != tidy_name(name):
-        return f"write it as {tidy_name(name)!r}"
+    if name != normalize_input_name(name):
+        return f"write it as {normalize_input_name(name)!r}"
     if any(len(part.encode(errors="replace")) > 255 for part in name.split("/")):
         return "it is longer than the name of a file can be"
     for other in others:
@@ -422,8 +484,11 @@ def why_no_input(name: str, others: Iterable[str]) -> str | None:
     return None
 
 
-def why_no_scalar(name: str, pattern: str) -> str | None:
-    """Return why this is not a valid entry of `scalars`, or None if it is valid."""
+def why_invalid_metric_pattern(name: str, pattern: str) -> str | None:
+    """Return why a pattern that reads a metric from a job's log is invalid, or None if it is valid.
+
+    `name` and `pattern` are one entry of `scalars`, such as `loss = "loss {}"`.
+    """
     if not (name.strip() and name.isprintable()):
         return "its name is empty or not printable"
     if pattern.count("{}") != 1:
@@ -433,7 +498,10 @@ def why_no_scalar(name: str, pattern: str) -> str | None:
     return None
 
 
-def _faults_of_environment(lifecycle: Lifecycle) -> Iterator[str]:
+def _package_setting_errors(lifecycle: Lifecycle) -> Iterator[str]:
+    """Yield an error message for each invalid setting for the node's Python packages, in
+    `requirements` or `install`.
+    """
     if bool(lifecycle.requirements) != bool(lifecycle.requirements_digest):
         yield "requirements needs the digest of its files; give the key to Group, which reads them"
     for entry in lifecycle.install:
@@ -441,7 +509,7 @@ def _faults_of_environment(lifecycle: Lifecycle) -> Iterator[str]:
             yield f"install cannot have {entry!r}; give a folder of the copy, such as '.'"
 
 
-def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
+def lifecycle_setting_errors(lifecycle: Lifecycle) -> Iterator[str]:
     """Yield an error message for each invalid setting for a node's setup, retries, inputs or
     outputs.
 
@@ -451,9 +519,9 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
         yield f"retries must be at least 0, found {lifecycle.retries}"
     if "\0" in lifecycle.setup:
         yield "setup has a NUL character; remove it"
-    yield from _faults_of_environment(lifecycle)
+    yield from _package_setting_errors(lifecycle)
     for path in lifecycle.outputs:
-        if why := why_no_output(path):
+        if why := why_invalid_output(path):
             yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"
     if lifecycle.outputs and not lifecycle.outputs_to.startswith("/"):
         yield f"outputs need an absolute path in outputs_to, found {lifecycle.outputs_to!r}"
@@ -462,12 +530,15 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
             yield f"the checkpoint {path!r} is not in outputs; add it there too"
     if lifecycle.summary and lifecycle.summary not in lifecycle.outputs:
         yield f"the summary {lifecycle.summary!r} is not in outputs; add it there too"
-    whys = ((name, why_no_scalar(name, pattern)) for name, pattern in lifecycle.scalars.items())
+    whys = (
+        (name, why_invalid_metric_pattern(name, pattern))
+        for name, pattern in lifecycle.scalars.items()
+    )
     yield from (f"the entry {name!r} of scalars is invalid: {why}" for name, why in whys if why)
     inputs = [*lifecycle.inputs.items(), *lifecycle.task_inputs.items()]
     for index, (name, source) in enumerate(inputs):
         others = sorted(other for at, (other, _) in enumerate(inputs) if at != index)
-        if why := why_no_input(name, others):
+        if why := why_invalid_input(name, others):
             yield f"inputs cannot have the name {name!r}: {why}"
         if not source.startswith("/") or "\0" in source:
             yield f"the input {name!r} needs an absolute path, found {source!r}"

@@ -95,7 +95,9 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Copy(Struct, frozen=True, gc=False, omit_defaults=True):
-    """A local folder with a job's checkpoints: a periodic copy, or fetched outputs."""
+    """A folder on the reconciler's computer that holds a job's checkpoints.  They were either
+    copied while the job ran, or fetched with its outputs.
+    """
 
     folder: str
     at: datetime | None = None
@@ -145,13 +147,15 @@ class Software(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     image_id: str = ""
 
     @property
-    def has_environment(self) -> bool:
-        """Return whether the packages are known, even if there are none."""
+    def has_python_environment(self) -> bool:
+        """Return whether the Python version or the installed packages were recorded."""
         return bool(self.python or self.packages)
 
     @property
     def digest(self) -> str:
-        """Return the name under which the records keep this value.  It must stay the same."""
+        """Return a hash of these software versions.  Stored records refer to it, so its computation
+        must not change.
+        """
         parts = self.python, sorted(self.packages.items()), sorted(self.requested), self.image_id
         return sha256(ascii(parts).encode()).hexdigest()[:16]
 
@@ -294,10 +298,18 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     """
     unwritten: tuple[str, ...] | UnsetType = UNSET
     """The required entries of `outputs` that exist, but hold no file that a try has written."""
+    has_only_folders: bool | UnsetType = UNSET
+    """Says that nothing but empty folders has displaced `earlier`.
+
+    Up to version 0.8.0 it is never set, so those traces replay without the rule that reads it.
+    """
 
     @property
     def integrity(self) -> Integrity:
-        """Return the state that `is_cut`, `may_be_whole` and `has_new_save` stand for."""
+        """Classify the downloaded checkpoints as complete, partly written, or uncertain.
+
+        This combines the fields `is_cut`, `may_be_whole` and `has_new_save`.
+        """
         is_doubted = self.may_be_whole is True
         if self.is_cut is True:
             return Integrity.DOUBTED if is_doubted else Integrity.TORN
@@ -309,7 +321,9 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
 
     @property
     def shows_progress(self) -> bool:
-        """Return whether the command has saved since it last started, completely or not."""
+        """Return whether the command has written a checkpoint, complete or not, since it last
+        started.
+        """
         return self.integrity.was_found_whole or self.has_new_save is True
 
 

@@ -26,7 +26,9 @@ _RESERVED = "CLUSTER_RECONCILER_"
 
 
 class MatrixFiles(Struct, frozen=True, gc=False, omit_defaults=True):
-    """Says which files each task of a `matrix` gets for itself alone."""
+    """The settings of a sweep over input files: a glob pattern, and how its matches are divided
+    among the tasks.
+    """
 
     variable: str
     """The variable whose value is the path of the task's file, or the number of its shard."""
@@ -37,21 +39,26 @@ class MatrixFiles(Struct, frozen=True, gc=False, omit_defaults=True):
     """How many tasks share the files.  With 0, each file has a task."""
 
     def value_of(self, path: str) -> str:
-        """Return the variable's value in the tasks that get this file.
+        """Return the matrix value of the tasks that get this file: its path, or its shard's number.
 
-        A shard depends on nothing but the path, so that a new file moves no other.
+        A shard is a batch of files for one task.  It is chosen by a hash of the path alone, so
+        adding a file moves no other file to another shard.
         """
         if not self.shards:
             return path
         return str(crc32(path.encode(errors="surrogateescape")) % self.shards)
 
     def of_one_task(self) -> "MatrixFiles":
-        """Return a copy without what does not affect a task.  Only a shard needs the pattern."""
+        """Return a copy with only the settings that affect a single task.
+
+        If each file has its own task (no `shards`), the task's row names its file, so the glob
+        pattern is dropped.
+        """
         return self if self.shards else replace(self, pattern="")
 
 
-def why_no_files(files: MatrixFiles, rows: Rows) -> str | None:
-    """Return why these rows cannot get their files as `files` says, or None if they can."""
+def why_invalid_matrix_files(files: MatrixFiles, rows: Rows) -> str | None:
+    """Return why a matrix's `files` setting is invalid for these rows, or None if it is valid."""
     if not files.folder.startswith("/") or "\0" in files.folder:
         return "matrix_files needs an absolute folder"
     if not 0 <= files.shards <= SHARDS_MAX:
@@ -60,51 +67,66 @@ def why_no_files(files: MatrixFiles, rows: Rows) -> str | None:
         return f"matrix_files needs a value of {files.variable} in each row of matrix"
     for path in (files.pattern, *(row[files.variable] for row in rows)):
         if "\0" in path or not {"", ".", ".."}.isdisjoint(path.split("/")):
-            return f"{path!r} is no plain path inside the folder of matrix_files"
+            return f"{path!r} is not a plain path inside the folder of matrix_files"
     return None
 
 
-def identity_of(row: Mapping[str, str]) -> tuple[str, ...]:
+def row_identity(row: Mapping[str, str]) -> tuple[str, ...]:
     """Return a hashable key for one task's parameters, ignoring their order."""
-    return tuple(chain.from_iterable(sorted(row.items())))  # A frozenset is four times as large.
+    # Use a flat tuple, because a frozenset takes four times the memory.
+    return tuple(chain.from_iterable(sorted(row.items())))
 
 
-def rows_from(given: Iterable[Mapping[str, str | float]]) -> Rows:
-    """Copy a program's rows, writing their values as a shape file would.  Raises ValueError."""
+def normalize_rows(given: Iterable[Mapping[str, str | float]]) -> Rows:
+    """Convert matrix rows from a Python program to rows of strings, such as "true" for True.
 
-    def text(value: object) -> str:
+    Raises ValueError.
+    """
+
+    def value_as_text(value: object) -> str:
         if not isinstance(value, str | int | float):
-            raise ValueError(f"a row holds only texts and numbers, found {type(value).__name__}")
-        # A lone surrogate could not be stored, and makes `encode` raise a ValueError.
+            raise ValueError(
+                "each value in a matrix row must be a string or a number, found "
+                f"{type(value).__name__}"
+            )
+        # Encode and decode the text only to validate it.  Invalid Unicode, such as a lone
+        # surrogate, then raises ValueError here, instead of when the row is saved.
         return str(value).lower() if isinstance(value, bool) else str(value).encode().decode()
 
     rows = [*given]
     if not all(isinstance(row, Mapping) for row in rows):
-        raise ValueError('expected a list of rows, such as [{"lr": 0.1}]')
-    return tuple({text(name): text(value) for name, value in row.items()} for row in rows)
+        raise ValueError('the rows of a matrix must be a list of dicts, such as [{"lr": 0.1}]')
+    return tuple(
+        {value_as_text(name): value_as_text(value) for name, value in row.items()} for row in rows
+    )
 
 
-def extended(known: Rows, rows: Rows) -> Rows:
+def with_new_rows(known: Rows, rows: Rows) -> Rows:
     """Return a sweep's `known` parameter combinations, followed by the new ones in `rows`."""
-    if not known or known == rows:  # This is usual, and much quicker for a long table.
+    # Return early if there is nothing to merge, because the code below is slow for a large sweep.
+    if not known or known == rows:
         return tuple(known or rows)
-    seen = {identity_of(known[index]) for index in _candidates(known, rows)}
-    return (*known, *(row for row in rows if identity_of(row) not in seen))
+    seen = {row_identity(known[index]) for index in _candidate_row_indexes(known, rows)}
+    return (*known, *(row for row in rows if row_identity(row) not in seen))
 
 
-def indexes_in(known: Rows, rows: Rows) -> list[int]:
+def row_indexes(known: Rows, rows: Rows) -> list[int]:
     """Return the indexes that `rows` have in `known`, in ascending order."""
     if known == rows:
         return [*range(len(known))]
-    wanted = set(map(identity_of, rows))
-    return [index for index in _candidates(known, rows) if identity_of(known[index]) in wanted]
+    wanted = set(map(row_identity, rows))
+    return [
+        index
+        for index in _candidate_row_indexes(known, rows)
+        if row_identity(known[index]) in wanted
+    ]
 
 
-def _candidates(known: Rows, rows: Rows) -> Iterable[int]:
+def _candidate_row_indexes(known: Rows, rows: Rows) -> Iterable[int]:
     """Return the indexes of the `known` rows that may be among `rows`, in ascending order.
 
-    After many replacements most known rows are former ones.  A value that none of `rows` has rules
-    such a row out, much faster than its identity would.
+    This is a fast prefilter for a sweep with many removed rows.  It drops each known row that has a
+    value which occurs nowhere in `rows`.
     """
     if len(known) <= 2 * len(rows):
         return range(len(known))
@@ -117,7 +139,7 @@ def variables_in(text: str) -> list[str]:
     return [bare or braced for bare, braced in _VARIABLE.findall(text)]
 
 
-def filled(text: str, row: Mapping[str, str]) -> str:
+def substitute_variables(text: str, row: Mapping[str, str]) -> str:
     """Replace each `$name` and `${name}` in `text` with `row[name]`.  Unknown names stay as
     written.
     """
@@ -130,7 +152,7 @@ def row_text(row: Mapping[str, str]) -> str:
     return " ".join(f"{name}={text}" for name, text in zip(row, texts, strict=True))
 
 
-def why_no_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str] | None:
+def why_invalid_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str] | None:
     """Validate a group's `matrix`, in which each row holds the variables of one task.
 
     Return `(problem, how to fix it)` for the first problem, or None if there is none.  `env` has
@@ -149,7 +171,7 @@ def why_no_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str
             return "a row of matrix has no values", "give it one, or remove it"
         if any("\0" in value for value in row.values()):
             return "a value of matrix has a NUL character", "remove that"
-        if (identity := identity_of(row)) in seen:
+        if (identity := row_identity(row)) in seen:
             return f"matrix has {row_text(row)} twice", "remove one, or add a value such as a seed"
         seen.add(identity)
     return None

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from msgspec import Struct
 
-from cluster_reconciler.messages.boot import expected_time
+from cluster_reconciler.messages.boot import duration_hint_if_invalid
 
 DOLLARS_MAX = 1_000_000_000
 
@@ -91,7 +91,8 @@ class Spend(Struct, frozen=True, gc=False):
     Free work goes on unless `is_spent` is set too.
     """
 
-    def __hash__(self) -> int:  # The generated one would fail on the dict.
+    # Define the hash explicitly, because msgspec's default would fail on the dict `by_provider`.
+    def __hash__(self) -> int:
         return self.machines
 
 
@@ -106,29 +107,31 @@ def dollars(amount: float) -> str:
     return f"${whole}.{part:0<2}"
 
 
-def as_price(value: str | float | None) -> float:
+def parse_price_or_zero(value: str | float | None) -> float:
     """Parse a price that a provider has reported.  Return 0 if it is missing or invalid."""
     try:
         price = float(value or 0)
     except ValueError:
         return 0.0
-    return 0.0 if expected_dollars(price) else price
+    return 0.0 if amount_hint_if_invalid(price) else price
 
 
-def expected_dollars(amount: float) -> str | None:
+def amount_hint_if_invalid(amount: float) -> str | None:
     """Describe what an amount must be if this one is invalid, or return None if it is valid."""
     is_allowed = math.isfinite(amount) and 0 < amount <= DOLLARS_MAX
     return None if is_allowed else "an amount of US dollars above 0, such as 2.50"
 
 
-def faults_of_budget(budget: Budget) -> Iterator[str]:
+def budget_setting_errors(budget: Budget) -> Iterator[str]:
     """Yield an error message for each invalid setting in the budget.  The caller must already have
     checked the fields' types.
     """
     if budget.per_hour is None and budget.total is None:
         yield "budget sets no limit; give per_hour, total or both"
     for name, amount in ("per_hour", budget.per_hour), ("total", budget.total):
-        if amount is not None and (expected := expected_dollars(amount)):
+        if amount is not None and (expected := amount_hint_if_invalid(amount)):
             yield f"budget.{name} must be {expected}, found {amount}"
-    if budget.margin is not None and (expected := expected_time("margin", budget.margin)):
+    if budget.margin is not None and (
+        expected := duration_hint_if_invalid("margin", budget.margin)
+    ):
         yield f"budget.margin must be {expected}, found {budget.margin.total_seconds():g} s"

@@ -53,7 +53,8 @@ class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tru
 
     session_id: BootstrapSessionId
     reason: str
-    # The default is not encoded, so the checksums in older traces stay valid.
+    # `exit_code` is not encoded while it is None, so traces that were recorded without this field
+    # keep valid checksums.
     exit_code: int | None = None
     """The exit code of the node's command, if its own exit caused the failure.
 
@@ -68,7 +69,8 @@ class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
     session_id: BootstrapSessionId
     swactor_id: SwactorId
 
-    if TYPE_CHECKING:  # Providers may write plain values for the ids.
+    # Declare a looser signature for type checkers, so that providers may pass plain values as ids.
+    if TYPE_CHECKING:
 
         def __init__(self, session_id: int, swactor_id: str) -> None: ...
 
@@ -106,6 +108,8 @@ class NodeLost(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     reason: str
     exit_code: int | None = None
     """The exit code of the node's command, if it exited by itself.  Signal N is 128 + N or -N."""
+    is_unfit: bool = False
+    """Whether the machine has ended because a faulty host kept the node's gang from starting."""
 
 
 @final
@@ -157,7 +161,7 @@ class Saved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The time since the command wrote the copied checkpoints."""
 
 
-def shell_code(code: int | None) -> int | None:
+def shell_exit_code(code: int | None) -> int | None:
     """Return an exit code as a shell gives it: 128 + N for signal N."""
     return code if code is None or code >= 0 else 128 - code
 

@@ -22,7 +22,7 @@ from cluster_reconciler.messages.ids import (
 )
 from cluster_reconciler.messages.shape import LogicalNodeSpec
 
-USE_LASTS = timedelta(seconds=30)
+IN_USE_GRACE = timedelta(seconds=30)
 """The least time for which a machine with `idle_timeout` stays after a report that it is in use."""
 
 
@@ -47,7 +47,7 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
     destroyed.  It is empty otherwise.
     """
 
-    def lease_of(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
+    def as_task_lease(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
         """Describe the shared machine as if the provider had allocated it to this task alone.
 
         The task's attempt number is appended to the machine's id.  Other code can then treat the
@@ -69,17 +69,17 @@ class Turn(Struct, frozen=True, gc=False):
     place: Place
 
 
-def served_by(group: str) -> NodeGroupId:
+def group_of_pool(group: str) -> NodeGroupId:
     """Map the name of an internal group that owns shared machines back to the user's group whose
     tasks run on them.
 
-    This is the inverse of `pool_of`.  Any other name is returned unchanged.
+    This is the inverse of `pool_group_id`.  Any other name is returned unchanged.
     """
     job, is_of_entry, _ = group.partition(ENTRY_POOL)
     return NodeGroupId(job if is_of_entry else group.removesuffix(POOL))
 
 
-def is_pool(spec: LogicalNodeSpec) -> bool:
+def is_pool_machine_holder(spec: LogicalNodeSpec) -> bool:
     """Return whether this is an internal node whose only purpose is to hold a machine on which a
     group's tasks run one after another.
     """
@@ -88,12 +88,18 @@ def is_pool(spec: LogicalNodeSpec) -> bool:
 
 
 def is_job(spec: LogicalNodeSpec) -> bool:
-    """Return whether the node is a job.  A node that only holds a machine for jobs is none."""
+    """Return whether the node is a job.  The internal nodes that own a pool's machines are not
+    jobs.
+    """
     lifecycle = spec.boot.lifecycle
-    return lifecycle is not None and lifecycle.is_job and not (lifecycle.reuse and is_pool(spec))
+    return (
+        lifecycle is not None
+        and lifecycle.is_job
+        and not (lifecycle.reuse and is_pool_machine_holder(spec))
+    )
 
 
-def is_pooled(spec: LogicalNodeSpec) -> bool:
+def is_pooled_task(spec: LogicalNodeSpec) -> bool:
     """Return whether the node is a task that runs on one of its group's reusable machines."""
     lifecycle = spec.boot.lifecycle
-    return lifecycle is not None and lifecycle.reuse and not is_pool(spec)
+    return lifecycle is not None and lifecycle.reuse and not is_pool_machine_holder(spec)

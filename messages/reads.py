@@ -6,7 +6,9 @@ from cluster_reconciler.messages.verdicts import Part
 
 
 class Reads(Struct, frozen=True, gc=False):
-    """The fingerprints of what a call has read.  They can be equal or differ, and no more."""
+    """Fingerprints of the files, environment variables and libraries that a Python function call
+    has read.  They can only be compared for equality.
+    """
 
     files: dict[str, str] = {}
     """The files, by their paths.  Those in the project's folder are relative to it."""

@@ -5,6 +5,7 @@ Records are stored with the outputs, so fields may be added with a default, but 
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from enum import Enum
 from hashlib import sha256
 from typing import Literal
 
@@ -12,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.boot import BootSpec
-from cluster_reconciler.messages.lifecycle import Lifecycle, Pruned
+from cluster_reconciler.messages.lifecycle import Lifecycle, Pruned, TrainingStep
 from cluster_reconciler.messages.lives import Copy
 
 TaskKey = tuple[str, str | tuple[tuple[str, str], ...]]
@@ -21,6 +22,16 @@ were written.  Without a `matrix`, the node's name takes the place of the values
 """
 
 Outcome = Literal["started", "succeeded", "failed", "stopped", "skipped", "cancelled"]
+
+EarlierSuccess = Literal["", "kept", "awaits_fetch", "at_risk", "withdrawn"]
+"""What an unsuccessful job means for an earlier success of its task.
+
+- "kept": all tries so far were false starts, so undoing an edit can bring the success back.
+- "awaits_fetch": the last try has failed at once, but may have written outputs.
+- "at_risk": the last try is running, or has ended and was no false start.
+- "withdrawn": an earlier try was no false start, or the user has asked for a new result.
+- "": nothing was recorded, as in all records up to version 0.8.0.
+"""
 
 Condition = Literal["intact", "unchecked", "partial", "edited", "gone"]
 """The state of a job's fetched outputs.  They are "partial" if only some files are missing."""
@@ -70,10 +81,14 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """
     install: tuple[str, ...] = ()
     """The entries of `install`, which the command's digest covers too."""
+    copy_exclude: tuple[str, ...] = ()
+    """The patterns of the files that the job did not get.  Only the files are compared."""
 
 
 class TableDigest(Struct, frozen=True, gc=False):
-    """Hashes of one group's rows in a `results_file`."""
+    """Hashes of one group's part of the table of results that a later pipeline step gets as its
+    `results_file`.
+    """
 
     rows: str
     """A digest of the tasks' settings, outcomes and recorded numbers."""
@@ -129,13 +144,17 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """What `command` would have been on each other provider in the job's list."""
 
     @property
-    def any_code(self) -> str | None:
-        """Return the fingerprint of the code, whether that was in `copy` or in a `workdir`."""
+    def code_hash(self) -> str | None:
+        """Return the hash of the job's code, whether it was uploaded (`copy`) or used in place
+        (`workdir`).
+        """
         return self.workdir or self.code
 
     @property
-    def is_rebuilt(self) -> bool:
-        """Return whether these hashes were pieced together later, and not taken at the start."""
+    def is_reconstructed(self) -> bool:
+        """Return whether these hashes were reconstructed after the job ran, instead of being
+        recorded when it started.
+        """
         return self.settings is None
 
 
@@ -163,7 +182,7 @@ class OutputFile(Struct, frozen=True, array_like=True, gc=False):
 
 
 class PrintedNumbers(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The numbers that `scalars` has found in a job's log."""
+    """The metrics that were found in a job's log with the patterns in its `scalars` setting."""
 
     numbers: Extremes = {}
     """The last, lowest and highest value, by name."""
@@ -171,18 +190,32 @@ class PrintedNumbers(Struct, frozen=True, omit_defaults=True, gc=False):
     """The reasons why they may not be exact."""
 
 
-RungValues = dict[int, float | None]
+RungValues = dict[TrainingStep, float | None]
 """A trial's value at each rung, by the rung's step.  None stands for NaN and the infinities."""
 
 
+class Obstacle(Enum):
+    """Says why a trial could not be pruned, however poor it was."""
+
+    NO_METRIC = "no_metric"
+    NO_STEP = "no_step"
+    STEP_FELL = "step_fell"
+    TOO_SHORT = "too_short"
+    RETRIED = "retried"
+    LATE_METRICS = "late_metrics"
+
+
 class Rungs(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The values by which `prune` compares one try of a trial with the other trials."""
+    """A trial's metric at each training step where pruning compares the trials (a rung)."""
 
     basis: str
     """A digest of the settings by which they were read.  After an edit they are read again."""
     values: RungValues = {}
     is_final: bool = False
     """Whether they were read after the try had ended."""
+    obstacle: Obstacle | None = None
+    """Set only once the try has succeeded."""
+    steps_per_epoch: float | None = None
 
 
 class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -211,6 +244,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """The `summary`, if a local `workdir` lacked it when this try began.  It has no older rows."""
     replaces: str = ""
     """The id of the task's result that `apply`, `restart` or `up --rerun` has undone."""
+    earlier_success: EarlierSuccess = ""
 
     outcome: Outcome
     is_outdated: bool = False
@@ -267,6 +301,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     printed: PrintedNumbers | None = None
 
     provider: str = ""
+    workdir_host: str = ""
+    """The host on which the job used its `workdir`, if the provider names its hosts."""
     image: str = ""
     setup: str = ""
     command: str = ""
@@ -305,17 +341,21 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         return task_key(self.group, self.node, self.values)
 
     @property
-    def ran_on(self) -> str:
+    def attempt_provider(self) -> str:
         """Return the provider of the job's attempt, or "" if it had none."""
         return (self.made_from.provider or self.provider) if self.attempt else ""
 
     @property
     def made_from_with_software(self) -> MadeFrom:
-        """Return what the job started with, and the software that it reported at its end."""
+        """Return the hashes of everything that the job's result depends on.
+
+        The field `made_from` has the hashes of the code, settings and data at the job's start.
+        This adds the software versions that the job reported at its end.
+        """
         return replace(self.made_from, software=self.software)
 
     @property
-    def is_settled(self) -> bool:
+    def is_succeeded_or_cancelled(self) -> bool:
         """Return whether the task needs no further try, because it succeeded or was cancelled."""
         return self.outcome in {"succeeded", "cancelled"}
 
@@ -325,36 +365,49 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         return replace(self, outcome="cancelled", cause=cause)
 
     def uncancelled(self) -> "JobRecord":
-        """Return a copy of this cancelled job's record, marked as failed or stopped again."""
+        """Return a copy of this job's record with its cancellation undone.
+
+        The outcome becomes "failed" if a cause was recorded, and otherwise "stopped".  A pruned
+        trial becomes exempt from pruning.
+        """
         job = replace(self, pruned=None, is_exempt=self.is_exempt or self.pruned is not None)
         return replace(job, outcome="failed" if self.cause else "stopped")
 
 
-def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord]) -> EarlierStep:
+def hash_earlier_step(
+    tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord]
+) -> EarlierStep:
     """Hash a group's tasks and their results, so that a dependent job can detect changes.
 
     Reordering the tasks does not change the hashes.  Cancelled tasks are left out.
     """
     used = (task for task in tasks if task not in records or records[task].outcome != "cancelled")
-    results = {ascii(task): _result_of(records.get(task)) for task in used}
+    results = {ascii(task): _successful_result_id(records.get(task)) for task in used}
     is_known = all(results.values())
     names = sorted(results)
     pairs = (f"{name}{results[name]!a}" for name in names)
     return EarlierStep(_digest(names), _digest(pairs) if is_known else None)
 
 
-def table_digest(
+def results_table_digest(
     tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord], lifecycle: Lifecycle | None
 ) -> TableDigest:
-    """Hash what a `results_file` says about a group's tasks, apart from times, costs and paths."""
-    rows = sorted(ascii((task, _cells_of(records.get(task)))) for task in tasks)
+    """Hash the settings, outcomes and metrics of a group's tasks.
+
+    This detects a change in the table that a later pipeline step gets as its `results_file`.
+    Times, costs and paths do not count.
+    """
+    rows = sorted(ascii((task, _outcome_and_metrics(records.get(task)))) for task in tasks)
     if lifecycle is None:
         return TableDigest(_digest(rows), None)
     keys = sorted(lifecycle.scalars.items()), lifecycle.summary
     return TableDigest(_digest(rows), _digest([ascii(keys)]))
 
 
-def _cells_of(record: JobRecord | None) -> object:
+def _outcome_and_metrics(record: JobRecord | None) -> object:
+    """Return a job's outcome and metrics in a fixed order, for hashing, or None without a
+    record.
+    """
     if record is None:
         return None
     printed = (record.printed or PrintedNumbers()).numbers
@@ -362,7 +415,8 @@ def _cells_of(record: JobRecord | None) -> object:
     return record.outcome, sorted(record.numbers.items()), sorted(curves.items())
 
 
-def _result_of(record: JobRecord | None) -> str:
+def _successful_result_id(record: JobRecord | None) -> str:
+    """Return the id of what the job produced if it succeeded, or else ""."""
     return (record.result_id or record.id) if record and record.outcome == "succeeded" else ""
 
 
@@ -384,7 +438,9 @@ def command_digest(boot: BootSpec, image: str) -> str:
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
     parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
     text = ascii(parts) + lifecycle.environment_digest
-    if files := boot.matrix_files:  # The same values mean other work with `files` than without.
+    # Hash the name of the matrix variable that uses `files`.  With `files`, a value such as "a.csv"
+    # gives the task that file, so the job differs from one that only gets the text "a.csv".
+    if files := boot.matrix_files:
         text += ascii((files.variable, bool(files.shards)))
     if lifecycle.row_files:
         text += ascii(sorted(lifecycle.row_files))

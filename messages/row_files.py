@@ -14,24 +14,28 @@ _ROOTS = "", *HOMES
 
 
 class RowFiles(Struct, frozen=True, gc=False):
-    """Says which values of a `matrix` name a file or folder that belongs to their row."""
+    """The `row_files` setting: the matrix variables whose values are paths of files or folders to
+    upload for each task.
+    """
 
     variables: tuple[str, ...]
     folder: str
     """The absolute local path at which relative cells begin."""
 
-    def cells_of(self, row: Mapping[str, str]) -> Row:
-        """Return the cells of a row by their variables.  An empty one names nothing."""
+    def paths_in_row(self, row: Mapping[str, str]) -> Row:
+        """Return the row's file paths by variable name, leaving out empty values."""
         return {name: row[name] for name in self.variables if row.get(name)}
 
-    def cells_in(self, rows: Iterable[Mapping[str, str]]) -> tuple[str, ...]:
-        """Return the distinct cells of these rows."""
+    def paths_in_rows(self, rows: Iterable[Mapping[str, str]]) -> tuple[str, ...]:
+        """Return the distinct file paths that these rows name."""
         cells = (row.get(name) for row in rows for name in self.variables)
         return tuple(dict.fromkeys(filter(None, cells)))
 
 
-def value_on_node(variable: str, cell: str) -> str:
-    """Return the path at which a task finds what the cell names."""
+def row_file_path_on_node(variable: str, cell: str) -> str:
+    """Return the path on the node for `cell`, a local path that a matrix row gives for
+    `variable`.
+    """
     parts = cell.split("/")
     if parts[0] not in _ROOTS and ".." not in parts:
         return cell
@@ -39,8 +43,12 @@ def value_on_node(variable: str, cell: str) -> str:
     return "/".join([variable, *names[-1:]])
 
 
-def values_on_node(row: Row, variables: Sequence[str]) -> Row:
-    """Return a row's values as its task gets them, given the variables of `row_files`."""
+def row_with_node_paths(row: Row, variables: Sequence[str]) -> Row:
+    """Return the matrix row with the local file paths in `variables` replaced by their paths on the
+    node.
+    """
     if not variables:
         return row
-    return row | {name: value_on_node(name, row[name]) for name in variables if row.get(name)}
+    return row | {
+        name: row_file_path_on_node(name, row[name]) for name in variables if row.get(name)
+    }

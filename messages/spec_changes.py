@@ -9,7 +9,7 @@ from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.money import MAX_PRICE
-from cluster_reconciler.messages.pools import is_pooled
+from cluster_reconciler.messages.pools import is_pooled_task
 from cluster_reconciler.messages.shape import (
     ClusterShape,
     DesiredNodeShape,
@@ -21,7 +21,7 @@ from cluster_reconciler.messages.shape import (
 COPY = "copy"
 """The key of `shape.options` that names the folder with the node's code."""
 
-OF_THE_NEXT_MACHINE = (MAX_PRICE, "rent_max_traffic_price", "rent_exclude_hosts")
+NEXT_RENTAL_OPTIONS = (MAX_PRICE, "rent_max_traffic_price", "rent_exclude_hosts")
 """The keys of `shape.options` that affect only future rentals, so a change restarts nothing."""
 _RESOURCES = (
     "cpus",
@@ -41,7 +41,7 @@ _RESOURCES = (
     "min_cuda",
     "min_duration",
     "rent_location",
-    *OF_THE_NEXT_MACHINE,
+    *NEXT_RENTAL_OPTIONS,
 )
 """The options that set a job's resources, such as memory or GPUs.  Changing them does not repeat a
 job that has succeeded.
@@ -83,57 +83,70 @@ class SpecChange(StrEnum):
     NEW_MACHINE = auto()
 
 
-def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
+def classify_spec_change(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
     """Return the least disruptive way to bring a node from the old spec to the new one."""
     if old is new or old == new:
         return SpecChange.NONE
     was, now = old.boot.lifecycle, new.boot.lifecycle
     if was is None or now is None:
         return SpecChange.NEW_MACHINE
-    if _of_the_command(old, was) == _of_the_command(new, now):
+    if _settings_that_need_restart(old, was) == _settings_that_need_restart(new, now):
         return SpecChange.IN_PLACE
-    stays = was.restart_on == "same-machine" and of_the_machine(old) == of_the_machine(new)
+    stays = was.restart_on == "same-machine" and machine_settings(old) == machine_settings(new)
     return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
 
 
 def needs_restart(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
-    """Return whether a running node must restart to get from the group `old` to `new`.
+    """Return whether a running node must restart when its group's settings change from `old` to
+    `new`.
 
-    For a job that lists providers, it is enough that this holds on one that stays in the list.
+    With a list of providers, return True if this holds for any provider that is in both lists.
     """
     staying = [name for name in old.provider_names if name in new.provider_names]
     pairs = [(old.on(name), new.on(name)) for name in staying] or [(old, new)]
-    changes = (change_between(first_node(was), first_node(now)) for was, now in pairs)
+    changes = (classify_spec_change(first_node(was), first_node(now)) for was, now in pairs)
     return any(change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE} for change in changes)
 
 
 def is_same_work(
     old: LogicalNodeSpec, new: LogicalNodeSpec, *, ignores_supervision: bool = True
 ) -> bool:
-    """Return whether two specs describe the same work, so that a job that has succeeded need not
-    run again.  They may differ in resources, in supervision, and in settings that need no restart.
+    """Return whether a job that has succeeded with the settings `old` need not run again for `new`.
+
+    The two may differ in resources, and in settings that need no restart.  With
+    `ignores_supervision`, they may also differ in how the command is watched, stopped and retried,
+    as in `time_limit`.
     """
     if ignores_supervision:
-        old = _without_supervision(old)
-        new = _without_supervision(new)
-    change = change_between(_without_resources(old), _without_resources(new))
+        old = _with_default_supervision_settings(old)
+        new = _with_default_supervision_settings(new)
+    change = classify_spec_change(_without_resource_requests(old), _without_resource_requests(new))
     return change in {SpecChange.NONE, SpecChange.IN_PLACE}
 
 
-def _without_supervision(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+def _with_default_supervision_settings(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    """Return a job's spec with defaults for the settings that only control how its command is
+    watched, stopped and retried, such as `time_limit`.
+    """
     lifecycle = spec.boot.lifecycle
     if lifecycle is None or not lifecycle.is_job:
-        return spec  # A job that becomes a service must start again.
-    lifecycle = replace(lifecycle, **_supervision_in(_PLAIN_JOB))
-    boot = replace(spec.boot, lifecycle=lifecycle, **_supervision_in(_PLAIN_BOOT))
+        # Leave a service's spec unchanged.  With a job's default for `restart`, a service would
+        # look like a job, and an edit that turns a job into a service would go unnoticed.
+        return spec
+    lifecycle = replace(lifecycle, **_supervision_fields(_PLAIN_JOB))
+    boot = replace(spec.boot, lifecycle=lifecycle, **_supervision_fields(_PLAIN_BOOT))
     return replace(spec, boot=boot)
 
 
-def _supervision_in(table: Lifecycle | BootSpec) -> dict[str, object]:
+def _supervision_fields(table: Lifecycle | BootSpec) -> dict[str, object]:
+    """Return the fields of `table` that control how a command is watched, stopped and retried."""
     return {key: getattr(table, key) for key in _SUPERVISION if key in table.__struct_fields__}
 
 
-def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+def _without_resource_requests(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    """Return a node's configuration without its hardware requirements, such as `cpus`, and without
+    `reuse`.  A change of these does not repeat a successful job.
+    """
     options = _without_options(spec, *_RESOURCES).shape.options
     options[_ENABLE] = " ".join(key for key in options.get(_ENABLE, "").split() if key in options)
     shape = DesiredNodeShape(
@@ -143,21 +156,23 @@ def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     return replace(spec, shape=shape, boot=replace(spec.boot, lifecycle=lifecycle))
 
 
-def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
+def retained_snapshots(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
     """Return the groups that keep running their current code when the configuration changes from
     `old` to `new`, each with the saved copy of that code.
 
-    These are the groups whose nodes do not have to restart for the change.
+    These are the groups whose nodes do not have to restart for the change, and whose `copy_exclude`
+    is the same.
     """
     before = {group.group_id: group for group in old.groups if group.group_id in old.code}
     return {
         group.group_id: old.code[group.group_id]
         for group in new.groups
         if group.group_id in before and not needs_restart(before[group.group_id], group)
+        if {*before[group.group_id].boot.copy_exclude} == {*group.boot.copy_exclude}
     }
 
 
-def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
+def group_settings_needing_restart(group: RunNodeGroupSpec) -> LogicalNodeSpec:
     """Return the configuration of one of the group's nodes, without the settings that can change
     while its command keeps running.
 
@@ -165,10 +180,10 @@ def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
     the user's latest code.  `group.boot.lifecycle` must be set.
     """
     assert group.boot.lifecycle is not None, f"{group.group_id}: its machine keeps the whole spec"
-    return _of_the_command(first_node(group), group.boot.lifecycle)
+    return _settings_that_need_restart(first_node(group), group.boot.lifecycle)
 
 
-def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+def machine_settings(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     """Return a copy of a node's configuration with only the settings that cannot change on an
     existing machine.
 
@@ -186,15 +201,19 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
         lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
     if named := boot.row_files:
         lifecycle = replace(lifecycle, row_files=named.variables, row_folder=named.folder)
-    if boot.lifecycle.reuse:  # A task cannot run another setup on a reused machine.
-        setup = boot.lifecycle.setup_key if is_pooled(spec) else ""
+    # A pool's machine runs `setup` only once, so a task with a different `setup` needs a new
+    # machine.  Keep `setup` in the returned spec, so that a comparison shows the difference.
+    if boot.lifecycle.reuse:
+        setup = boot.lifecycle.setup_key if is_pooled_task(spec) else ""
         lifecycle = replace(lifecycle, reuse=True, setup=setup)
     kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)
-    return replace(_without_options(spec, COPY, *OF_THE_NEXT_MACHINE), boot=kept)
+    return replace(_without_options(spec, COPY, *NEXT_RENTAL_OPTIONS), boot=kept)
 
 
 def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
-    """Return `boot` with the paths of its `inputs`, `env_file` and `file:` values after `move`."""
+    """Return `boot` with its local paths, such as `inputs` and `env_file`, updated after the
+    project's folder has moved.
+    """
     env = {
         name: f"file:{move.path(value.removeprefix('file:'))}"
         for name, value in boot.env.items()
@@ -216,11 +235,15 @@ def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
     return replace(boot, lifecycle=lifecycle, env=boot.env | env, env_file=env_file)
 
 
-def _of_the_command(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
-    boot = replace(spec.boot, lifecycle=lifecycle.of_the_command())
-    return replace(_without_options(spec, *OF_THE_NEXT_MACHINE), boot=boot)
+def _settings_that_need_restart(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
+    """Return a node's configuration without the settings that can change while its command runs."""
+    # Ignore `copy_exclude`.  If a change to it selects different files, that is detected as a
+    # change of the code.
+    boot = replace(spec.boot, lifecycle=lifecycle.of_the_command(), copy_exclude=())
+    return replace(_without_options(spec, *NEXT_RENTAL_OPTIONS), boot=boot)
 
 
 def _without_options(spec: LogicalNodeSpec, *keys: str) -> LogicalNodeSpec:
+    """Return a copy of a node's configuration without these provider options."""
     options = {key: value for key, value in spec.shape.options.items() if key not in keys}
     return replace(spec, shape=replace(spec.shape, options=options))

@@ -1,10 +1,12 @@
-"""`Mode` says what a start does with the results of earlier starts."""
+"""`Mode` says what a call of `up` does with the results of earlier calls."""
 
 from enum import Enum, auto
 
 
 class Mode(Enum):
-    """Selects the jobs that a start runs.  The command line and Python each have words for it."""
+    """Says which earlier results `up` keeps, and so which jobs it runs, as chosen with options such
+    as `--resume` and `--stale`.
+    """
 
     PLAIN = auto()
     """A new run begins with no results.  A takeover goes on with those that the run has."""
@@ -17,5 +19,5 @@ class Mode(Enum):
 
     @property
     def resumes(self) -> bool:
-        """Return whether a new run keeps results of earlier starts."""
+        """Return whether this mode keeps the results of earlier calls of `up`."""
         return self is not Mode.PLAIN

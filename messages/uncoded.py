@@ -76,8 +76,9 @@ _STEPS = {
 example, a "stage" event with the text "its turn has come" gets `Step.LEFT_QUEUE`.
 """
 
-_SHOWN = {
-    # Who has noticed the end; the cause follows.
+_USER_WORDING = {
+    # Remove these two prefixes from messages.  They only say how a node's end was noticed, and the
+    # real cause follows them.
     "the node is lost: ": "",
     "it left the swarm: ": "",
     "the provider says that the lease is gone": "its provider says that its machine is gone",
@@ -98,7 +99,9 @@ _OUTPUT = "; its last output: "
 _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` ")
 
 
-def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[[str], str]:
+def make_user_text_translator(
+    stages: Mapping[Any, str], calls: Mapping[Any, str]
+) -> Callable[[str], str]:
     """Return a function that turns internal failure and status messages into wording for users.
 
     `stages` gives the wording for each step of a node's startup, and `calls` for each kind of
@@ -107,13 +110,14 @@ def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[
     The internal messages themselves must not change.  Recorded runs are replayed against checksums
     that cover them, and scripts read them in the status field `waits_for`.
     """
-    shown = _SHOWN | {
+    shown = _USER_WORDING | {
         **{f"the bootstrap failed: {stage}": text for stage, text in stages.items()},
         **{f", its bootstrap is at {at}": f", last step: {text}" for at, text in stages.items()},
         **{f"{kind} had no answer": f"the provider did not {do}" for kind, do in calls.items()},
         **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in calls.items()},
     }
-    parts = "|".join(map(re.escape, shown))  # Slow to compile, so `re` does that at the first call.
+    # Keep the pattern as a string, so that its slow compilation happens only on first use.
+    parts = "|".join(map(re.escape, shown))
     return lambda text: re.sub(parts, lambda match: shown[match[0]], text)
 
 
@@ -129,7 +133,7 @@ def reason_in_queue(text: str) -> str:
     return text.removeprefix(_SCHEDULER)
 
 
-def without_operation(text: str) -> str:
+def without_operation_id(text: str) -> str:
     """Remove a trailing internal id, such as ", op(4,2)", from a node's status text before showing
     it to the user.
 
@@ -138,7 +142,7 @@ def without_operation(text: str) -> str:
     return text.partition(", op(")[0]
 
 
-def step_of(kind: str, text: str) -> Step:
+def event_code_from_text(kind: str, text: str) -> Step:
     """Derive a machine-readable code, such as `machine_created`, from an event's message.
 
     This is for events that lack a code, such as those from older reconcilers.
@@ -147,7 +151,7 @@ def step_of(kind: str, text: str) -> Step:
     return next((step for step, words in steps.items() if re.match(words, text)), Step.OTHER)
 
 
-def names_silent_host(warning: str) -> bool:
+def is_silent_host_warning(warning: str) -> bool:
     """Return whether this warning is about an unresponsive SSH host that nodes are waiting for.
 
     The text has to be matched when it comes from an older version of the reconciler.
@@ -155,7 +159,7 @@ def names_silent_host(warning: str) -> bool:
     return "`hosts gone " in warning
 
 
-def is_not_understood(error: str) -> bool:
+def is_unknown_request_error(error: str) -> bool:
     """Return whether an older reconciler has refused a request that it does not know."""
     return error.startswith("the reconciler does not understand the request")
 
@@ -167,7 +171,7 @@ def cause_in_event(text: str) -> str:
     return re.split(rf"{_COMMAND}| \(restart |, next try in ", text)[0]
 
 
-class Reason(NamedTuple):
+class SplitReason(NamedTuple):
     """A node's failure message, split into the cause and the part that quotes the command and its
     output.
     """
@@ -179,10 +183,10 @@ class Reason(NamedTuple):
     """
 
 
-def split_reason(reason: str) -> Reason:
+def split_reason(reason: str) -> SplitReason:
     """Split a failure's reason into its cause and the details about the command and its output."""
     cause, mark, details = reason.partition(_COMMAND)
-    return Reason(cause, mark + details)
+    return SplitReason(cause, mark + details)
 
 
 def is_end_of_command(cause: str) -> bool:
@@ -192,7 +196,7 @@ def is_end_of_command(cause: str) -> bool:
     return cause.startswith(_ENDS_OF_COMMANDS)
 
 
-def is_own_exit(reason: str) -> bool:
+def is_unrequested_exit(reason: str) -> bool:
     """Return whether this description of a command's end means that we did not stop the command: it
     exited by itself, or something else killed it.
     """
@@ -204,7 +208,7 @@ def repeats_cause(earlier: str, later: str) -> bool:
     return split_reason(earlier).cause.startswith(split_reason(later).cause)
 
 
-def is_wall_time(reason: str) -> bool:
+def is_wall_time_stop(reason: str) -> bool:
     """Return whether a command was stopped because its machine's wall time is near."""
     return reason.removeprefix("`setup` ").startswith("was stopped before its machine's wall time")
 
@@ -231,7 +235,7 @@ def without_reason(described: str) -> str:
     return described.partition(": ")[0]
 
 
-def after_operation(described: str, operation: str | None) -> str:
+def strip_operation_prefix(described: str, operation: str | None) -> str:
     """Remove the leading operation id, such as `op(4,2)`, from `described`, the text that describes
     a message in a trace.
     """
@@ -245,14 +249,15 @@ def cause_of_refusal(text: str) -> str:
     return text.partition(" refused, ")[2] or text
 
 
-def short_refusal(described: str, why: str) -> str:
+def format_refusal_trace_line(described: str, why: str) -> str:
     """Build the short trace line for a message that the cluster has ignored: "MESSAGE [refused:
     REASON]".
 
     `described` is the message as text, and `why` is the reason.  If they quote a failed command and
     its output, that part is cut, because the trace has already shown it.
     """
-    # The node may have been ready.
+    # Replace "its start failed" with neutral wording, because the node may have been running
+    # already when the failure was reported.
     cause = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
     why = without_reason(why) if why.startswith("it has failed already: ") else why
     return f"{cause} [refused: {why}]"
@@ -270,7 +275,7 @@ def is_kept_for_outputs(left: str) -> bool:
     return "outputs" in left
 
 
-def devices_in(gpus: str) -> str:
+def gpu_device_list(gpus: str) -> str:
     """Return the device list from a provider's `gpus` detail: `0,1` from `0,1 (A100)`."""
     return gpus.partition(" (")[0]
 
@@ -293,7 +298,7 @@ def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
     return command.removesuffix("; it printed nothing"), lines
 
 
-class Frame(NamedTuple):
+class TracebackFrame(NamedTuple):
     """The place at which a Python program has raised an exception."""
 
     file: str
@@ -310,12 +315,17 @@ _FRAME = (
 """Matches a traceback's last frame and the exception's name, in lines that ` | ` has joined."""
 
 
-def last_frame(details: str, cause: str) -> Frame | None:
-    """Return where the exception that `cause` quotes was raised, if the last output shows that."""
-    output = re.sub(r"\[rank\d+\]: ", "", details.partition(_OUTPUT)[2])  # PyTorch adds these.
+def last_traceback_frame(details: str, cause: str) -> TracebackFrame | None:
+    """Find where the Python exception in the failure message `cause` was raised, from the traceback
+    in `details`.  Return None if there is no such traceback.
+    """
+    # Remove the rank prefixes that PyTorch adds to each line.
+    output = re.sub(r"\[rank\d+\]: ", "", details.partition(_OUTPUT)[2])
     for file, position, source, exception in reversed(re.findall(_FRAME, output)):
-        if exception[:30] in cause:  # A long cause lacks its middle.
-            return Frame(file, position, source)
+        # Match only the first 30 characters of the exception, because a long `cause` has had its
+        # middle cut out.
+        if exception[:30] in cause:
+            return TracebackFrame(file, position, source)
     return None
 
 
@@ -326,22 +336,23 @@ _OWN_NOTE = re.compile(
 )
 
 
-def is_own_note(line: str, stream: str | None) -> bool:
+def is_note_from_this_tool(line: str, stream: str | None) -> bool:
     """Return whether this program, rather than the node's command, wrote this line of output."""
-    # A keeper writes to a node's stdout only to mark missing bytes.
+    # Treat every "[keeper] " line on stderr as the keeper's.  On stdout, the keeper only writes a
+    # note about missing bytes, which `_OWN_NOTE` matches.
     if stream == "stderr" and line.startswith("[keeper] "):
         return True
     return _OWN_NOTE.match(line) is not None
 
 
-def is_stored_gap_note(text: str) -> bool:
+def is_old_dropped_lines_marker(text: str) -> bool:
     """Return whether this line of saved output is the marker that version 0.2.0 wrote in place of
     lines that it dropped.
     """
     return text.startswith("[lines that were not kept: ")
 
 
-class Advised(NamedTuple):
+class CauseAndAdvice(NamedTuple):
     """An error message, split into its cause and its advice."""
 
     cause: str
@@ -349,13 +360,35 @@ class Advised(NamedTuple):
     """The part of an error message that tells the user what to do.  It may be empty."""
 
 
-def split_advice(text: str) -> Advised:
+def split_at_last_semicolon(text: str) -> CauseAndAdvice:
     """Split an error message into cause and advice at its last semicolon."""
     cause, _, advice = text.rpartition("; ")
-    return Advised(cause, advice) if cause else Advised(text, "")
+    return CauseAndAdvice(cause, advice) if cause else CauseAndAdvice(text, "")
 
 
-def split_cause(text: str) -> Advised:
+def split_at_first_semicolon(text: str) -> CauseAndAdvice:
     """Split an error message into cause and advice at its first semicolon."""
     cause, _, advice = text.partition("; ")
-    return Advised(cause, advice)
+    return CauseAndAdvice(cause, advice)
+
+
+def strip_expected_prefix(text: str) -> str:
+    """Return what a parser's error asks for: "a size" from "expected a size"."""
+    return text.removeprefix("expected ")
+
+
+def quoted_error(cause: str) -> str:
+    """Return the command's own error text from a failure message.
+
+    For example, "exited with code 1: KeyError: 'a'" gives "KeyError: 'a'".
+    """
+    return cause.partition(": ")[2]
+
+
+def split_at_quoted_errors(text: str) -> list[str]:
+    """Split a message into alternating parts: our own words at even indexes, and a command's quoted
+    error or output at odd indexes.
+
+    A semicolon ends an error, because advice may follow.
+    """
+    return re.split(rf"((?:exited with code \d+|was ended by SIG\w+): [^;\n]*|{_COMMAND}.*)", text)

@@ -12,7 +12,7 @@ from cluster_reconciler.messages.ids import NodeGroupId
 Vacancies = dict[NodeGroupId, tuple[int, ...]]
 
 
-def why_no_vacancies(group: RunNodeGroupSpec) -> str | None:
+def why_not_removable(group: RunNodeGroupSpec) -> str | None:
     """Return why a chosen node cannot be removed from this group, or None if it can."""
     if group.boot.lifecycle and group.boot.lifecycle.together:
         return "it is in a gang, whose ranks have no gaps; lower the count instead"
@@ -23,30 +23,37 @@ def why_no_vacancies(group: RunNodeGroupSpec) -> str | None:
     return None
 
 
-def indexes_of(size: int, vacant: Collection[int]) -> list[int]:
-    """Return the indexes of a group with `size` nodes, in ascending order."""
+def occupied_indexes(size: int, vacant: Collection[int]) -> list[int]:
+    """Return the node indexes of a group with `size` nodes, skipping those of removed nodes.
+
+    For example, size 2 with index 1 `vacant` gives [0, 2].
+    """
     skipped = set(vacant)
     return list(islice((index for index in count() if index not in skipped), size))
 
 
-def in_effect(
+def effective_vacancies(
     vacant: Mapping[NodeGroupId, Collection[int]], groups: Iterable[RunNodeGroupSpec]
 ) -> Vacancies:
-    """Return those vacancies that lie below the last node of a service, in ascending order."""
+    """Return the indexes of removed nodes that still leave a gap in each service's numbering, in
+    ascending order.
+    """
     result = {}
     for group in groups:
-        if (own := vacant.get(group.group_id)) and not why_no_vacancies(group):
-            last = max(indexes_of(group.count, own), default=0)
+        if (own := vacant.get(group.group_id)) and not why_not_removable(group):
+            last = max(occupied_indexes(group.count, own), default=0)
             if gaps := sorted({index for index in own if 0 <= index < last}):
                 result[group.group_id] = tuple(gaps)
     return result
 
 
-def refilled(
+def remaining_vacancies(
     vacant: Vacancies, old: Iterable[RunNodeGroupSpec], new: Iterable[RunNodeGroupSpec]
 ) -> Vacancies:
-    """Return the vacancies that are left when `old` becomes `new`.  Growth fills the lowest."""
+    """Return the indexes of removed nodes that stay unused when the groups change from `old` to
+    `new`.  A group that grows reuses its lowest unused indexes first.
+    """
     had = {group.group_id: group.count for group in old}
     staying = [g for g in new if g.group_id in vacant and g.group_id in had and g.count > 0]
     left = {g.group_id: vacant[g.group_id][max(g.count - had[g.group_id], 0) :] for g in staying}
-    return in_effect(left, staying)
+    return effective_vacancies(left, staying)

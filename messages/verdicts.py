@@ -20,7 +20,9 @@ REMOVED = FolderDiff(removed=("",))
 
 
 class CodeGaps(Struct, frozen=True, gc=False):
-    """What may be code in a `workdir`, but is not covered by its fingerprint."""
+    """The files in a `workdir` that may be code but are not hashed, so that editing them would not
+    make a result stale.
+    """
 
     files: tuple[str, ...] = ()
     lacks_git: bool = False
@@ -59,13 +61,17 @@ class SettingChanged(Struct, frozen=True, gc=False, tag=True):
 
 
 class ImageChanged(Struct, frozen=True, gc=False, tag=True):
-    """The tag `name` has been built or pulled again, and names another image than the job had."""
+    """A job's result is stale because the container image tag `name` now points to
+    another image.
+    """
 
     name: str
 
 
 class LibraryChanged(Struct, frozen=True, gc=False, tag=True):
-    """Another version is installed of a distribution that a call has imported."""
+    """A function call's result is stale because the version of a package that it imported has
+    changed.
+    """
 
     name: str
 
@@ -124,13 +130,13 @@ class OutputsEdited(Struct, frozen=True, gc=False, tag=True):
 
 
 class OutputLacking(Struct, frozen=True, gc=False, tag=True):
-    """The job has succeeded without an output that `require_outputs` now insists on."""
+    """A job's result is stale because it lacks an output that `require_outputs` now requires."""
 
     path: str
 
 
 class RowRemoved(Struct, frozen=True, gc=False, tag=True):
-    """The table of the `matrix` no longer has the job's row, which was edited or deleted."""
+    """A job's row was edited or deleted in `table`, the file from which its `matrix` is read."""
 
     table: str
 
@@ -186,22 +192,22 @@ class NotDone(Struct, frozen=True, gc=False, tag=True):
 
 
 class Cancelled(Struct, frozen=True, gc=False, tag=True):
-    """The user has given the task up, so it does not run whatever has changed."""
+    """The user has cancelled the task, so no change makes it run."""
 
     reasons: tuple[Reason, ...] = ()
-    """Why the numbers and outputs of its last try are out of date."""
+    """Why the metrics and outputs of its last try are out of date."""
     is_pruned: bool = False
-    """Whether `prune` gave it up instead.  It then runs again whenever a success would."""
+    """Whether `prune` cancelled it instead.  It then runs again whenever a success would."""
 
 
 Verdict = Done | Stale | NotDone | Cancelled
 
 
 class Along(Struct, frozen=True, gc=False, tag=True):
-    """Says that a successful task must run again only because tasks of `group` run.
+    """The reason why a successful task must run again along with tasks of `group`.
 
-    The task depends on them ("after"), starts together with them ("gang"), has deleted outputs
-    that they need ("needed"), or is one of those that the user has named ("chosen").
+    `why` is "after" if it depends on those tasks, "gang" if it starts together with them, "needed"
+    if they need its deleted outputs, and "chosen" if the user asked to rerun it.
     """
 
     group: str
@@ -209,7 +215,9 @@ class Along(Struct, frozen=True, gc=False, tag=True):
 
 
 def is_stale(verdict: Verdict | None) -> bool:
-    """Return whether the verdict is on an outdated result: a success, or a pruned trial."""
+    """Return whether the task's result is out of date.  That can apply to a successful task, or to
+    a pruned trial.
+    """
     if isinstance(verdict, Cancelled):
         return verdict.is_pruned and bool(verdict.reasons)
     return isinstance(verdict, Stale)

@@ -2,4 +2,6 @@
 
 The code here builds clusters from the production parts and answers their requests at once.  It
 does not change the parts that it measures.  Only `local` uses a provider and real nodes.
+
+Read `run.py` first.
 """

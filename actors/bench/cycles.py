@@ -14,7 +14,11 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.replies import POLICY
-from cluster_reconciler.actors.bench.stopwatch import quiet, spread, took
+from cluster_reconciler.actors.bench.stopwatch import (
+    evenly_spaced_sample,
+    gc_disabled,
+    measure_cpu_microseconds,
+)
 from cluster_reconciler.decider import (
     ClusterState,
     IncrementalReconciler,
@@ -24,11 +28,11 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.folding.observe import observe
 from cluster_reconciler.messages import LogicalNodeId, NodeLost
 
-_NO_VALUES = (type, Enum, FunctionType, MethodType, ModuleType)
+_UNCOUNTED_TYPES = (type, Enum, FunctionType, MethodType, ModuleType)
 
 
 def cycle_cost(ready: ReadyCluster, *, turns: int, planned: int) -> dict[str, float]:
-    """Benchmark the planner on `ready`, a cluster whose nodes are all running.
+    """Measure how long the decider takes to plan for `ready`, a cluster whose nodes all run.
 
     Return these times in microseconds, and the ratio of a full cycle to each of the other two:
 
@@ -45,22 +49,27 @@ def cycle_cost(ready: ReadyCluster, *, turns: int, planned: int) -> dict[str, fl
     planner.reconcile(state, desired, now)
     nodes = list(state.nodes)
 
-    def full() -> None:
+    def run_full_cycle() -> None:
+        """Run one planning cycle over all nodes, and assert that it finds nothing to do."""
         actions = reconcile(state, desired, now).actions
         assert not actions, "there is something to do"
 
-    def walk() -> None:
-        idle = bare_walk(state, desired.nodes)
+    def run_baseline_loop() -> None:
+        """Visit every node without planning anything, as a baseline for the timings."""
+        idle = count_idle_nodes(state, desired.nodes)
         assert idle == len(state.nodes), "something is pending"
 
     fulls, walks, plans = [], [], []
-    with quiet():
+    with gc_disabled():
         for turn in range(turns):
-            fulls.append(took(full))
-            walks.append(took(walk))
-            first = turn % len(nodes)  # So that turns use different nodes.
-            chosen = spread(nodes[first:] + nodes[:first], planned)
-            plans.append(median(_after_loss(planner, state, ready, now, n) for n in chosen))
+            fulls.append(measure_cpu_microseconds(run_full_cycle))
+            walks.append(measure_cpu_microseconds(run_baseline_loop))
+            # Rotate the list, so that each repetition simulates the failure of different nodes.
+            first = turn % len(nodes)
+            chosen = evenly_spaced_sample(nodes[first:] + nodes[:first], planned)
+            plans.append(
+                median(_time_plan_after_loss(planner, state, ready, now, n) for n in chosen)
+            )
     return {
         "full_pass": min(fulls) / len(nodes),
         "bare_walk": min(walks) / len(nodes),
@@ -70,7 +79,7 @@ def cycle_cost(ready: ReadyCluster, *, turns: int, planned: int) -> dict[str, fl
     }
 
 
-def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
+def count_idle_nodes(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
     """Look up each wanted node, and return how many have no operation pending.
 
     This is the benchmark's baseline: the least work that a planning cycle over all nodes must do.
@@ -83,7 +92,7 @@ def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
     return idle
 
 
-def _after_loss(
+def _time_plan_after_loss(
     planner: IncrementalReconciler,
     state: ClusterState,
     ready: ReadyCluster,
@@ -97,7 +106,8 @@ def _after_loss(
     before = state.nodes[node_id]
     state.nodes[node_id] = observe(before, NodeLost("its power failed"), now, POLICY)
     planner.touch(node_id)
-    # Wall time: reading the CPU clock takes nearly a microsecond, and this call only a few.
+    # Measure wall time, because reading the CPU clock takes nearly a microsecond, and planning
+    # takes only a few.
     begun = perf_counter_ns()
     actions = planner.reconcile(state, ready.desired, now).actions
     time = (perf_counter_ns() - begun) / 1000
@@ -108,7 +118,7 @@ def _after_loss(
     return time
 
 
-def memory_cost(ready: ReadyCluster) -> dict[str, float]:
+def measure_memory_per_node(ready: ReadyCluster) -> dict[str, float]:
     """Return the memory used by the desired shape, the cluster state and the planner, each in bytes
     per node.
 
@@ -117,8 +127,8 @@ def memory_cost(ready: ReadyCluster) -> dict[str, float]:
     """
     nodes = len(ready.state.nodes)
     seen: set[int] = set()
-    desired = size_of(ready.desired, seen)
-    state = size_of(ready.state, seen)
+    desired = deep_size_bytes(ready.desired, seen)
+    state = deep_size_bytes(ready.state, seen)
     now = max(node.ready_at for node in ready.state.nodes.values() if node.ready_at is not None)
     at_rest, busy = IncrementalReconciler(), IncrementalReconciler()
     at_rest.reconcile(ready.state, ready.desired, now)
@@ -128,12 +138,12 @@ def memory_cost(ready: ReadyCluster) -> dict[str, float]:
     return {
         "memory_state": state / nodes,
         "memory_shape": desired / nodes,
-        "memory_planner": size_of(at_rest, seen) / nodes,
-        "memory_planner_busy": size_of(busy, seen) / nodes,
+        "memory_planner": deep_size_bytes(at_rest, seen) / nodes,
+        "memory_planner_busy": deep_size_bytes(busy, seen) / nodes,
     }
 
 
-def size_of(value: object, seen: set[int]) -> int:
+def deep_size_bytes(value: object, seen: set[int]) -> int:
     """Return the bytes of a value and everything it contains, except objects in `seen`.
 
     This adds the counted objects to `seen`.  What the allocator adds by rounding up, or keeps in
@@ -142,15 +152,16 @@ def size_of(value: object, seen: set[int]) -> int:
     total, waiting = 0, [value]
     while waiting:
         item = waiting.pop()
-        if id(item) in seen or isinstance(item, _NO_VALUES):
+        if id(item) in seen or isinstance(item, _UNCOUNTED_TYPES):
             continue
         seen.add(id(item))
         total += sys.getsizeof(item)
-        waiting.extend(_held_by(item))
+        waiting.extend(_contained_objects(item))
     return total
 
 
-def _held_by(value: object) -> Iterable[object]:
+def _contained_objects(value: object) -> Iterable[object]:
+    """Return the objects that `value` holds directly, such as its fields, keys or items."""
     if isinstance(value, Struct):
         return [getattr(value, name) for name in value.__struct_fields__]
     if isinstance(value, Mapping):

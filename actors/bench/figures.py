@@ -29,7 +29,7 @@ class Figure(Struct, frozen=True):
 
 
 class Value(Struct, frozen=True):
-    """The value measured for one benchmark metric at one cluster size."""
+    """One result of `bench`: the value measured for one metric at one cluster size."""
 
     figure: str
     """The name of the benchmark metric that was measured, such as `full_pass`."""
@@ -100,9 +100,7 @@ FIGURES = (
 )  # fmt: skip
 
 
-def value_of(name: str, nodes: int, value: float) -> Value:
-    """Build the result for the benchmark metric `name`, adding the metric's description
-    and unit.
-    """
+def make_measurement(name: str, nodes: int, value: float) -> Value:
+    """Wrap a measured `value` with the description and unit of the benchmark metric `name`."""
     figure = next(figure for figure in FIGURES if figure.name == name)
     return Value(name, figure.measure, figure.words, figure.unit, nodes, value)

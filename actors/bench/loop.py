@@ -10,8 +10,8 @@ from time import perf_counter, thread_time
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, replies_to
-from cluster_reconciler.actors.driver.carry_out import carry_out
+from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, simulated_success_replies
+from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.system.clock import SystemClock
@@ -22,13 +22,13 @@ _NOT_CONVERGED = "every effect was replied to, and the cluster is not converged"
 
 
 class ReadyCluster(Struct, frozen=True):
-    """A snapshot of a benchmark cluster whose nodes are all ready: its actual and desired state."""
+    """The actual and the desired state of a simulated cluster whose nodes are all running."""
 
     state: ClusterState
     desired: ExpandedShape
 
 
-class Work(Struct, frozen=True):
+class StartupCost(Struct, frozen=True):
     """The number of messages and the time that it took to start all nodes of a benchmark
     cluster.
     """
@@ -63,21 +63,21 @@ class DriverLoop:
         self.submit = self.executors.submit
         self.withdraw, self.expire = self.executors.withdraw, self.executors.expire
 
-    def drive(self) -> None:
+    def run_until_idle(self) -> None:
         """Run the driver until it has handled every message in its mailbox."""
         mailbox, driver, clock = self.mailbox, self.driver, self._clock.now
         while mailbox:
             now = clock()
             self.messages += 1
-            carry_out(driver.handle(mailbox.popleft(), now), driver, now, self)
+            execute_driver_outputs(driver.handle(mailbox.popleft(), now), driver, now, self)
 
-    def timed(self, *messages: object) -> float:
+    def time_messages(self, *messages: object) -> float:
         """Send `messages` to the driver, run it until it is idle, and return the CPU seconds
         used.
         """
         self.mailbox.extend(messages)
         begun = thread_time()
-        self.drive()
+        self.run_until_idle()
         return thread_time() - begun
 
     def converge_in_batches(self, first: object) -> float:
@@ -86,9 +86,11 @@ class DriverLoop:
 
         Return the CPU seconds used, excluding the time spent on building the answers.
         """
-        spent = self.timed(first)
-        while effects := self.executors.take():
-            spent += self.timed(*(reply for effect in effects for reply in replies_to(effect)))
+        spent = self.time_messages(first)
+        while effects := self.executors.pop_requested_calls():
+            spent += self.time_messages(
+                *(reply for effect in effects for reply in simulated_success_replies(effect))
+            )
         assert self.converged, _NOT_CONVERGED
         return spent
 
@@ -101,28 +103,27 @@ class DriverLoop:
         replied: list[PlannedEffect] = []
         begun = thread_time()
         self.mailbox.append(first)
-        self.drive()
-        waiting = deque(self.executors.take())
+        self.run_until_idle()
+        waiting = deque(self.executors.pop_requested_calls())
         while waiting:
             replied.append(waiting.popleft())
-            for reply in replies_to(replied[-1]):
+            for reply in simulated_success_replies(replied[-1]):
                 self.mailbox.append(reply)
-                self.drive()
-            waiting.extend(self.executors.take())
+                self.run_until_idle()
+            waiting.extend(self.executors.pop_requested_calls())
         spent = thread_time() - begun
         assert self.converged, _NOT_CONVERGED
-        # Reading the clock around each reply would take longer than creating it again.
+        # Subtract the cost of building the simulated replies, measured by building them again.
+        # Timing each reply in the loop above would cost more than building it.
         begun = thread_time()
         for effect in replied:
-            replies_to(effect)
+            simulated_success_replies(effect)
         return spent - (thread_time() - begun)
 
-    # The `DriverHost` methods, which carry out the driver's instructions.
+    # The methods below implement `DriverHost`, the interface that the driver calls.
 
     def retire(self, _identity: AttemptIdentity) -> None:
-        """Do nothing, because the benchmark keeps no per-attempt data that would need
-        cleaning up.
-        """
+        """Ignore the request to forget an ended attempt: the benchmark stores nothing on it."""
 
     def tell_driver(self, message: object) -> None:
         """Queue a message for the driver to handle later."""
@@ -134,14 +135,14 @@ class DriverLoop:
         """
 
     def happened(self, _event: ClusterEvent) -> None:
-        """Ignore the event, because nothing subscribes to events in the benchmark."""
+        """Receive a cluster event from the driver, and discard it: no benchmark needs events."""
 
     def cycle_done(self, _generation: int, converged: bool) -> None:
-        """Record whether the cluster has converged."""
+        """Record whether the cluster has converged, at the end of a planning cycle."""
         self.converged = converged
 
 
-def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[ReadyCluster, Work]:
+def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[ReadyCluster, StartupCost]:
     """Start all nodes of a simulated cluster, and return its final state and the time that took.
 
     `one_at_a_time` delivers the simulated provider's replies singly instead of in batches.
@@ -152,4 +153,4 @@ def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[ReadyCluster,
     spent = how(SafetyTick())
     wall = perf_counter() - begun
     ready = ReadyCluster(loop.driver.state, loop.driver.desired)
-    return ready, Work(loop.messages, spent, wall)
+    return ready, StartupCost(loop.messages, spent, wall)

@@ -26,8 +26,8 @@ from cluster_reconciler.actors.bench.loop import DriverLoop
 from cluster_reconciler.actors.bench.peers_dask import DaskCluster
 from cluster_reconciler.actors.bench.peers_ray import RayCluster
 from cluster_reconciler.actors.bench.replies import shape_of
-from cluster_reconciler.actors.bench.report import Compared, Missing
-from cluster_reconciler.actors.bench.stopwatch import quiet
+from cluster_reconciler.actors.bench.report import SkippedTool, ToolComparison
+from cluster_reconciler.actors.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import SafetyTick, Trigger
 
 TURNS = 3
@@ -37,7 +37,7 @@ STEADY_CYCLES = 5
 TRIAL_NODES = 3
 
 
-class OurCluster:
+class ReconcilerBenchCluster:
     """This project's side of a benchmark against other tools: the real driver, managing simulated
     nodes.
 
@@ -49,33 +49,33 @@ class OurCluster:
         self.loop = DriverLoop(shape_of(nodes, in_flight=nodes))
 
     def converge(self) -> float:
-        """Start all nodes and return seconds of CPU time; call this only once."""
+        """Start all simulated nodes, and return the driver's CPU seconds.  Call this only once."""
         return self.loop.converge_in_batches(Trigger())
 
-    def steady(self) -> float:
+    def time_idle_cycle(self) -> float:
         """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
-        return self.loop.timed(Trigger())
+        return self.loop.time_messages(Trigger())
 
-    def full_pass(self) -> float:
+    def time_full_cycle(self) -> float:
         """Return the CPU seconds of one periodic planning cycle, which checks every node."""
-        return self.loop.timed(SafetyTick())
+        return self.loop.time_messages(SafetyTick())
 
     def close(self) -> None:
         """Do nothing: there are no resources to release."""
 
 
-class Side(Protocol):
+class BenchCluster(Protocol):
     """A cluster of one tool in the benchmark, such as Ray or Dask.
 
     The benchmark calls these methods to start the nodes and to measure the tool's CPU time.
     """
 
     def converge(self) -> float:
-        """Start all nodes and return seconds of CPU time; call this only once."""
+        """Start all nodes, and return the CPU seconds that the tool used.  Call this only once."""
 
-    def steady(self) -> float:
+    def time_idle_cycle(self) -> float:
         """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
@@ -84,24 +84,24 @@ class Side(Protocol):
         """Release all resources."""
 
 
-class Peer(Struct, frozen=True):
+class ComparedTool(Struct, frozen=True):
     """Another tool, such as Ray or Dask, that the benchmark compares this project with."""
 
     name: str
     """The Python package name of the tool to compare with, such as `ray`."""
     install: str
     """The pip requirement that installs the tool to compare with, such as `ray>=2.60`."""
-    begin: Callable[[int], Side]
+    begin: Callable[[int], BenchCluster]
     """A function that creates the compared tool's benchmark cluster, given the number of nodes."""
 
 
 PEERS = (
-    Peer("ray", "ray>=2.60", RayCluster),
-    Peer("distributed", "distributed>=2026.8", DaskCluster),
+    ComparedTool("ray", "ray>=2.60", RayCluster),
+    ComparedTool("distributed", "distributed>=2026.8", DaskCluster),
 )
 
 
-class Times(Struct):
+class ToolTimings(Struct):
     """The CPU times, in seconds, collected for one tool over all repetitions of the benchmark."""
 
     converge: list[float] = []
@@ -111,51 +111,58 @@ class Times(Struct):
     this project, not for the tools that it is compared with.
     """
 
-    def add(self, cluster: Side) -> None:
+    def measure_cluster(self, cluster: BenchCluster) -> None:
         """Record how long `cluster` takes to start its nodes, and then to check them when nothing
         has changed.
         """
         self.converge.append(cluster.converge())
-        self.steady += [cluster.steady() for _ in range(STEADY_CYCLES)]
+        self.steady += [cluster.time_idle_cycle() for _ in range(STEADY_CYCLES)]
 
 
-def measure_peer(
-    peer: Peer, nodes: int, progress: Callable[[str], None], ours: type[OurCluster] = OurCluster
-) -> Compared | Missing:
+def benchmark_against_tool(
+    peer: ComparedTool,
+    nodes: int,
+    progress: Callable[[str], None],
+    ours: type[ReconcilerBenchCluster] = ReconcilerBenchCluster,
+) -> ToolComparison | SkippedTool:
     """Benchmark another tool against this project, calling `progress` before each repetition.
 
-    Return `Missing` if the tool is not installed or does not work.
+    Return `SkippedTool` if the tool is not installed or does not work.
     """
     try:
         version = metadata.version(peer.name)
     except metadata.PackageNotFoundError:
-        return Missing(peer.name, peer.install, "not installed")
+        return SkippedTool(peer.name, peer.install, "not installed")
     try:
         with closing(peer.begin(TRIAL_NODES)) as trial:
             trial.converge()
-            trial.steady()
+            trial.time_idle_cycle()
     except Exception as error:  # noqa: BLE001 - private code can fail in any way
-        return Missing(peer.name, peer.install, f"{version} is unusable: {error!r}")
-    theirs, our_times = Times(), Times()
+        return SkippedTool(peer.name, peer.install, f"{version} is unusable: {error!r}")
+    theirs, our_times = ToolTimings(), ToolTimings()
     for turn in range(TURNS):
         progress(f"{peer.name} {version}: turn {turn + 1} of {TURNS}, {nodes} nodes")
         for is_peer in (True, False) if turn % 2 == 0 else (False, True):
             if is_peer:
-                with quiet(), closing(peer.begin(nodes)) as cluster:
-                    theirs.add(cluster)
+                with gc_disabled(), closing(peer.begin(nodes)) as cluster:
+                    theirs.measure_cluster(cluster)
             else:
-                with quiet(), closing(ours(nodes)) as our_cluster:
-                    our_times.add(our_cluster)
-                    our_times.full_pass += [our_cluster.full_pass() for _ in range(STEADY_CYCLES)]
-    return compared(peer.name, version, nodes, theirs, our_times)
+                with gc_disabled(), closing(ours(nodes)) as our_cluster:
+                    our_times.measure_cluster(our_cluster)
+                    our_times.full_pass += [
+                        our_cluster.time_full_cycle() for _ in range(STEADY_CYCLES)
+                    ]
+    return compare_times(peer.name, version, nodes, theirs, our_times)
 
 
-def compared(peer: str, version: str, nodes: int, theirs: Times, ours: Times) -> Compared:
+def compare_times(
+    peer: str, version: str, nodes: int, theirs: ToolTimings, ours: ToolTimings
+) -> ToolComparison:
     """Summarize the benchmark times of another tool and of this project as medians and ratios."""
     converge, steady = median(theirs.converge), median(theirs.steady)
     ours_converge, ours_steady = median(ours.converge), median(ours.steady)
     full_pass = median(ours.full_pass)
-    return Compared(
+    return ToolComparison(
         peer=peer,
         version=version,
         nodes=nodes,

@@ -1,8 +1,8 @@
 """Measure Dask's `SpecCluster`, which keeps the number of workers that its specification asks for.
 
 Dask's own code runs unchanged.  Workers and scheduler are plain `ProcessInterface` objects, Dask's
-base class, which start no process.  There is no scheduler to connect to, so `_NoScheduler` replaces
-the connection.
+base class, which start no process.  There is no scheduler to connect to, so
+`_StubSchedulerConnection` replaces the connection.
 
 The cluster starts its workers as a Dask user would do it: `cluster.scale(n)`, then `await cluster`,
 which waits until every worker has started.  The measured time includes this wait.
@@ -20,17 +20,17 @@ from importlib import import_module
 from typing import Any
 
 
-class _NoScheduler:
+class _StubSchedulerConnection:
     """A stub for the connection to Dask's scheduler, which the benchmark does not start."""
 
     async def retire_workers(self, workers: list[Any]) -> None:
-        """Do nothing: the workers run no tasks."""
+        """Ignore Dask's request to move work off these workers, because they run no tasks."""
 
     async def terminate(self) -> None:
-        """Do nothing: there is no scheduler."""
+        """Ignore Dask's request to stop its scheduler, which was never started."""
 
     async def close_rpc(self) -> None:
-        """Do nothing: there is no connection."""
+        """Ignore Dask's request to disconnect from its scheduler, which was never started."""
 
 
 class DaskCluster:
@@ -40,7 +40,7 @@ class DaskCluster:
     """
 
     def __init__(self, nodes: int) -> None:
-        # Imported by name, because the type checker runs without the peers installed.
+        # Import Dask dynamically, because the type checker runs without Dask installed.
         self._distributed: Any = import_module("distributed")
         self._spec: Any = import_module("distributed.deploy.spec")
         self._nodes = nodes
@@ -48,65 +48,70 @@ class DaskCluster:
         self._interrupted = False
         self._runner = asyncio.Runner()
         try:
-            self._runner.run(self._begin())
+            self._runner.run(self._create_cluster())
         except BaseException:
             self._runner.close()
             raise
 
     def converge(self) -> float:
         """Start all workers and return seconds of CPU time; call this only once."""
-        return self._measured(self._scale())
+        return self._run_measurement(self._time_worker_startup())
 
-    def steady(self) -> float:
+    def time_idle_cycle(self) -> float:
         """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
-        return self._measured(self._correct())
+        return self._run_measurement(self._time_planning_cycle())
 
     def close(self) -> None:
         """Close the workers and the event loop."""
         with self._runner:
             if self._interrupted:
-                # After an interruption Dask has lost track of the workers that it was starting, and
-                # `close` would fail.  They hold no resources, so marking it closed is enough.
+                # Only mark the cluster as closed.  Dask's `close` would fail, because Dask loses
+                # track of its starting workers when interrupted.  Those workers hold no resources.
                 self._cluster.status = self._distributed.Status.closed
             else:
-                self._runner.run(self._end())
+                self._runner.run(self._close_cluster())
 
-    def _measured(self, work: Coroutine[Any, Any, float]) -> float:
+    def _run_measurement(self, work: Coroutine[Any, Any, float]) -> float:
+        """Run a timing coroutine on the event loop, and remember if it was interrupted."""
         try:
             return self._runner.run(work)
         except BaseException:
             self._interrupted = True
             raise
 
-    async def _begin(self) -> None:
+    async def _create_cluster(self) -> None:
         process = self._spec.ProcessInterface
         worker = {"cls": process, "options": {}}
         self._cluster = cluster = self._spec.SpecCluster(
             worker=worker, asynchronous=True, name="bench"
         )
-        # The same steps as in `SpecCluster._start`, without opening a connection.
+        # Initialize the cluster as Dask's `SpecCluster._start` does, but with a stub in place of
+        # the connection to the scheduler.
         cluster._lock = asyncio.Lock()
         cluster.scheduler = await process()
-        cluster.scheduler_comm = _NoScheduler()
+        cluster.scheduler_comm = _StubSchedulerConnection()
         cluster.status = self._distributed.Status.running
 
-    async def _scale(self) -> float:
+    async def _time_worker_startup(self) -> float:
         begin = time.thread_time()
         self._cluster.scale(self._nodes)
         await self._cluster
         spent = time.thread_time() - begin
         started = len(self._cluster.workers)
         assert started == self._nodes, f"{started} of {self._nodes} workers are started"
-        await asyncio.sleep(0)  # Let the cycle that `scale` scheduled run now, not in `steady`.
+        # Run the extra planning cycle that Dask's `scale` has queued.  Otherwise that cycle would
+        # run during `time_idle_cycle`, and distort the measurement.
+        await asyncio.sleep(0)
         await self._cluster._correct_state()
         return spent
 
-    async def _correct(self) -> float:
+    async def _time_planning_cycle(self) -> float:
+        """Return the CPU seconds that Dask takes to compare its workers with the desired ones."""
         begin = time.thread_time()
         await self._cluster._correct_state()
         return time.thread_time() - begin
 
-    async def _end(self) -> None:
+    async def _close_cluster(self) -> None:
         await self._cluster.close()

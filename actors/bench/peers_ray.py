@@ -1,8 +1,9 @@
 """Measure the reconciler of Ray's autoscaler, version 2.
 
-Ray's reconciler, instance manager, storage and subscribers run unchanged.  `_RayWorld` replaces the
-scheduler, the cloud provider, the installer and the cluster.  No part of Ray is started, and no
-connection is opened.  The work of `_RayWorld` between the cycles is not timed.
+Ray's reconciler, instance manager, storage and subscribers run unchanged.  `_SimulatedRayCloud`
+replaces the scheduler, the cloud provider, the installer and the cluster.  No part of Ray is
+started, and no connection is opened.  The work of `_SimulatedRayCloud` between the cycles is not
+timed.
 
 What is comparable: Ray requests an instance, installs Ray on it, and its node joins.  Our driver
 leases a node, bootstraps it, and it joins.  Our driver also hands the node over, and records each
@@ -12,8 +13,8 @@ Differences that help Ray: its limit of 10 simultaneous launches is removed, bec
 additional cycle checks all instances again, and its log is off.
 
 Differences that slow Ray down: in each cycle it also looks for instances and nodes that it did not
-request, and asks the scheduler for the demand, which `_RayWorld` answers at once.  It also reads
-each instance from its storage again at every step, because other programs may change it.
+request, and asks the scheduler for the demand, which `_SimulatedRayCloud` answers at once.  It also
+reads each instance from its storage again at every step, because other programs may change it.
 """
 
 import logging
@@ -43,7 +44,7 @@ _MODULES = {
 }
 
 
-class _RayWorld:
+class _SimulatedRayCloud:
     """Simulates the scheduler, cloud provider, installer and cluster that Ray's reconciler uses."""
 
     def __init__(self, ray: SimpleNamespace, nodes: int) -> None:
@@ -59,8 +60,8 @@ class _RayWorld:
         """Number of instances that the reconciler reports as running."""
         self.cloud: dict[str, Any] = {}
         self.state = ray.state.ClusterResourceState(cluster_resource_state_version=1)
-        self._grant(HEAD, ray.instance.NodeKind.HEAD, "")
-        self._join(HEAD, "instance-0", {"node:__internal_head__": 1.0})
+        self._create_instance(HEAD, ray.instance.NodeKind.HEAD, "")
+        self._add_running_node(HEAD, "instance-0", {"node:__internal_head__": 1.0})
 
     def schedule(self, request: Any) -> object:  # noqa: ANN401 - a type of Ray
         """Act as Ray's scheduler: return a reply that asks to launch the missing workers."""
@@ -72,7 +73,7 @@ class _RayWorld:
         return reply
 
     def launch(self, shape: dict[str, int], request_id: str) -> None:
-        """Act as Ray's cloud provider: queue a launch request, which `do_as_asked` later
+        """Act as Ray's cloud provider: queue a launch request, which `fulfil_requests` later
         fulfils.
         """
         self._requested.append((request_id, shape[WORKER]))
@@ -89,19 +90,19 @@ class _RayWorld:
             elif event.new_instance_status == self._status.RAY_RUNNING:
                 self.running += 1
 
-    def do_as_asked(self) -> None:
+    def fulfil_requests(self) -> None:
         """Advance the simulated cloud by one step: create the instances that Ray has requested, and
         add the instances that awaited installation to the cluster.
         """
         worker = self._ray.instance.NodeKind.WORKER
         for request_id, count in self._requested:
             for _ in range(count):
-                self._grant(WORKER, worker, request_id)
+                self._create_instance(WORKER, worker, request_id)
         for instance_id in self._installing:
-            self._join(WORKER, self._names[instance_id], {"CPU": 1.0})
+            self._add_running_node(WORKER, self._names[instance_id], {"CPU": 1.0})
         self._requested, self._installing = [], []
 
-    def _grant(self, node_type: str, kind: int, request_id: str) -> None:
+    def _create_instance(self, node_type: str, kind: int, request_id: str) -> None:
         name = f"instance-{len(self.cloud)}"
         self.cloud[name] = self._ray.provider.CloudInstance(
             cloud_instance_id=name,
@@ -111,7 +112,8 @@ class _RayWorld:
             request_id=request_id,
         )
 
-    def _join(self, node_type: str, name: str, resources: dict[str, float]) -> None:
+    def _add_running_node(self, node_type: str, name: str, resources: dict[str, float]) -> None:
+        """List the instance `name` as a running node in the cluster state that Ray reads."""
         number = len(self.state.node_states)
         self.state.node_states.add(
             node_id=number.to_bytes(28, "big"),
@@ -126,12 +128,12 @@ class RayCluster:
     """Runs the reconciler of Ray's autoscaler against a simulated cloud, for benchmarking."""
 
     def __init__(self, nodes: int) -> None:
-        # Imported by name, because the type checker runs without the peers installed.
+        # Import Ray dynamically, because the type checker runs without Ray installed.
         ray = SimpleNamespace(**{k: import_module(name) for k, name in _MODULES.items()})
         self._nodes = nodes
-        self._world = _RayWorld(ray, nodes)
+        self._world = _SimulatedRayCloud(ray, nodes)
         self._monitor = ray.monitor.CloudResourceMonitor()
-        self._config = _configuration(ray, nodes)
+        self._config = _ray_configuration(ray, nodes)
         self._reconcile = ray.reconciler.Reconciler.reconcile
         self._manager = ray.manager.InstanceManager(
             ray.instances.InstanceStorage("bench", ray.storage.InMemoryStorage()),
@@ -142,17 +144,20 @@ class RayCluster:
         self._log.setLevel(logging.ERROR)
 
     def converge(self) -> float:
-        """Start all instances and return seconds of CPU time; call this only once."""
+        """Start all simulated nodes, and return Ray's CPU seconds.  Call this only once."""
         spent, cycles = 0.0, 0
         while self._world.running < self._nodes + 1:
             if cycles == CYCLES_MAX:
-                raise RuntimeError(f"{self._world.running} run after {cycles} cycles")
-            spent += self.steady()
+                raise RuntimeError(
+                    f"the Ray benchmark did not converge: {self._world.running} nodes are running "
+                    f"after {cycles} cycles"
+                )
+            spent += self.time_idle_cycle()
             cycles += 1
-            self._world.do_as_asked()
+            self._world.fulfil_requests()
         return spent
 
-    def steady(self) -> float:
+    def time_idle_cycle(self) -> float:
         """Run one cycle of Ray's reconciler, and return the CPU seconds that it took."""
         begin = time.thread_time()
         self._reconcile(
@@ -171,7 +176,7 @@ class RayCluster:
         self._log.setLevel(self._log_level)
 
 
-def _configuration(ray: SimpleNamespace, nodes: int) -> object:
+def _ray_configuration(ray: SimpleNamespace, nodes: int) -> object:
     """Return Ray's configuration for a cluster that may launch all `nodes` workers at once."""
     kinds = {HEAD: 0, WORKER: nodes}
     configuration: Any = ray.config.AutoscalingConfig(

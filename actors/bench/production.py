@@ -10,7 +10,7 @@ from time import monotonic, perf_counter, sleep
 from typing import cast
 
 from cluster_reconciler.actors.bench.loop import ReadyCluster
-from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, replies_to
+from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, simulated_success_replies
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.host import RuntimeHost
@@ -30,8 +30,8 @@ from cluster_reconciler.messages import (
     SafetyTick,
 )
 
-STOP = timedelta(seconds=10)
-RESTED = timedelta(hours=1)
+STOP_TIMEOUT = timedelta(seconds=10)
+SETTLE_TIME = timedelta(hours=1)
 """How far the benchmark advances the clock so that every retry backoff has expired and every ready
 node counts as stable.
 """
@@ -46,16 +46,16 @@ class ShiftedClock(SystemClock):
         self._ahead = 0.0
         super().__init__(monotonic=lambda: monotonic() + self._ahead)
 
-    def skip(self, span: timedelta) -> None:
+    def advance(self, span: timedelta) -> None:
         """Move the clock forward by `span`."""
         self._ahead += span.total_seconds()
 
 
-class Production:
+class DriverHarness:
     """A benchmark harness that runs the driver with the same actor, timers and tracing as a real
     run, but with simulated providers.
 
-    With `ManualTimers` no threads are used: the caller advances it with `actor.pump_one` and
+    With `ManualTimers` no threads are used: the caller advances it with `handle_one_message` and
     `skip`.
     """
 
@@ -80,7 +80,7 @@ class Production:
             self.clock, self.timers, Subscriptions(), lambda _identity: None, policy.stable_after
         )
         self.driver = Driver(shape, policy)
-        self.actor = DriverActor(self.system, self.driver, self.host, self.host.handled)
+        self.actor = DriverActor(self.system, self.driver, self.host, self.host.trace_message)
         self.writer: TraceWriter | None = None
         if trace is not None:
             now = self.clock.now()
@@ -97,22 +97,20 @@ class Production:
         self.executors = StubExecutors(submit)
         self.host.connect(self.actor, self.driver, cast(Executors, self.executors), self.writer)
 
-    def reply(self, effect: PlannedEffect) -> None:
+    def send_success_replies(self, effect: PlannedEffect) -> None:
         """Send the driver simulated replies which say that this provider call has succeeded."""
-        for reply in replies_to(effect):
+        for reply in simulated_success_replies(effect):
             self.actor.tell(reply)
 
-    def lose(self, node: LogicalNodeId) -> None:
-        """Report to the driver that the node is lost."""
+    def lose_node(self, node: LogicalNodeId) -> None:
+        """Simulate a node's failure, by telling the driver that its machine has lost power."""
         attempt = self.driver.state.nodes[node].attempt
         self.actor.tell(NodeObserved(node, attempt, NodeLost("its power failed")))
 
-    def skip(self, span: timedelta) -> None:
-        """Move the clock forward and fire the timers that are due.  This requires
-        `ManualTimers`.
-        """
+    def advance_clock(self, span: timedelta) -> None:
+        """Move the clock forward, and fire the timers that are due.  Requires `ManualTimers`."""
         assert isinstance(self.timers, ManualTimers), "the time of threads passes by itself"
-        self.clock.skip(span)
+        self.clock.advance(span)
         self.timers.fire_due()
 
     def wait_converged(self, also: Callable[[], bool] = lambda: True) -> None:
@@ -121,38 +119,43 @@ class Production:
         with news.changed:
             converged = news.changed.wait_for(lambda: news.converged and also(), SECONDS_MAX)
         if not converged:
-            raise TimeoutError(f"the cluster has not converged within {SECONDS_MAX} s")
+            raise TimeoutError(
+                f"the benchmark timed out: the cluster has not converged within {SECONDS_MAX} s"
+            )
 
     def wait_ready(self, node: LogicalNodeId, also: Callable[[], bool]) -> None:
         """Wait until the node is ready and `also` returns true, or raise TimeoutError."""
         deadline = monotonic() + SECONDS_MAX
         while not (also() and self.driver.state.nodes[node].record.ready):
             if monotonic() > deadline:
-                raise TimeoutError(f"{node} has not become ready within {SECONDS_MAX} s")
+                raise TimeoutError(
+                    f"the benchmark timed out: {node} has not become ready within {SECONDS_MAX} s"
+                )
             sleep(0)
 
     def close(self) -> None:
         """Stop the actors and timers, and close the trace file."""
-        left = self.system.stop(STOP)
+        left = self.system.stop(STOP_TIMEOUT)
         assert not left, f"these actors have not ended: {left}"
         if isinstance(self.timers, ThreadTimers):
-            self.timers.close(STOP)
+            self.timers.close(STOP_TIMEOUT)
         if self.writer is not None:
             self.writer.close()
 
 
-class _Replier(ContainedActor):
+class _SimulatedProviderActor(ContainedActor):
     """An actor that answers the driver's provider calls with simulated successes, on its own
     thread.
     """
 
-    def __init__(self, production: Production) -> None:
+    def __init__(self, production: DriverHarness) -> None:
         super().__init__(production.system, "replies")
         self._production = production
 
     def on_receive(self, message: object) -> None:
+        """Answer one of the driver's provider calls with a simulated success."""
         assert isinstance(message, PlannedEffect), message
-        self._production.reply(message)
+        self._production.send_success_replies(message)
 
 
 def converge_with_actors(shape: ClusterShape) -> float:
@@ -160,8 +163,8 @@ def converge_with_actors(shape: ClusterShape) -> float:
 
     The driver, the simulated provider and the timers each run on their own thread.
     """
-    production = Production(shape, ThreadTimers)
-    replier = _Replier(production)
+    production = DriverHarness(shape, ThreadTimers)
+    replier = _SimulatedProviderActor(production)
     production.connect(replier.tell)
     production.actor.start_contained()
     replier.start_contained()

@@ -1,9 +1,9 @@
 """Measure repairs on a ready cluster, through the same actor and host as in production.
 
 In one repair, a node is reported lost and its lease is destroyed.  After a backoff a new attempt
-gets a lease, starts, joins the cluster, is handed over and becomes ready.  `repair_cost` uses the
-same threads as production, and creates the replies on the driver's thread.  The other measurements
-use one thread.
+gets a lease, starts, joins the cluster, is handed over and becomes ready.
+`measure_repairs_under_load` uses the same threads as production, and creates the replies on the
+driver's thread.  The other measurements use one thread.
 """
 
 import cProfile
@@ -17,9 +17,14 @@ from time import perf_counter, perf_counter_ns, process_time, sleep, thread_time
 from typing import TypeVar
 
 from cluster_reconciler.actors.bench.loop import ReadyCluster
-from cluster_reconciler.actors.bench.production import RESTED, Production
+from cluster_reconciler.actors.bench.production import SETTLE_TIME, DriverHarness
 from cluster_reconciler.actors.bench.report import ProfileLine
-from cluster_reconciler.actors.bench.stopwatch import percentile, quiet, spread, took
+from cluster_reconciler.actors.bench.stopwatch import (
+    evenly_spaced_sample,
+    gc_disabled,
+    measure_cpu_microseconds,
+    percentile,
+)
 from cluster_reconciler.actors.system.timers import ThreadTimers
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import (
@@ -40,12 +45,12 @@ _SHORT = timedelta(milliseconds=1)
 POLICY = RetryPolicy(initial_delay=_SHORT, max_delay=_SHORT, least_delay=_SHORT, jitter=0.0, seed=1)
 
 
-class _Losses:
+class _NodeLossSimulator:
     """Simulates node failures, and measures how soon the driver asks to destroy each failed node's
     machine.
     """
 
-    def __init__(self, production: Production) -> None:
+    def __init__(self, production: DriverHarness) -> None:
         self._production = production
         self.lost_at: dict[LogicalNodeId, int] = {}
         """The time, in nanoseconds, at which each node was reported lost.  An entry is removed when
@@ -62,32 +67,36 @@ class _Losses:
         """
 
     def submit(self, effect: PlannedEffect) -> None:
+        """Record the timing of a provider call that the driver requests, and simulate success."""
         if isinstance(effect.command, DestroyLease):
             self.waited.append(perf_counter_ns() - self.lost_at.pop(effect.node))
         elif isinstance(effect.command, BootstrapConvergenceObserved):
             self.driver_seconds = thread_time()
             self.handed_over += 1
-        self._production.reply(effect)
+        self._production.send_success_replies(effect)
 
-    def lose(self, node: LogicalNodeId) -> None:
+    def lose_node(self, node: LogicalNodeId) -> None:
         """Wait until the node has recovered from any earlier failure, then report it as lost."""
         self._production.wait_ready(node, lambda: node not in self.lost_at)
         self.lost_at[node] = perf_counter_ns()
-        self._production.lose(node)
+        self._production.lose_node(node)
 
 
-def repair_cost(ready: ReadyCluster, *, rate: int = RATE, seconds: float) -> dict[str, float]:
+def measure_repairs_under_load(
+    ready: ReadyCluster, *, rate: int = RATE, seconds: float
+) -> dict[str, float]:
     """Simulate `rate` node failures per second for `seconds` seconds, and return the driver's
     repair rate, CPU use and reaction times (wall time).
     """
-    production = Production(ready.desired.shape, ThreadTimers, policy=POLICY, ready=ready)
-    losses = _Losses(production)
+    production = DriverHarness(ready.desired.shape, ThreadTimers, policy=POLICY, ready=ready)
+    losses = _NodeLossSimulator(production)
     production.connect(losses.submit)
     production.actor.start_contained()
     production.actor.tell(SafetyTick())
-    order = cycle(far_apart(sorted(ready.state.nodes)))
-    # The first repair is not measured: it takes the first reading of the driver's CPU time.
-    losses.lose(next(order))
+    order = cycle(scattered_order(sorted(ready.state.nodes)))
+    # Fail and repair one node before the measurement starts.  This sets `losses.driver_seconds`,
+    # the baseline from which the driver's CPU time is measured.
+    losses.lose_node(next(order))
     production.wait_converged(lambda: losses.handed_over == 1)
     losses.waited.clear()
 
@@ -98,7 +107,7 @@ def repair_cost(ready: ReadyCluster, *, rate: int = RATE, seconds: float) -> dic
         wait = begun + number / rate - perf_counter()
         if wait > 0:
             sleep(wait)
-        losses.lose(next(order))
+        losses.lose_node(next(order))
     production.wait_converged(lambda: losses.handed_over == 1 + total)
     wall = perf_counter() - begun
     cpu, process = losses.driver_seconds - cpu, process_time() - process
@@ -115,29 +124,30 @@ def repair_cost(ready: ReadyCluster, *, rate: int = RATE, seconds: float) -> dic
     }
 
 
-def far_apart(names: Sequence[T]) -> Iterator[T]:
+def scattered_order(names: Sequence[T]) -> Iterator[T]:
     """Yield all `names` in a fixed, scattered order, in which consecutive items come from distant
     parts of the list.
     """
     golden = round(len(names) * 0.618)
-    # A step that shares a divisor with the length would skip some names.
+    # Choose a step that is coprime with the list's length, so that every name is visited.
     step = next(step for step in count(max(1, golden)) if gcd(step, len(names)) == 1)
     return (names[number * step % len(names)] for number in range(len(names)))
 
 
-def event_cost(ready: ReadyCluster, *, events: int) -> dict[str, float]:
+def measure_single_repairs(ready: ReadyCluster, *, events: int) -> dict[str, float]:
     """Simulate `events` node failures one after another, and return the CPU microseconds that the
     driver needs to react to a failure and to replace the node.
 
     The time to replace the node includes simulating the provider's replies.
     """
-    production = at_rest(ready)
+    production = create_idle_harness(ready)
     dispatched, repaired = [], []
-    with quiet():
-        for node in spread(ready.state.nodes, events):
-            first = took(lambda: lose(production, node))  # noqa: B023  # called at once
+    with gc_disabled():
+        for node in evenly_spaced_sample(ready.state.nodes, events):
+            # The lambda runs at once, so it can safely use the loop variable `node`.
+            first = measure_cpu_microseconds(lambda: fail_node_and_await_destroy(production, node))  # noqa: B023
             dispatched.append(first)
-            repaired.append(first + took(lambda: repair(production)))
+            repaired.append(first + measure_cpu_microseconds(lambda: repair_lost_node(production)))
     assert all(node.record.ready for node in production.driver.state.nodes.values())
     production.close()
     return {
@@ -147,60 +157,62 @@ def event_cost(ready: ReadyCluster, *, events: int) -> dict[str, float]:
     }
 
 
-def at_rest(ready: ReadyCluster) -> Production:
-    """Build a driver from this cluster snapshot, run it until it is idle, and return it."""
-    production = Production(ready.desired.shape, ready=ready)
+def create_idle_harness(ready: ReadyCluster) -> DriverHarness:
+    """Build a benchmark driver for the running cluster `ready`, and run it until it is idle."""
+    production = DriverHarness(ready.desired.shape, ready=ready)
     production.connect()
     production.actor.tell(SafetyTick())
-    _rest(production)
-    production.skip(RESTED)
-    _rest(production)
+    _run_until_idle(production)
+    production.advance_clock(SETTLE_TIME)
+    _run_until_idle(production)
     return production
 
 
-def lose(production: Production, node: LogicalNodeId) -> None:
+def fail_node_and_await_destroy(production: DriverHarness, node: LogicalNodeId) -> None:
     """Report the node as lost, and run the driver until it asks to destroy the node's machine."""
-    pump, effects = production.actor.pump_one, production.executors.effects
-    production.lose(node)
+    pump, effects = production.actor.handle_one_message, production.executors.effects
+    production.lose_node(node)
     while not effects:
         went_on = pump()
         assert went_on, f"{node} is lost, and nothing is done about it"
     assert isinstance(effects[0].command, DestroyLease), effects
 
 
-def repair(production: Production) -> None:
+def repair_lost_node(production: DriverHarness) -> None:
     """Run the driver with simulated provider replies until a lost node is ready and
     stable again.
     """
-    _rest(production)
-    production.skip(RESTED)
-    _rest(production)
-    production.clock.skip(RESTED)
+    _run_until_idle(production)
+    production.advance_clock(SETTLE_TIME)
+    _run_until_idle(production)
+    production.clock.advance(SETTLE_TIME)
 
 
-def _rest(production: Production) -> None:
+def _run_until_idle(production: DriverHarness) -> None:
     """Run the driver, simulating replies to its provider calls, until it has nothing left to do."""
-    while production.actor.pump_one() or production.executors.effects:
-        for effect in production.executors.take():
-            production.reply(effect)
+    while production.actor.handle_one_message() or production.executors.effects:
+        for effect in production.executors.pop_requested_calls():
+            production.send_success_replies(effect)
 
 
-def event_profile(ready: ReadyCluster, *, events: int, lines: int = LINES) -> list[ProfileLine]:
+def profile_node_losses(
+    ready: ReadyCluster, *, events: int, lines: int = LINES
+) -> list[ProfileLine]:
     """Profile the driver's reaction to node failures, and return the functions with the highest
     self time, slowest first.
 
     The profiler reads the CPU clock at each call and return.  This makes functions with many calls
     look slower than they are.
     """
-    production = at_rest(ready)
-    nodes = spread(ready.state.nodes, events)
+    production = create_idle_harness(ready)
+    nodes = evenly_spaced_sample(ready.state.nodes, events)
     profile = cProfile.Profile(thread_time_ns, 1e-9)
-    with quiet():
+    with gc_disabled():
         for node in nodes:
             profile.enable()
-            lose(production, node)
+            fail_node_and_await_destroy(production, node)
             profile.disable()
-            repair(production)
+            repair_lost_node(production)
     production.close()
     stats = pstats.Stats(profile).stats  # type: ignore[attr-defined]  # missing in the type stubs
     scale = 1e6 / len(nodes)
@@ -214,6 +226,7 @@ def event_profile(ready: ReadyCluster, *, events: int, lines: int = LINES) -> li
 
 
 def _source_location(file: str, line: int) -> str:
+    """Format a profiled function's location as a short `path:line`, or "" if it has no line."""
     if not line:
         return ""
     path = Path(file)

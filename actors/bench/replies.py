@@ -50,7 +50,7 @@ GROUPS_MAX = 50
 
 
 def shape_of(nodes: int, *, in_flight: int | None = None) -> ClusterShape:
-    """Return a shape with `nodes` nodes, in up to `GROUPS_MAX` groups of nearly the same size.
+    """Build a benchmark shape with `nodes` nodes, spread evenly over up to `GROUPS_MAX` groups.
 
     `in_flight` limits the provider's simultaneous operations; None means the default limit.
     """
@@ -65,7 +65,7 @@ def shape_of(nodes: int, *, in_flight: int | None = None) -> ClusterShape:
     return ClusterShape(run, 1, tuple(specs), limits)
 
 
-def session_of(start: PlannedEffect) -> BootstrapSessionId:
+def simulated_session_id(start: PlannedEffect) -> BootstrapSessionId:
     """Return a fake session id for `start`, a simulated operation that starts a node.
 
     The id is derived from the attempt id, so a replacement node gets a different id.
@@ -73,7 +73,7 @@ def session_of(start: PlannedEffect) -> BootstrapSessionId:
     return BootstrapSessionId(start.operation.attempt * 100)
 
 
-def outcome_of(effect: PlannedEffect) -> OperationOutcome:
+def simulated_outcome(effect: PlannedEffect) -> OperationOutcome:
     """Return a simulated successful outcome for this provider call.
 
     A call that only looks for an existing machine reports that there is none.
@@ -87,7 +87,7 @@ def outcome_of(effect: PlannedEffect) -> OperationOutcome:
         case LookupEndpoint():
             return EndpointLookup(ENDPOINT)
         case StartBootstrap():
-            return BootstrapStarted(session_of(effect))
+            return BootstrapStarted(simulated_session_id(effect))
         case BootstrapConvergenceObserved():
             return BootstrapConvergenceAccepted()
         case CancelBootstrap():
@@ -100,15 +100,15 @@ def outcome_of(effect: PlannedEffect) -> OperationOutcome:
             return Fetched()
 
 
-def replies_to(effect: PlannedEffect) -> tuple[ExecutorResult | NodeObserved, ...]:
+def simulated_success_replies(effect: PlannedEffect) -> tuple[ExecutorResult | NodeObserved, ...]:
     """Return the messages that simulate the success of this provider call.
 
     A call that starts a node also gets the message that the node has joined the cluster.
     """
-    result = ExecutorResult(effect.node, effect.operation, outcome_of(effect))
+    result = ExecutorResult(effect.node, effect.operation, simulated_outcome(effect))
     if not isinstance(effect.command, StartBootstrap):
         return (result,)
-    joined = SwactorJoined(session_of(effect), SwactorId(f"swactor-{effect.node}"))
+    joined = SwactorJoined(simulated_session_id(effect), SwactorId(f"swactor-{effect.node}"))
     return result, NodeObserved(effect.node, effect.operation.attempt, joined)
 
 
@@ -116,26 +116,26 @@ class StubExecutors:
     """Replaces the executors in benchmarks, so that no provider is called.
 
     Each requested call goes to the `submit` callback if one is given, and is otherwise stored for
-    `take`.
+    `pop_requested_calls`.
     """
 
     def __init__(self, submit: Callable[[PlannedEffect], None] | None = None) -> None:
         self.effects: list[PlannedEffect] = []
         self.submit = submit or self.effects.append
 
-    def take(self) -> list[PlannedEffect]:
+    def pop_requested_calls(self) -> list[PlannedEffect]:
         """Return the provider calls that have been requested so far, and clear that list."""
         effects = self.effects.copy()
         self.effects.clear()
         return effects
 
     def withdraw(self, _operation: OperationId) -> bool:
-        """Refuse to withdraw the operation: this stub treats every operation as already started."""
+        """Refuse to cancel a provider call: this stub treats every call as already started."""
         return False
 
     def expire(self, _operation: OperationId) -> bool:
-        """Return False, which tells the driver that the timed-out operation had already started."""
+        """Refuse to cancel a provider call that has timed out, as if it had already started."""
         return False
 
     def retire(self, _attempt: NodeAttemptId) -> None:
-        """Do nothing, because this stub keeps no per-attempt data that would need cleaning up."""
+        """Ignore the request to forget an ended attempt: this stub stores nothing on it."""

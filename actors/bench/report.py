@@ -12,7 +12,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.bench.figures import Value
 
 
-class Machine(Struct, frozen=True):
+class BenchMachine(Struct, frozen=True):
     """A description of the machine on which the benchmark ran."""
 
     processor: str
@@ -25,7 +25,7 @@ class Machine(Struct, frozen=True):
     """The load average of the last minute; None if unknown."""
 
 
-def this_machine() -> Machine:
+def this_machine() -> BenchMachine:
     """Return a description of this machine with its current load."""
     try:
         load = os.getloadavg()[0]
@@ -33,10 +33,10 @@ def this_machine() -> Machine:
         load = None
     python = f"{platform.python_implementation()} {platform.python_version()}"
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return Machine(_processor(), cores or 1, python, load)
+    return BenchMachine(_processor_name(), cores or 1, python, load)
 
 
-def _processor() -> str:
+def _processor_name() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -45,7 +45,7 @@ def _processor() -> str:
     return next(named, "")
 
 
-class Compared(Struct, frozen=True):
+class ToolComparison(Struct, frozen=True):
     """The result of benchmarking this project against one other tool, such as Ray.
 
     Times are median CPU seconds.  Each ratio is the other tool's time divided by this project's.
@@ -82,7 +82,7 @@ class Compared(Struct, frozen=True):
     """
 
 
-class Missing(Struct, frozen=True):
+class SkippedTool(Struct, frozen=True):
     """A tool that was left out of the benchmark comparison, because it is not installed
     or failed.
     """
@@ -115,16 +115,16 @@ class ProfileLine(Struct, frozen=True):
 class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
     """All results of one run of `bench`."""
 
-    machine: Machine
+    machine: BenchMachine
     quick: bool
     """True if measured with few repeats (`--quick`)."""
     values: tuple[Value, ...]
     """The benchmark's measurements, smallest cluster first, followed by the measurements of tracing
     and of real local nodes.
     """
-    peers: tuple[Compared, ...] = ()
+    peers: tuple[ToolComparison, ...] = ()
     """The comparisons with other tools, which are made only with `--peers`."""
-    missing_peers: tuple[Missing, ...] = ()
+    missing_peers: tuple[SkippedTool, ...] = ()
     """The tools that `--peers` could not compare with, because they are not installed or failed."""
     profile: tuple[ProfileLine, ...] = ()
     """The CPU profile of handling a node failure in the largest cluster.  It is empty without

@@ -9,7 +9,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def took(work: Callable[[], object]) -> float:
+def measure_cpu_microseconds(work: Callable[[], object]) -> float:
     """Call `work` once, and return the microseconds of CPU time that this thread spent on it."""
     begun = thread_time_ns()
     work()
@@ -17,7 +17,7 @@ def took(work: Callable[[], object]) -> float:
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable garbage collection during the block, so that it does not distort timings.
 
     Garbage is collected before and after the block instead.
@@ -33,7 +33,7 @@ def quiet() -> Iterator[None]:
             gc.enable()
 
 
-def spread(all_of_them: Collection[T], count: int) -> list[T]:
+def evenly_spaced_sample(all_of_them: Collection[T], count: int) -> list[T]:
     """Return up to `count` members, evenly spaced."""
     members = list(all_of_them)
     count = min(count, len(members))

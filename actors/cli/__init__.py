@@ -2,4 +2,6 @@
 
 It starts runs through `start` and `service`, and reaches existing ones through `control`.  It makes
 no decisions about nodes.
+
+Read `main.py` first.  `arguments.py` defines all subcommands and options.
 """

@@ -13,18 +13,18 @@ from loguru import logger
 
 from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value
 from cluster_reconciler.actors.bench.report import (
+    BenchMachine,
     BenchReport,
-    Compared,
-    Machine,
-    Missing,
     ProfileLine,
+    SkippedTool,
+    ToolComparison,
     this_machine,
 )
-from cluster_reconciler.actors.bench.run import BenchChoice, Progress, measure
+from cluster_reconciler.actors.bench.run import BenchmarkSelection, Progress, run_benchmarks
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.exit_codes import INVALID, after_signal
-from cluster_reconciler.actors.cli.log import restore_log
-from cluster_reconciler.actors.cli.output import Output, aligned, as_json
+from cluster_reconciler.actors.cli.exit_codes import INVALID, signal_exit_code
+from cluster_reconciler.actors.cli.log import reset_log_to_stderr
+from cluster_reconciler.actors.cli.output import Output, aligned_table, as_json
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.system.text import counted, joined_lines
 from cluster_reconciler.executors.provider import ProviderError
@@ -32,7 +32,7 @@ from cluster_reconciler.executors.provider import ProviderError
 PEER_NODES_MAX = 10_000
 """The maximum cluster size for benchmarking Ray and Dask, which take minutes on larger clusters."""
 
-Found: TypeAlias = Value | ProfileLine | Compared | Missing
+Found: TypeAlias = Value | ProfileLine | ToolComparison | SkippedTool
 
 DIGITS = 3
 """Number of significant digits to show.  More digits would differ from run to run."""
@@ -49,33 +49,37 @@ def bench(options: Options, output: Output) -> int:
 
     The code is 0 on success, 2 if the benchmark with real local nodes fails, and 130 after Ctrl-C.
     """
-    logger.remove()  # Writing a log would add to the measured times.
+    # Turn logging off, because it would add to the measured times.
+    logger.remove()
     machine = this_machine()
     measurements: list[Found] = []
     interrupted = False
     measures = frozenset(map(Measure, options.only))
-    wanted = BenchChoice(tuple(options.nodes), measures, options.quick, options.profile)
+    wanted = BenchmarkSelection(tuple(options.nodes), measures, options.quick, options.profile)
     try:
-        # `extend` keeps what was measured before an interruption.
-        measurements.extend(measure(wanted, output.inform))
+        # Add the results to the list as they arrive, so that a report can be printed after Ctrl-C.
+        measurements.extend(run_benchmarks(wanted, output.inform))
         if options.peers:
-            measurements.extend(compare(min(PEER_NODES_MAX, max(options.nodes)), output.inform))
+            measurements.extend(
+                benchmark_other_tools(min(PEER_NODES_MAX, max(options.nodes)), output.inform)
+            )
     except KeyboardInterrupt:
         interrupted = True
     except (ProviderError, ClusterError, ChildProcessError, TimeoutError) as error:
         if Measure.LOCAL not in options.only:
             raise
-        output.inform(f"local cannot be measured: {error}; leave it out of --only")
+        output.inform(f"the benchmark `local` failed: {error}; leave it out of --only")
         return INVALID
     finally:
-        if not interrupted:  # After Ctrl-C, threads may still run and log errors.
-            restore_log()
+        # Leave logging off after Ctrl-C, because benchmark threads may still run and log errors.
+        if not interrupted:
+            reset_log_to_stderr()
     report = BenchReport(
         machine,
         options.quick,
         tuple(entry for entry in measurements if isinstance(entry, Value)),
-        tuple(entry for entry in measurements if isinstance(entry, Compared)),
-        tuple(entry for entry in measurements if isinstance(entry, Missing)),
+        tuple(entry for entry in measurements if isinstance(entry, ToolComparison)),
+        tuple(entry for entry in measurements if isinstance(entry, SkippedTool)),
         tuple(entry for entry in measurements if isinstance(entry, ProfileLine)),
     )
     if not interrupted:
@@ -83,15 +87,15 @@ def bench(options: Options, output: Output) -> int:
         return report.exit_code
     if measurements and not options.json:
         show_report(report, False, output)
-        output.inform("interrupted: what was not measured yet is left out")
-    return after_signal(signal.SIGINT)
+        output.inform("interrupted: the report omits the benchmarks that had not finished")
+    return signal_exit_code(signal.SIGINT)
 
 
-def compare(nodes: int, progress: Progress) -> Iterator[Compared | Missing]:
+def benchmark_other_tools(nodes: int, progress: Progress) -> Iterator[ToolComparison | SkippedTool]:
     """Benchmark Ray and Dask against this project, on a cluster of `nodes` nodes."""
     from cluster_reconciler.actors.bench import peers  # noqa: PLC0415  # slow to import
 
-    return (peers.measure_peer(peer, nodes, progress) for peer in peers.PEERS)
+    return (peers.benchmark_against_tool(peer, nodes, progress) for peer in peers.PEERS)
 
 
 def show_report(report: BenchReport, json: bool, output: Output) -> None:
@@ -99,46 +103,50 @@ def show_report(report: BenchReport, json: bool, output: Output) -> None:
     if json:
         output.data(as_json(report))
         return
-    output.data(_machine(report.machine))
+    output.data(_describe_machine(report.machine))
     sizes = sorted({value.nodes for value in report.values})
-    cells = {(value.figure, value.nodes): _shown(value.value) for value in report.values}
+    cells = {(value.figure, value.nodes): _format_number(value.value) for value in report.values}
     shown = [figure for figure in FIGURES if any((figure.name, n) in cells for n in sizes)]
     rows = [(f.words, f.unit, *(cells.get((f.name, n), "-") for n in sizes)) for f in shown]
     if rows:
         columns = "FIGURE", "UNIT", *(counted(n, "node").upper() for n in sizes)
-        output.data(aligned(columns, rows))
+        output.data(aligned_table(columns, rows))
     if report.peers:
-        output.data(aligned(PEER_COLUMNS, [_peer_row(peer) for peer in report.peers]))
+        output.data(aligned_table(PEER_COLUMNS, [_comparison_row(peer) for peer in report.peers]))
     for missing in report.missing_peers:
-        why = f"{missing.peer} was not measured: {missing.reason}; it takes {missing.install}"
+        why = f"{missing.peer} was not measured: {missing.reason}; it requires {missing.install}"
         output.data(joined_lines(why))
     if report.profile:
-        output.data(aligned(PROFILE_COLUMNS, [_profile_row(line) for line in report.profile]))
+        output.data(aligned_table(PROFILE_COLUMNS, [_profile_row(line) for line in report.profile]))
     if report.quick:
-        output.data("these figures are rough: --quick")
+        output.data("these figures are rough, because --quick was given")
 
 
-def _peer_row(peer: Compared) -> tuple[str, ...]:
+def _comparison_row(peer: ToolComparison) -> tuple[str, ...]:
+    """Format the table row that compares another tool's benchmark times with this project's."""
     return (
         f"{peer.peer} {peer.version}",
         str(peer.nodes),
-        f"{_shown(peer.converge_seconds)} s",
-        f"{_shown(peer.ours_converge_seconds)} s",
-        _shown(peer.converge_ratio),
-        f"{_shown(peer.steady_seconds * 1000)} ms",
-        f"{_shown(peer.ours_steady_seconds * 1000)} ms",
-        _shown(peer.steady_ratio),
-        f"{_shown(peer.ours_full_pass_seconds * 1000)} ms",
-        _shown(peer.full_pass_ratio),
+        f"{_format_number(peer.converge_seconds)} s",
+        f"{_format_number(peer.ours_converge_seconds)} s",
+        _format_number(peer.converge_ratio),
+        f"{_format_number(peer.steady_seconds * 1000)} ms",
+        f"{_format_number(peer.ours_steady_seconds * 1000)} ms",
+        _format_number(peer.steady_ratio),
+        f"{_format_number(peer.ours_full_pass_seconds * 1000)} ms",
+        _format_number(peer.full_pass_ratio),
     )
 
 
 def _profile_row(line: ProfileLine) -> tuple[str, ...]:
-    times = (f"{_shown(time)} µs" for time in (line.own_microseconds, line.total_microseconds))
-    return joined_lines(line.function), line.place, _shown(line.calls), *times
+    """Format one function's row of the CPU profile: name, location, calls, own and total time."""
+    times = (
+        f"{_format_number(time)} µs" for time in (line.own_microseconds, line.total_microseconds)
+    )
+    return joined_lines(line.function), line.place, _format_number(line.calls), *times
 
 
-def _shown(value: float) -> str:
+def _format_number(value: float) -> str:
     """Format a number with `DIGITS` significant digits, or `DIGITS` decimals if it is below 1.
 
     The integer part is always written in full.
@@ -147,7 +155,7 @@ def _shown(value: float) -> str:
     return f"{value:.{digits}f}"
 
 
-def _machine(machine: Machine) -> str:
+def _describe_machine(machine: BenchMachine) -> str:
     load = f", load {machine.load:.2f}" if machine.load is not None else ""
     processor = joined_lines(machine.processor) or "unknown processor"
     return f"{processor}, {machine.cores} cores, {machine.python}{load}"

@@ -11,26 +11,26 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.checks.conformance import (
     TIME_LIMIT,
     ConformanceReport,
-    Prepared,
-    prepare,
+    PreparedConformanceChecks,
+    prepare_checks,
 )
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.conformance_file import ReportFile
-from cluster_reconciler.actors.cli.log import logging_to
+from cluster_reconciler.actors.cli.conformance_file import RedactedReportWriter
+from cluster_reconciler.actors.cli.log import log_to_stderr
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.signals import on_signals
-from cluster_reconciler.actors.cli.up.consent import agree
+from cluster_reconciler.actors.cli.up.consent import confirm_price
 from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.service.chosen_provider import load_for_run
+from cluster_reconciler.actors.service.chosen_provider import load_shape_with_provider
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.system.text import counted, printable
-from cluster_reconciler.executors.conformance.paid_run import Verdict, laws_in_order
+from cluster_reconciler.executors.conformance.paid_run import LawResult, laws_in_order
 from cluster_reconciler.executors.conformance.paid_trial import USED_UP
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ShapeError
-from cluster_reconciler.messages.money import dollars, expected_dollars
+from cluster_reconciler.messages.money import amount_hint_if_invalid, dollars
 
 
 def conformance(options: Options, output: Output) -> int:
@@ -39,42 +39,52 @@ def conformance(options: Options, output: Output) -> int:
     Return exit code 1 if a check fails or a machine is left behind, and 6 if the spending limit
     stopped the checks.
     """
-    with logging_to(output), ExitStack() as lasting:
-        report = _report(options, output, lasting)
+    with log_to_stderr(output), ExitStack() as lasting:
+        report = _confirm_and_run_checks(options, output, lasting)
         if options.json:
             output.data(as_json(report))
         elif report.laws:
-            output.data("\n".join(map(printable, _summary(report))))
+            output.data("\n".join(map(printable, _conformance_summary_lines(report))))
         else:
             faults = format_faults(report.faults, sources=False)
             output.inform("\n".join(faults) or printable(report.error or ""))
     return report.exit_code
 
 
-def _report(options: Options, output: Output, lasting: ExitStack) -> ConformanceReport:
-    loading = load_for_run(options.file, options.provider)
+def _confirm_and_run_checks(
+    options: Options, output: Output, lasting: ExitStack
+) -> ConformanceReport:
+    """Have the user confirm the cost of testing a provider on rented machines, then test it."""
+    loading = load_shape_with_provider(options.file, options.provider)
     refused = ConformanceReport(loading.file, faults=loading.faults, exit_code=exit_codes.INVALID)
     if not options.conformance or options.spend is None:
         return replace(refused, error="a test with real machines needs --conformance and --spend")
-    if expected := expected_dollars(options.spend):
+    if expected := amount_hint_if_invalid(options.spend):
         return replace(refused, error=f"--spend must be {expected}")
     if loading.loaded is None:
         return refused
     try:
         if not (laws := laws_in_order(options.laws, options.first_law)):
-            raise RequestRefused("each --law comes before that of --from; give only one of them")
+            raise RequestRefused(
+                "no test is left to run: --from skips every test that --law selects; "
+                "give only one of the two options"
+            )
         limit = options.timeout or TIME_LIMIT
-        prepared = prepare(
+        prepared = prepare_checks(
             loading.loaded, options.group, options.spend, laws, limit, entry=options.provider
         )
-        agree(prepared.quote, Options(yes=options.yes, quiet=False), output)
+        confirm_price(prepared.quote, Options(yes=options.yes, quiet=False), output)
     except (RequestRefused, ShapeError, ProviderError, ValueError) as error:
         return replace(refused, error=str(error))
-    return _run(prepared, laws, options, output, lasting)
+    return _run_conformance_checks(prepared, laws, options, output, lasting)
 
 
-def _run(
-    prepared: Prepared, laws: Sequence[str], options: Options, output: Output, lasting: ExitStack
+def _run_conformance_checks(
+    prepared: PreparedConformanceChecks,
+    laws: Sequence[str],
+    options: Options,
+    output: Output,
+    lasting: ExitStack,
 ) -> ConformanceReport:
     """Test a provider with the conformance checks named in `laws`, printing each result.  Return
     the full report.
@@ -83,51 +93,58 @@ def _run(
     therefore print which machines are left without being interrupted by Ctrl-C.
     """
     run = prepared.run
-    file = ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])
-    verdicts: list[Verdict] = []
+    file = RedactedReportWriter(f"kind {prepared.kind}", *prepared.quote.lines[:2])
+    verdicts: list[LawResult] = []
     signals: list[int] = []
 
-    def came(number: signal.Signals, count: int) -> None:
+    def on_signal(number: signal.Signals, count: int) -> None:
+        """Stop the provider's tests on a signal, and abort their cleanup on a second signal."""
         signals.append(number)
         run.stop(f"it was ended by {number.name}")
         if count == 1 and is_running:
-            with suppress(RuntimeError):  # The signal has interrupted a write.
-                output.inform("destroying its machines; a second Ctrl-C leaves them")
-        elif number != signal.SIGHUP and is_running:  # A closed terminal may send two.
+            # Printing raises RuntimeError if the signal has interrupted another write.
+            with suppress(RuntimeError):
+                output.inform("destroying the test's machines; a second Ctrl-C leaves them running")
+        # A second signal aborts the cleanup, except SIGHUP, which a closed terminal may send twice.
+        elif number != signal.SIGHUP and is_running:
             raise KeyboardInterrupt
 
     is_running = True
-    lasting.enter_context(on_signals(came))
+    lasting.enter_context(on_signals(on_signal))
     with suppress(KeyboardInterrupt):
-        for verdict in run.verdicts(laws):
+        for verdict in run.run_laws(laws):
             verdicts.append(verdict)
-            file.add(*_lines(verdict))
-            (output.inform if options.json else output.data)("\n".join(_lines(verdict)))
+            file.add(*_format_check_result(verdict))
+            (output.inform if options.json else output.data)(
+                "\n".join(_format_check_result(verdict))
+            )
             if output.failure is not None:
                 run.stop("its output cannot be written")
-    is_running, report = False, prepared.report(options.file, laws, verdicts)
+    is_running, report = False, prepared.build_report(options.file, laws, verdicts)
     if report.left or report.error or any(verdict.result == "broken" for verdict in verdicts):
         code = exit_codes.LEFT_OR_DIED
     elif signals:
-        code = exit_codes.after_signal(signals[0])
+        code = exit_codes.signal_exit_code(signals[0])
     elif len(verdicts) < len(laws):
         code = exit_codes.BUDGET_SPENT if run.stopped == USED_UP else exit_codes.LEFT_OR_DIED
     else:
         code = exit_codes.DONE
-    file.add(*_summary(replace(report, file="FILE")), f"exit code {code}")
+    file.add(*_conformance_summary_lines(replace(report, file="FILE")), f"exit code {code}")
     if file.fault:
         output.inform(f"the report cannot be written: {file.fault}")
     return replace(report, exit_code=code, report_file=None if file.fault else str(file.path))
 
 
-def _lines(verdict: Verdict) -> Iterator[str]:
+def _format_check_result(verdict: LawResult) -> Iterator[str]:
+    """Yield the lines that show one provider test's outcome, with the time and cost so far."""
     so_far = f" ({verdict.seconds:.0f} s, {dollars(verdict.spent)} so far)"
     yield f"  {verdict.result:<7}  {verdict.law}{'' if verdict.result == 'skipped' else so_far}"
     for line in verdict.text.splitlines():
         yield f"           {printable(line)}"
 
 
-def _summary(report: ConformanceReport) -> Iterator[str]:
+def _conformance_summary_lines(report: ConformanceReport) -> Iterator[str]:
+    """Yield the last lines of `doctor --conformance`: test counts, cost and leftover machines."""
     rest = [verdict.law for verdict in report.laws if verdict.result == "not run"]
     yield from (f"  not run  {law}" for law in rest)
     if rest:
@@ -139,7 +156,10 @@ def _summary(report: ConformanceReport) -> Iterator[str]:
         yield report.error
     if report.left:
         remove = f"{PROGRAM} gc {shlex.quote(report.file)}"
-        yield f"may be left, and billed: {', '.join(report.left)}; run `{remove}`"
+        yield (
+            f"these machines may still exist and be billed: {', '.join(report.left)}; "
+            f"run `{remove}`"
+        )
     elif not report.error:
         yield "no machine is left"
     if report.report_file:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.actors.trace.format import program_versions
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.redaction.secret_words import with_secrets_masked
 
 _IPV6 = re.compile(r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*[0-9A-Fa-f]")
 _PRIVATE = {
@@ -28,20 +28,21 @@ replaces each match.  They are broad, because a cloud's error messages may conta
 _PATTERN = re.compile("|".join(f"(?P<{name}>{form})" for name, form in _PRIVATE.items()))
 
 
-def anonymous(line: str) -> str:
+def anonymize(line: str) -> str:
     """Replace secrets, addresses, accounts and paths in the line with labels such as [address]."""
-    line = _IPV6.sub(_without_ipv6, without_secrets(printable(line)))
+    line = _IPV6.sub(_redact_ipv6_match, with_secrets_masked(printable(line)))
     return _PATTERN.sub(lambda match: f"[{match.lastgroup}]", line)
 
 
-def _without_ipv6(match: re.Match[str]) -> str:
-    with suppress(ValueError):  # A time of day can look like an IPv6 address.
+def _redact_ipv6_match(match: re.Match[str]) -> str:
+    # Validate the match, because a time of day can look like an IPv6 address.
+    with suppress(ValueError):
         IPv6Address(match[0])
         return "[address]"
     return match[0]
 
 
-class ReportFile:
+class RedactedReportWriter:
     """Writes the results of `doctor --conformance` to a text file, redacted so that the user can
     share it.
 
@@ -63,8 +64,8 @@ class ReportFile:
     def add(self, *lines: str) -> None:
         """Append the lines to the report file, with secrets and addresses redacted."""
         try:
-            make_private(self.path.parent)
+            make_private_folder(self.path.parent)
             with self.path.open("a", encoding="utf-8") as file:
-                file.writelines(f"{anonymous(line)}\n" for line in lines)
+                file.writelines(f"{anonymize(line)}\n" for line in lines)
         except OSError as error:
             self.fault = str(error)

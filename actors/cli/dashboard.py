@@ -19,22 +19,24 @@ from msgspec import Struct
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.running.reporting import reported
+from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.extras import require_extra
 
 
-class _Server(Protocol):
+class _DashboardServer(Protocol):
+    """The interface of the dashboard's web server, which serves requests until `stop` is set."""
+
     address: str
     port: int
 
     async def serve(self, stop: asyncio.Event) -> None: ...
 
 
-_Listen = Callable[[int, str | None], _Server]
+_Listen = Callable[[int, str | None], _DashboardServer]
 
 
 class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
@@ -45,35 +47,37 @@ class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
     port: int
 
 
-@reported
+@with_error_reporting
 def dashboard(options: Options, output: Output) -> int:
     """Serve the dashboard until Ctrl-C.  Stopping it does not affect the runs."""
-    return serve_with(_of_this_machine, options, output)
+    return serve_dashboard(_create_local_server, options, output)
 
 
-def serve_with(listen: _Listen, options: Options, output: Output) -> int:
+def serve_dashboard(listen: _Listen, options: Options, output: Output) -> int:
     """Serve the web dashboard until the user presses Ctrl-C, and return the exit code.
 
     `listen(port, run)` is called to create the server.  Raises ControlError.
     """
-    asyncio.run(_serve(_listening(listen, options), options, output))
+    asyncio.run(_announce_and_serve(_open_server(listen, options), options, output))
     return DONE
 
 
-def _of_this_machine(port: int, run: str | None) -> _Server:
+def _create_local_server(port: int, run: str | None) -> _DashboardServer:
     """Create the dashboard server for this machine's runs.  Raises OSError and ControlError."""
-    from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415  # needs the extra
+    # Import late, because the server needs the optional dependency aiohttp.
+    from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415
 
     if run is not None:
         find_run(run, ended=True)
     return Dashboard(port, run)
 
 
-def _listening(listen: _Listen, options: Options) -> _Server:
+def _open_server(listen: _Listen, options: Options) -> _DashboardServer:
+    """Create the dashboard's server.  Raises RequestRefused without aiohttp or a usable port."""
     if options.port > 65535:
         raise RequestRefused(f"--port: expected a number up to 65535, found {options.port}")
     try:
-        require("dashboard", "aiohttp")
+        require_extra("dashboard", "aiohttp")
     except ProviderError as missing:
         raise RequestRefused(str(missing)) from None
     try:
@@ -86,7 +90,8 @@ def _listening(listen: _Listen, options: Options) -> _Server:
         ) from None
 
 
-async def _serve(server: _Server, options: Options, output: Output) -> None:
+async def _announce_and_serve(server: _DashboardServer, options: Options, output: Output) -> None:
+    """Print the dashboard's address, and serve the dashboard until a signal arrives."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     with on_signals(lambda *_: loop.call_soon_threadsafe(stop.set)), ExitStack() as stack:
         report = DashboardReport(server.address, server.port)
@@ -94,18 +99,18 @@ async def _serve(server: _Server, options: Options, output: Output) -> None:
         output.inform("whoever has this address can see and change your runs; keep it to yourself")
         if "SSH_CONNECTION" in os.environ:
             tunnel = f"ssh -N -L {server.port}:127.0.0.1:{server.port} {socket.gethostname()}"
-            output.inform(f"to open it on your own computer, first run there: {tunnel}")
+            output.inform(f"to open the dashboard on your own computer, first run there: {tunnel}")
         output.inform("Ctrl-C ends the dashboard, and leaves the runs as they are")
         if options.open:
             try:
-                page = _redirect_page(server.address, stack)
-                threading.Thread(target=_open, args=[page, output], daemon=True).start()
+                page = _write_redirect_page(server.address, stack)
+                threading.Thread(target=_open_in_browser, args=[page, output], daemon=True).start()
             except OSError as error:
                 output.inform(f"no browser is opened: {error}; open the address yourself")
         await server.serve(stop)
 
 
-def _redirect_page(address: str, stack: ExitStack) -> Path:
+def _write_redirect_page(address: str, stack: ExitStack) -> Path:
     """Write a temporary HTML page that redirects to the dashboard's `address`, and return its path.
 
     The address contains an access token, which other users could see on the browser's command line.
@@ -123,7 +128,7 @@ def _redirect_page(address: str, stack: ExitStack) -> Path:
     return page
 
 
-def _open(page: Path, output: Output) -> None:
+def _open_in_browser(page: Path, output: Output) -> None:
     """Open `page` in a web browser, or ask the user to do so if that is not possible.
 
     Without a display or a `BROWSER` variable, nothing is launched, because a text-mode browser

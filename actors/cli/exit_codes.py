@@ -30,6 +30,6 @@ READER_GONE = 141
 """The reader of stdout has closed it.  Shells report the same code for SIGPIPE."""
 
 
-def after_signal(number: int) -> int:
+def signal_exit_code(number: int) -> int:
     """Return the shell's exit code for a process killed by this signal, such as 130 for SIGINT."""
     return 128 + number

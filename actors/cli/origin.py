@@ -10,15 +10,20 @@ import msgspec
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
-from cluster_reconciler.actors.cli.origin_parts import ReadStep, SavedCode, saved_code, steps_read
+from cluster_reconciler.actors.cli.origin_parts import (
+    SavedCommitAndPatches,
+    UpstreamStepResults,
+    read_saved_code,
+    upstream_results_by_step,
+)
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.control.api.jobs import short_path
-from cluster_reconciler.actors.records.contents import ContentChecker
-from cluster_reconciler.actors.records.details import origin_of
-from cluster_reconciler.actors.records.holdings import Holding
-from cluster_reconciler.actors.records.pins import pinned_lines
-from cluster_reconciler.actors.records.reader import Records, read
-from cluster_reconciler.actors.records.software import read_software
+from cluster_reconciler.actors.control.api.jobs import relative_if_under_cwd
+from cluster_reconciler.actors.records.contents import OutputFilesChecker
+from cluster_reconciler.actors.records.details import rebuild_outputs_origin
+from cluster_reconciler.actors.records.holdings import FolderMatch
+from cluster_reconciler.actors.records.pins import pinned_requirement_lines
+from cluster_reconciler.actors.records.reader import Records, read_records
+from cluster_reconciler.actors.records.software import read_package_versions
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.freshness import changes_since_checkpoint
@@ -46,18 +51,18 @@ _PARTS: dict[type, str] = {
 }
 
 
-class _Result(msgspec.Struct, frozen=True):
-    """Holds all that is known about a folder of outputs.  Without records, that is its label."""
+class _OutputsOrigin(msgspec.Struct, frozen=True):
+    """What is known about how a folder of outputs was produced: its run, code and packages."""
 
     folder: str
     record: origins.Origin
-    code: SavedCode
+    code: SavedCommitAndPatches
     changed: list[str] = []
     """What had changed since a checkpoint from which the job continued."""
     software: Software = msgspec.field(default_factory=Software)
     cost: float | None = None
     """The cost, if the job lists providers."""
-    steps: list[ReadStep] | None = None
+    steps: list[UpstreamStepResults] | None = None
 
 
 def origin(options: Options, output: Output) -> int:
@@ -67,21 +72,27 @@ def origin(options: Options, output: Output) -> int:
     """
 
     @cache
-    def records_in(*homes: str) -> Records:
-        records = read(homes)
-        records.checker = ContentChecker(waits=True)
+    def cached_records(*homes: str) -> Records:
+        """Read the job records in the outputs folders `homes`, and print each new read error."""
+        records = read_records(homes)
+        records.checker = OutputFilesChecker(waits=True)
         output.inform_escaped(*(fault for fault in records.faults if fault not in faults))
         faults.update(records.faults)
         return records
 
     if options.pins and (options.json or len(options.files) > 1):
-        output.inform("--pins prints one file; name one folder, and leave out --json")
+        output.inform(
+            "--pins prints the packages of a single result; name one folder, and leave out --json"
+        )
         return INVALID
     faults: set[str] = set()
     code = DONE
     gap = ""
     for path in options.files:
-        found = (_recorded(folder, path, records_in, output) for folder in _folders_around(path))
+        found = (
+            _find_outputs_origin(folder, path, cached_records, output)
+            for folder in _enclosing_folders(path)
+        )
         result = next(filter(None, found), None)
         if result is None:
             why = "has no record of its origin" if os.path.lexists(path) else "does not exist"
@@ -90,115 +101,140 @@ def origin(options: Options, output: Output) -> int:
             )
             code = INVALID
         elif options.pins:
-            code = _print_pins(path, result.software, output)
+            code = _print_pinned_packages(path, result.software, output)
         elif options.json:
-            output.data(msgspec.json.encode(_as_json(result)).decode())
+            output.data(msgspec.json.encode(_origin_as_json(result)).decode())
         else:
-            lines = (printable(f"{label:<10} {text}") for label, text in _text(result) if text)
+            lines = (
+                printable(f"{label:<10} {text}")
+                for label, text in _origin_report_lines(result)
+                if text
+            )
             output.data(gap + "\n".join(lines))
             gap = "\n"
     return code
 
 
-def _folders_around(path: str) -> Iterator[str]:
-    """Yield the folders that may be the result to which `path` belongs, the innermost first.
+def _enclosing_folders(path: str) -> Iterator[str]:
+    """Yield the folders that could be the job's outputs folder holding `path`, innermost first.
 
-    A link belongs to the result that it points into, or else to the one that it lies in.
+    For a symbolic link, the parents of its target come before its own parents.
     """
     if not os.path.lexists(path):
         return
     if os.path.isdir(path):
         yield path
     above = (*Path(os.path.realpath(path)).parents, *Path(os.path.abspath(path)).parents)
-    yield from (short_path(str(folder)) for folder in dict.fromkeys(above))
+    yield from (relative_if_under_cwd(str(folder)) for folder in dict.fromkeys(above))
 
 
-def _as_json(result: _Result) -> object:
+def _origin_as_json(result: _OutputsOrigin) -> object:
+    """Return the data in which `origin --json` says how a folder of outputs was produced."""
     software = result.software
     named = msgspec.to_builtins(result.record) | {"folder": printable(result.folder)}
-    del named["digest"]  # A copy of small outputs has none, but must show the same origin.
-    named.pop("written", None)  # It serves only the next try.
-    named |= result.code.fields()
+    # Omit the digest, so that an outputs folder and a copy of it give the same JSON.  The digest is
+    # not always known for a copy.
+    del named["digest"]
+    # Omit the internal field `written`.  It lists the outputs that the job has written so far, and
+    # is used only for retries.
+    named.pop("written", None)
+    named |= result.code.json_fields()
     named["changed_since_checkpoint"] = result.changed
     named["python"] = software.python
-    named["packages"] = software.packages if software.has_environment else None
+    named["packages"] = software.packages if software.has_python_environment else None
     named["image_id"] = software.image_id or None
     if result.cost is not None:
         named["cost"] = result.cost
     named["read"] = msgspec.to_builtins(result.steps)
-    return origins.as_text(named)
+    return origins.escape_non_utf8(named)
 
 
-def _text(result: _Result) -> Iterator[tuple[str, str]]:
+def _origin_report_lines(result: _OutputsOrigin) -> Iterator[tuple[str, str]]:
+    """Yield all the (label, value) pairs that `origin` prints for one folder of outputs."""
     yield "folder", result.folder
-    yield from _facts(result.record)
-    yield from result.code.facts()
+    yield from _origin_record_lines(result.record)
+    yield from result.code.restore_instruction_lines()
     if result.steps is None:
-        yield "read", "whether it got results of other jobs is not recorded"
+        yield "read", "whether the job got results of other jobs is not recorded"
     for step in result.steps or ():
-        yield from step.facts()
+        yield from step.labelled_lines()
     if result.changed:
         yield "continued", f"from a checkpoint that differs in: {', '.join(result.changed)}"
     if result.cost is not None:
         yield "cost", f"about {dollars(result.cost)}, for all its rented machines"
-    yield from _software_facts(result.software)
+    yield from _image_and_package_lines(result.software)
 
 
-def _print_pins(folder: str, software: Software, output: Output) -> int:
-    if not software.has_environment:
+def _print_pinned_packages(folder: str, software: Software, output: Output) -> int:
+    """Print the package versions that a job used, for `origin --pins`.  Return the exit code."""
+    if not software.has_python_environment:
         cause = f"no packages are recorded for {folder}"
         advice = "a job records them if it has `requirements` or `install`, and adds none itself"
         output.inform_escaped(f"{cause}; {advice}")
         return INVALID
-    output.data("\n".join(map(printable, pinned_lines(software))))
+    output.data("\n".join(map(printable, pinned_requirement_lines(software))))
     return DONE
 
 
-def _recorded(
+def _find_outputs_origin(
     named: str, asked: str, records_in: Callable[..., Records], output: Output
-) -> _Result | None:
-    """Look up the folder `named` in the records of its parent folders, which `records_in` reads.
+) -> _OutputsOrigin | None:
+    """Return how the outputs in the folder `named` were produced, or None if that is unknown.
 
-    Warn if its files have changed, or if the path `asked` was not among them.  If no record
-    matches, the folder's label is the origin.  Return None if it has none either.
+    Search the job records in the parent folders, which `records_in` reads.  If none matches, use
+    the origin that is stored with the folder itself.  Warn if the folder's files have changed, or
+    if the path `asked` is not among the recorded files.
     """
     folder = os.path.realpath(named)
     label = origins.read(folder)
-    for home in map(str, Path(folder).parents[:3]):  # The deepest is `checkpoints/NODE/TIME-ID`.
+    # Search the three nearest parent folders for job records.  A result lies at most three levels
+    # below the outputs folder, as in `checkpoints/NODE/TIME-ID`.
+    for home in map(str, Path(folder).parents[:3]):
         records = records_in(home)
-        if held := records.holding_in(folder):
+        if held := records.find_job_of_folder(folder):
             job = held.job
             if held.condition in {"partial", "edited", "gone"}:
                 change = "edited" if held.condition == "edited" else "removed"
                 output.inform_escaped(f"warning: files in {folder} were {change} after this fetch")
-            if _was_added(asked, held):
+            if _is_unrecorded_file(asked, held):
                 output.inform_escaped(f"warning: {asked} is not among the recorded files")
             start = next(start for start in records.starts if job.id in start.jobs)
-            software = read_software([home], job.software) if _is_of_last_try(held) else None
-            if job.software and _is_of_last_try(held) and not software:
+            software = (
+                read_package_versions([home], job.software) if _is_from_last_try(held) else None
+            )
+            if job.software and _is_from_last_try(held) and not software:
                 file = f"{home}/{origins.SOFTWARE}/{job.software}.json"
                 output.inform_escaped(f"the software is unknown: {file} is missing or damaged")
             has_list = any(g.has_had_list for g in start.record.groups if g.name == job.group)
-            record = label if label and not held.is_mislabelled else origin_of(job, start)
-            code = saved_code(job, home)
-            if record.commit != code.commit:  # The label is that of an earlier try.
-                code = SavedCode(record.commit)
-            return _Result(
+            record = (
+                label if label and not held.is_mislabelled else rebuild_outputs_origin(job, start)
+            )
+            code = read_saved_code(job, home)
+            # Leave out the saved patches if they belong to a different commit than the outputs.
+            # That happens when the outputs were fetched from an earlier try of the job.
+            if record.commit != code.commit:
+                code = SavedCommitAndPatches(record.commit)
+            return _OutputsOrigin(
                 named,
                 record,
                 code,
                 _changed_since_checkpoint(job.made_from),
                 software or Software(),
                 job.cost if has_list else None,
-                steps_read(job, start, records_in, home) if _is_of_last_try(held) else None,
+                upstream_results_by_step(job, start, records_in, home)
+                if _is_from_last_try(held)
+                else None,
             )
     if label is None:
         return None
-    return _Result(named, label, SavedCode(label.commit))
+    return _OutputsOrigin(named, label, SavedCommitAndPatches(label.commit))
 
 
-def _was_added(path: str, held: Holding) -> bool:
-    """Return whether the record lists all files of the folder, and the file `path` is not one."""
+def _is_unrecorded_file(path: str, held: FolderMatch) -> bool:
+    """Return whether the file `path` is missing from the job record's list of output files.
+
+    Return False if that list is incomplete.
+    """
     job = held.job
     if job.file_count or not job.listed or held.folder.endswith(f"/{job.checkpoint}"):
         return False
@@ -208,8 +244,8 @@ def _was_added(path: str, held: Holding) -> bool:
     return all(file.path != inner for file in job.listed)
 
 
-def _is_of_last_try(held: Holding) -> bool:
-    """Return whether the recorded try has made these files.  It may only have started from them."""
+def _is_from_last_try(held: FolderMatch) -> bool:
+    """Return whether the job's last try, rather than an earlier try, wrote the folder's files."""
     job = held.job
     is_copy = bool(job.checkpoint) and held.folder.endswith(f"/{job.checkpoint}")
     if job.outcome == "succeeded" and not is_copy:
@@ -218,7 +254,8 @@ def _is_of_last_try(held: Holding) -> bool:
     return bool(made_at and job.began_at and made_at >= job.began_at)
 
 
-def _software_facts(software: Software) -> Iterator[tuple[str, str]]:
+def _image_and_package_lines(software: Software) -> Iterator[tuple[str, str]]:
+    """Yield (label, value) pairs for a job's container image, Python version and packages."""
     yield "image id", software.image_id
     yield "python", software.python or ""
     own = [name for name in software.requested if name in software.packages]
@@ -228,12 +265,13 @@ def _software_facts(software: Software) -> Iterator[tuple[str, str]]:
 
 
 def _changed_since_checkpoint(made: MadeFrom) -> list[str]:
-    """Name the parts in which a job is known to differ from the tries whose work it continued."""
+    """Return the names of what changed, such as the code, since the job's checkpoint was saved."""
     changes = changes_since_checkpoint(made)
     return sorted({c.name if type(c) is SettingChanged else _PARTS[type(c)] for c in changes})
 
 
-def _facts(record: origins.Origin) -> Iterator[tuple[str, str]]:
+def _origin_record_lines(record: origins.Origin) -> Iterator[tuple[str, str]]:
+    """Yield (label, value) pairs on the run, node, command and code that produced some outputs."""
     yield "run", record.run
     yield "file", record.file
     yield "node", f"{record.node} of {record.count}, on {record.provider}"

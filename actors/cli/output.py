@@ -33,6 +33,8 @@ class Output:
         """Whether a terminal may get coloured text."""
         self.last_step: Callable[[], None] | None = None
         """A callback that a subcommand sets to run just before the process exits."""
+        self.complete_commands: Callable[[str], str] = str
+        """Adds the run to the commands that a message suggests, once a run has been selected."""
         self.exits_quickly = False
         """Whether the program may skip Python's slow shutdown after a success."""
         self.passes_code_on = False
@@ -43,34 +45,39 @@ class Output:
     @property
     def stdout_is_terminal(self) -> bool:
         """Return whether stdout is a terminal that supports colours and cursor movement."""
-        return _is_terminal(sys.stdout)
+        return _is_capable_terminal(sys.stdout)
 
     @property
-    def colours_data(self) -> bool:
+    def stdout_has_colour(self) -> bool:
         """Return whether text on stdout may be coloured."""
         return self.colour and self.stdout_is_terminal
 
     @property
-    def colours_messages(self) -> bool:
+    def stderr_has_colour(self) -> bool:
         """Return whether text on stderr may be coloured."""
-        return self.colour and _is_terminal(sys.stderr)
+        return self.colour and _is_capable_terminal(sys.stderr)
 
     def data(self, text: str, end: str = "\n") -> None:
-        """Print one or more lines on stdout."""
+        """Print a subcommand's result on stdout, and store any write error in `failure`."""
         if self.failure is None:
             try:
-                write_all(sys.stdout, text + end)
+                write_all_unbuffered(sys.stdout, text + end)
             except OSError as error:
                 self.failure = error
-                if not isinstance(error, BrokenPipeError):  # `| head` is no error.
-                    self.inform(f"stdout takes no more data: {error.strerror}")
+                # Do not report a closed pipe, which is normal with `| head`.
+                if not isinstance(error, BrokenPipeError):
+                    self.inform(f"cannot write to stdout: {error.strerror}")
 
     def inform(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
-        """Print a message on stderr, ignoring write errors.  `fit` wraps it to the terminal's
-        width.
+        """Print a message for the user on stderr, ignoring write errors.
+
+        With `fit`, add the run's name where a suggested command needs it, and wrap the text to the
+        terminal's width.
         """
+        if fit:
+            text = wrap_to_terminal(self.complete_commands(text), sys.stderr)
         with suppress(OSError, ValueError):
-            write_all(sys.stderr, (fitted(text, sys.stderr) if fit else text) + end)
+            write_all_unbuffered(sys.stderr, text + end)
 
     def inform_escaped(self, *texts: str) -> None:
         """Print each text as one line on stderr, escaping control characters from untrusted
@@ -79,34 +86,58 @@ class Output:
         if texts:
             self.inform("\n".join(map(printable, texts)))
 
-    def inform_lines(self, text: str) -> None:
+    def alert(self, *texts: str) -> None:
+        """Print highlighted warnings on stderr.
+
+        Use this for serious matters: wrong or lost results, spending, and secrets.
+        """
+        for text in texts:
+            self.inform(self.format_alert(printable(text)), fit=False)
+
+    def format_alert(self, text: str) -> str:
+        """Wrap the text to the terminal's width, and highlight it if stderr supports colour."""
+        text = wrap_to_terminal(self.complete_commands(text), sys.stderr)
+        return highlight(text) if self.stderr_has_colour else text
+
+    def inform_multiline(self, text: str) -> None:
         """Print a message on stderr, escaping all control characters except its line breaks."""
         self.inform_escaped(*text.split("\n"))
 
-    def look_for_reader(self) -> None:
+    def check_stdout_closed(self) -> None:
         """Set `self.failure` if the program that reads stdout, such as `head`, has closed the pipe.
 
         The check writes nothing to stdout.
         """
-        if not hasattr(select, "poll"):  # Some builds for macOS.  The next write finds it out.
+        # Some macOS builds lack `poll`.  There, the next write detects a closed pipe.
+        if not hasattr(select, "poll"):
             return
         watch = select.poll()
-        with suppress(OSError, ValueError):  # The stream has no descriptor.
-            watch.register(sys.stdout.fileno(), 0)  # POLLERR and POLLHUP are always reported.
-            # macOS answers POLLNVAL for a terminal that is in order.
+        # Skip the check if stdout has no file descriptor.
+        with suppress(OSError, ValueError):
+            # An empty event mask is enough, because POLLERR and POLLHUP are always reported.
+            watch.register(sys.stdout.fileno(), 0)
+            # Ignore POLLNVAL, which macOS reports for a working terminal.
             if any(flags & (select.POLLERR | select.POLLHUP) for _, flags in watch.poll(0)):
                 self.failure = BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
 
 
-def _is_terminal(stream: TextIO) -> bool:
+def highlight(text: str) -> str:
+    """Return the text in bold yellow."""
+    return f"\x1b[1;33m{text}\x1b[0m"
+
+
+def _is_capable_terminal(stream: TextIO) -> bool:
+    """Return whether the stream is a terminal that supports colours and cursor movement."""
     return stream.isatty() and os.environ.get("TERM", "") not in {"", "dumb", "unknown"}
 
 
 def terminal_width(stream: TextIO) -> int | None:
     """Return the width that tables on the stream should fit, or None if it is no terminal."""
-    if not _is_terminal(stream):
+    if not _is_capable_terminal(stream):
         return None
-    columns = os.environ.get("COLUMNS", "")  # This is how a controller learns the user's width.
+    # Prefer the COLUMNS variable.  A subcommand that is forwarded to a controller has no terminal
+    # of its own, and receives the width of the user's terminal in this variable.
+    columns = os.environ.get("COLUMNS", "")
     if columns.isdecimal() and int(columns):
         return int(columns)
     try:
@@ -115,7 +146,7 @@ def terminal_width(stream: TextIO) -> int | None:
         return 80
 
 
-def is_in_background(descriptor: int) -> bool:
+def is_terminal_background_job(descriptor: int) -> bool:
     """Return whether this process is a background job of the terminal, as after `&`.
 
     Reading from the terminal would then stop the process.
@@ -123,10 +154,11 @@ def is_in_background(descriptor: int) -> bool:
     try:
         return os.tcgetpgrp(descriptor) != os.getpgrp()
     except OSError:
-        return False  # It is not our controlling terminal, so no shell uses it.
+        # The descriptor is not the controlling terminal, so job control does not apply.
+        return False
 
 
-def fitted(text: str, stream: TextIO) -> str:
+def wrap_to_terminal(text: str, stream: TextIO) -> str:
     """Word-wrap the text to the terminal's width, or return it unchanged if `stream` is no
     terminal.
     """
@@ -137,7 +169,7 @@ def fitted(text: str, stream: TextIO) -> str:
     from textwrap import TextWrapper  # noqa: PLC0415  # slow to import
 
     wrapper = TextWrapper(width, subsequent_indent="    ", break_on_hyphens=False)
-    # A command with a long path could not be pasted if it had line breaks.
+    # Do not wrap a suggested `scp` command, because line breaks would spoil pasting it.
     lines = (line if "`scp " in line else wrapper.fill(line) for line in text.split("\n"))
     return "\n".join(lines)
 
@@ -154,7 +186,7 @@ def as_json(report: msgspec.Struct) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-def prepare_streams() -> None:
+def open_missing_std_streams() -> None:
     """If the program was started with stdin, stdout or stderr closed, connect that stream to
     /dev/null.
 
@@ -167,7 +199,7 @@ def prepare_streams() -> None:
             setattr(sys, name, open(nowhere, "w" if number else "r"))  # noqa: SIM115  # stays open
 
 
-def write_all(stream: TextIO, text: str) -> None:
+def write_all_unbuffered(stream: TextIO, text: str) -> None:
     """Write all of `text` directly to the stream's file descriptor, escaping characters that cannot
     be encoded.
 
@@ -176,13 +208,14 @@ def write_all(stream: TextIO, text: str) -> None:
     """
     try:
         descriptor = stream.fileno()
-    except (OSError, ValueError):  # The stream is in memory.
+    except (OSError, ValueError):
+        # An in-memory stream has no file descriptor.
         stream.write(text)
         return
     write_bytes(descriptor, text.encode(stream.encoding, "backslashreplace"))
 
 
-def harmless(text: str) -> str:
+def sanitize_line(text: str) -> str:
     """Make a node's line safe to print: strip escape sequences, and escape control characters.
 
     Tabs are kept.  A progress bar is reduced to its last state.
@@ -191,10 +224,12 @@ def harmless(text: str) -> str:
     return "\t".join(map(printable, last.split("\t")))
 
 
-def aligned(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> str:
+def aligned_table(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> str:
     """Return a table as text with aligned columns."""
     lines = [columns, *cells]
-    lengths = {tuple(map(len, line)) for line in lines}  # Long tables have few distinct ones.
+    # Each column is as wide as its longest cell.  Many rows have the same cell lengths, so a set
+    # makes this faster for a long table.
+    lengths = {tuple(map(len, line)) for line in lines}
     widths = map(max, zip(*lengths, strict=True))
     template = "  ".join(f"%-{width}s" for width in widths)
     return "\n".join((template % tuple(line)).rstrip() for line in lines)

@@ -9,21 +9,21 @@ from threading import Timer
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.checks.doctor import DoctorReport, diagnose, rounded
+from cluster_reconciler.actors.checks.doctor import DoctorReport, diagnose, format_rounded_duration
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID, LEFT_OR_DIED
-from cluster_reconciler.actors.cli.log import logging_to
-from cluster_reconciler.actors.cli.output import Output, aligned, as_json
+from cluster_reconciler.actors.cli.log import log_to_stderr
+from cluster_reconciler.actors.cli.output import Output, aligned_table, as_json
 from cluster_reconciler.actors.cli.usage import PROGRAM, UsageFault, WrongUsage
 from cluster_reconciler.actors.control import PROJECT_FILE
-from cluster_reconciler.actors.prices.estimates import when_asked
+from cluster_reconciler.actors.prices.estimates import describe_wait
 from cluster_reconciler.actors.prices.offers import (
     ANSWER_TIMEOUT,
     GroupOffers,
     OffersReport,
     offers_for,
 )
-from cluster_reconciler.actors.service.chosen_provider import load_for_run
+from cluster_reconciler.actors.service.chosen_provider import load_shape_with_provider
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.syntax.reading import SUFFIXES
 from cluster_reconciler.actors.system.text import counted, printable
@@ -31,10 +31,10 @@ from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.money import dollars
 
-_QUIET_S = 5.0
+_WAIT_NOTICE_AFTER_S = 5.0
 _COLOURS = {"ok": "\x1b[32m", "warning": "\x1b[33m", "error": "\x1b[31m"}
 
-_LEFT_OUT = (
+_PRICE_DISCLAIMER = (
     "Prices can change before a machine is rented. They include its disk, and leave out traffic, "
     "taxes and whatever else is not billed by the hour."
 )
@@ -45,14 +45,15 @@ def doctor(options: Options, output: Output) -> int:
     check fails, and 2 if the file is invalid.
     """
     if options.conformance or options.spend or options.group or options.laws or options.first_law:
-        from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415  # slow
+        # Import `conformance` only when needed, because it is slow to load.
+        from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415
 
         return conformance(options, output)
-    loading = load_for_run(options.file, options.provider)
+    loading = load_shape_with_provider(options.file, options.provider)
     report = DoctorReport(loading.file, ok=False, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:
         loaded = replace(loading.loaded, warnings=loading.cautions)
-        with _asking(output):
+        with _slow_provider_notice(output):
             timeout = options.timeout or ANSWER_TIMEOUT
             report = diagnose(loaded, timeout=timeout, notify=options.sends_notice)
         report = replace(report, exit_code=DONE if report.ok else LEFT_OR_DIED)
@@ -60,19 +61,21 @@ def doctor(options: Options, output: Output) -> int:
         output.data(as_json(report))
     else:
         faults = format_faults(report.faults, sources=output.stdout_is_terminal)
-        output.data("\n".join(faults or _doctor_lines(report, colours=output.colours_data)))
+        output.data("\n".join(faults or _doctor_lines(report, colours=output.stdout_has_colour)))
     return report.exit_code
 
 
 @contextmanager
-def _asking(output: Output) -> Iterator[None]:
+def _slow_provider_notice(output: Output) -> Iterator[None]:
     """Wrap a block that queries providers: print a "waiting" notice if it takes long.
 
     Warnings that providers log are hidden meanwhile, because the final report includes them.
     """
-    note = Timer(_QUIET_S, output.inform, ["waiting for the providers to answer; Ctrl-C is safe"])
+    note = Timer(
+        _WAIT_NOTICE_AFTER_S, output.inform, ["waiting for the providers to answer; Ctrl-C is safe"]
+    )
     try:
-        with logging_to(output):
+        with log_to_stderr(output):
             note.start()
             yield
     finally:
@@ -80,7 +83,7 @@ def _asking(output: Output) -> Iterator[None]:
 
 
 def _finding_lines(findings: Sequence[Finding], *, colours: bool) -> Iterator[str]:
-    """Yield a line for each finding, followed by a line with its advice."""
+    """Yield a line for the result of each check, followed by a line with any advice."""
     for finding in findings:
         level = (
             f"{_COLOURS[finding.level]}{finding.level:<7}\x1b[m"
@@ -93,6 +96,7 @@ def _finding_lines(findings: Sequence[Finding], *, colours: bool) -> Iterator[st
 
 
 def _doctor_lines(report: DoctorReport, *, colours: bool) -> Iterator[str]:
+    """Yield the output of `doctor`: the checks of each provider and of the file, and a total."""
     parts = {}
     for check in report.providers:
         kind = "" if check.kind == check.provider else f" ({check.kind})"
@@ -115,14 +119,14 @@ def offers(options: Options, output: Output) -> int:
     """
     first = options.names[0] if options.names else ""
     is_file = first.lower().endswith(SUFFIXES) or os.sep in first
-    loading = load_for_run(first if is_file else PROJECT_FILE, options.provider)
+    loading = load_shape_with_provider(first if is_file else PROJECT_FILE, options.provider)
     report = OffersReport(loading.file, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:
         groups = options.names[is_file:]
         limit = options.limit or None
         timeout = options.timeout or ANSWER_TIMEOUT
         try:
-            with _asking(output):
+            with _slow_provider_notice(output):
                 report = offers_for(
                     loading.loaded, groups, limit=limit, is_whole=not limit, timeout=timeout
                 )
@@ -130,20 +134,21 @@ def offers(options: Options, output: Output) -> int:
             usage = UsageFault(printable(error.reason), f"{PROGRAM} offers --help", "offers")
             raise WrongUsage(usage) from None
         is_refused = any(finding.level == "error" for finding in report.findings)
-        fails = is_refused or report.groups_without_machines()
+        fails = is_refused or report.groups_whose_search_failed()
         report = replace(report, exit_code=LEFT_OR_DIED if fails else DONE)
     if options.json:
         output.data(as_json(report))
     elif report.faults:
         output.data("\n".join(format_faults(report.faults, sources=output.stdout_is_terminal)))
     else:
-        output.data("\n".join(_offers_lines(report, colours=output.colours_data)))
+        output.data("\n".join(_offers_report_lines(report, colours=output.stdout_has_colour)))
         if any(group.offers for group in report.groups):
-            output.inform(_LEFT_OUT)
+            output.inform(_PRICE_DISCLAIMER)
     return report.exit_code
 
 
-def _offers_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
+def _offers_report_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
+    """Yield the output of the `offers` subcommand: machines by group, total cost and budget."""
     if all(group.prices == "free" for group in report.groups):
         names = ", ".join(dict.fromkeys(group.provider for group in report.groups))
         where = f": these nodes run on {names}, at no price" if names else ""
@@ -151,12 +156,12 @@ def _offers_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
         return
     for group in report.groups:
         if group.prices != "free" or group.wait is not None:
-            yield from _group_lines(group)
+            yield from _group_offer_lines(group)
             yield ""
     if report.per_hour is None:
         yield "in all: not known"
     else:
-        most = "up to " if report.has_lists else ""
+        most = "up to " if report.has_provider_lists else ""
         per_day = dollars(24 * report.per_hour)
         yield f"in all: {most}{dollars(report.per_hour)} an hour, {per_day} a day"
     if (budget := report.budget) is None:
@@ -164,16 +169,19 @@ def _offers_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
     else:
         limits = [f"{dollars(budget.per_hour)} an hour"] if budget.per_hour else []
         limits += [f"{dollars(budget.total)} in total"] if budget.total else []
-        lasts = "" if report.lasts is None else f", which lasts {rounded(report.lasts)}"
+        lasts = (
+            "" if report.lasts is None else f", which lasts {format_rounded_duration(report.lasts)}"
+        )
         yield f"budget: {' and '.join(limits)}{lasts}"
     yield from _finding_lines(report.findings, colours=colours)
 
 
-def _group_lines(group: GroupOffers) -> Iterator[str]:
+def _group_offer_lines(group: GroupOffers) -> Iterator[str]:
+    """Yield a heading for one group, and a table of the machines that it could rent."""
     machines = f"{counted(group.machines, 'machine')} from {group.provider}"
     head = f"{group.group}: {machines}"
     if group.wait is not None:
-        when = when_asked(timedelta(seconds=group.wait))
+        when = describe_wait(timedelta(seconds=group.wait))
         if group.prices == "free":
             yield printable(f"{group.group}: on {group.provider} {when}, at no price")
             return
@@ -200,7 +208,10 @@ def _group_lines(group: GroupOffers) -> Iterator[str]:
     used = {name for row in rows for name in row if row[name]}
     columns = [name for name in dict.fromkeys(n for row in rows for n in row) if name in used]
     cells = [[printable(row.get(name, "")) for name in columns] for row in rows]
-    yield from (f"  {line}" for line in aligned([*map(printable, columns)], cells).split("\n"))
+    yield from (
+        f"  {line}" for line in aligned_table([*map(printable, columns)], cells).split("\n")
+    )
     if more := group.found - len(rows):
-        # A provider with a quota on returned offers is not asked for all of them.
+        # Say "at least", because the search may have stopped early to save a provider's search
+        # quota.
         yield f"  and at least {more} more; --limit 0 shows all"

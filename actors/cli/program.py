@@ -14,12 +14,13 @@ import sys
 from typing import NoReturn
 
 if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
-    # Nothing runs yet.  A KeyboardInterrupt could get lost in the modules that are imported now.
+    # Let Ctrl-C kill the process during the imports, where a KeyboardInterrupt could get lost.
+    # Nothing needs cleaning up yet.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 _SI_KERNEL = 0x80
-_KEYS = {signal.SIGINT, signal.SIGQUIT}
-_PASSED_ON = {*_KEYS, signal.SIGTERM, signal.SIGHUP}
+_KEYBOARD_SIGNALS = {signal.SIGINT, signal.SIGQUIT}
+_FORWARDED_SIGNALS = {*_KEYBOARD_SIGNALS, signal.SIGTERM, signal.SIGHUP}
 
 
 def run() -> int:
@@ -27,52 +28,60 @@ def run() -> int:
 
     After Ctrl-C, the process kills itself with SIGINT instead, as shells expect.
     """
-    _leave_process_one()  # Before the slow imports: until then, process 1 hears no signal.
-    gc.disable()  # Imports make little garbage.
-    # Logging in early needs all standard streams, and `prepare_streams` has not run yet.
+    # PID 1 ignores signals for which it has no handler.  Fork first, so that Ctrl-C and SIGTERM
+    # work during the slow imports.
+    _fork_if_pid_one()
+    # Turn garbage collection off to speed up the imports, which make little garbage.
+    gc.disable()
+    # Speed up `status` by logging in to the run's controller while the imports below run.  The SSH
+    # login works only if stdin, stdout and stderr are all open.
     if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:
-        from cluster_reconciler.actors.ssh_controller.login import begin_early  # noqa: PLC0415
+        from cluster_reconciler.actors.ssh_controller.login import start_early_login  # noqa: PLC0415
 
-        begin_early()
-    from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
+        start_early_login()
+    # These imports are slow, so they come after the preparations above.
+    from cluster_reconciler.actors.cli.exit_codes import signal_exit_code  # noqa: PLC0415
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
-    code = main(exit_now=os._exit, imported=resume_collecting, may_fork=True)
-    if code == after_signal(signal.SIGINT):
+    code = main(exit_now=os._exit, imported=resume_garbage_collection, may_fork=True)
+    if code == signal_exit_code(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.raise_signal(signal.SIGINT)
     return code
 
 
-def resume_collecting() -> None:
+def resume_garbage_collection() -> None:
     """Turn garbage collection back on, once the imports are done."""
-    gc.freeze()  # Modules live until the end, so collections need not visit them again.
-    # These end at once, import more as they go, and keep nearly all that they read.
+    # Exempt the imported modules from collection, because they live until the process exits.
+    gc.freeze()
+    # `status` and `results` exit quickly and make little garbage, so leave garbage collection off.
     is_brief = sys.argv[1:2] == ["results"] or sys.argv[1:] == ["status"]
     if not is_brief:
         gc.enable()
 
 
-def _leave_process_one() -> None:
+def _fork_if_pid_one() -> None:
     """If this is PID 1, fork: the parent acts as init, and only the child returns.
 
     Call it before any thread is started.
     """
     if os.getpid() != 1:
         return
-    # While it is ignored, the kernel throws exit codes away.
+    # We may have inherited SIG_IGN for SIGCHLD, which would discard the child's exit code.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*_PASSED_ON, signal.SIGCHLD})
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*_FORWARDED_SIGNALS, signal.SIGCHLD})
     try:
         program = os.fork()
-    except OSError:  # A limit of processes.  Subcommands that start none still work.
+    except OSError:
+        # The process limit is reached.  Continue as PID 1, because some subcommands need no further
+        # processes.
         program = 0
     if program:
-        _serve(program)
+        _run_as_container_init(program)
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _serve(program: int) -> NoReturn:
+def _run_as_container_init(program: int) -> NoReturn:
     """Do the job of PID 1 in a container: reap orphaned processes, and forward signals to the child
     whose pid is `program`.
 
@@ -82,11 +91,12 @@ def _serve(program: int) -> NoReturn:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == program:
             code = os.waitstatus_to_exitcode(status)
-            # Process 1 can't end by a signal of its own, so it names it as a shell does.
+            # If signal N killed the child, exit with 128 + N, like a shell.  PID 1 cannot kill
+            # itself with the same signal.
             os._exit(code if code >= 0 else 128 - code)
         if pid == 0:
-            came = signal.sigwaitinfo({*_PASSED_ON, signal.SIGCHLD})
-            # The terminal signals both processes, so a forwarded Ctrl-C might count twice.
-            is_key = came.si_signo in _KEYS and came.si_code == _SI_KERNEL
-            if came.si_signo in _PASSED_ON and not is_key:
+            came = signal.sigwaitinfo({*_FORWARDED_SIGNALS, signal.SIGCHLD})
+            # Do not forward Ctrl-C from the terminal, because the child has received it too.
+            is_key = came.si_signo in _KEYBOARD_SIGNALS and came.si_code == _SI_KERNEL
+            if came.si_signo in _FORWARDED_SIGNALS and not is_key:
                 os.kill(program, came.si_signo)

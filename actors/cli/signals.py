@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-SAME_S = 0.25
+DEBOUNCE_S = 0.25
 """The time window, in seconds, within which several signals count as one.  It is needed because
 `timeout` and service managers signal both a process and its group.
 """
@@ -22,31 +22,34 @@ def on_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
     Use it on the main thread only.  The callback interrupts that thread, so it must not take any
     lock that the thread might hold.
     """
-    count, last = 0, -SAME_S
+    count, last = 0, -DEBOUNCE_S
 
-    def handle(number: int, _: FrameType | None) -> None:
+    def debounce_signal(number: int, _: FrameType | None) -> None:
+        """Count and pass on a signal, unless the last one passed on is under `DEBOUNCE_S` old."""
         nonlocal count, last
         now = time.monotonic()
-        if now - last >= SAME_S:
+        if now - last >= DEBOUNCE_S:
             count, last = count + 1, now
             came(signal.Signals(number), count)
 
     before = {
-        number: signal.signal(number, handle)
+        number: signal.signal(number, debounce_signal)
         for number in HANDLED
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN  # nohup
+        # Keep ignoring SIGHUP under nohup.
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
     }
     try:
         yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-            # While Python ends, a late signal must not replace the exit code.
+            # Ignore this signal once Python begins to exit.  Otherwise a late signal could kill the
+            # process, and the real exit code would be lost.
             atexit.register(signal.signal, number, signal.SIG_IGN)
 
 
 @contextmanager
-def handling(number: int, handle: Callable[[int], object]) -> Iterator[None]:
+def temporary_signal_handler(number: int, handle: Callable[[int], object]) -> Iterator[None]:
     """Install a signal handler during the block, unless the signal is ignored, as under nohup."""
     if (before := signal.getsignal(number)) == signal.SIG_IGN:
         yield

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import counted, printable
 
 
-class FileReport(Struct, frozen=True, kw_only=True):
+class ShapeValidationResult(Struct, frozen=True, kw_only=True):
     """The result of validating one shape file."""
 
     file: str
@@ -32,8 +32,8 @@ class ValidateReport(Struct, frozen=True):
 
     valid: bool
     exit_code: int
-    files: tuple[FileReport, ...]
-    against: FileReport | None = None
+    files: tuple[ShapeValidationResult, ...]
+    against: ShapeValidationResult | None = None
 
 
 def validate(options: Options, output: Output) -> int:
@@ -43,9 +43,11 @@ def validate(options: Options, output: Output) -> int:
     """
     read = partial(load, provider=options.provider, samples_grids=True)
     old = read(options.against) if options.against else None
-    against = _report(old) if old else None
+    against = _validate_file(old) if old else None
     loadings = {file: read(file) for file in options.files}
-    files = tuple(_report(loadings[file], old, strict=options.strict) for file in options.files)
+    files = tuple(
+        _validate_file(loadings[file], old, strict=options.strict) for file in options.files
+    )
     valid = all(report.valid for report in (*files, against) if report)
     code = DONE if valid else INVALID
     if options.json:
@@ -56,7 +58,7 @@ def validate(options: Options, output: Output) -> int:
         if not report.faults:
             run = printable(report.name or str(report.run_id))
             verdict = f"valid: run {run}, {counted(report.nodes, 'node')}"
-            verdict += _provider_lists(loadings[report.file])
+            verdict += _provider_order_text(loadings[report.file])
             if not report.valid:
                 verdict = "not valid with --strict, because of its warnings"
             lines.append(f"{printable(report.file)}: {verdict}")
@@ -64,7 +66,7 @@ def validate(options: Options, output: Output) -> int:
     return code
 
 
-def _provider_lists(loading: Loading) -> str:
+def _provider_order_text(loading: Loading) -> str:
     """Return a clause for each job that lists providers, such as "; train on lab, then spot"."""
     text = ""
     for group in loading.loaded.shape.groups if loading.loaded else ():
@@ -73,7 +75,9 @@ def _provider_lists(loading: Loading) -> str:
     return printable(text)
 
 
-def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -> FileReport:
+def _validate_file(
+    new: Loading, old: Loading | None = None, *, strict: bool = False
+) -> ShapeValidationResult:
     """Return the validation report for the shape file `new`.
 
     If `old` is given, also check that a run can switch from that file to `new`.  With `strict`,
@@ -81,12 +85,12 @@ def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -
     """
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:
-        from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow
+        from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow import
 
-        faults = comparison.succession_faults(old.loaded, loaded)
+        faults = comparison.shape_change_errors(old.loaded, loaded)
     has_warnings = not all(isinstance(caution, Notice) for caution in new.cautions)
     valid = not faults and not (strict and has_warnings)
-    report = FileReport(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
+    report = ShapeValidationResult(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
     if loaded is None:
         return report
     shape = loaded.shape

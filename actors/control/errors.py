@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 from cluster_reconciler.executors.picklable import PicklableError
 
-if TYPE_CHECKING:  # Slow, and every command imports this module.
+# Every subcommand imports this module, so avoid the slow import of the reports at run time.
+if TYPE_CHECKING:
     from cluster_reconciler.actors.control.api.reports import ExecResult, RunStatus
 
 

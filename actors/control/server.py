@@ -44,7 +44,7 @@ class Server:
                 self._socket.bind(path)
                 os.chmod(path, 0o600)
             self._socket.listen(1024)
-            threading.Thread(target=self._accept, name="control", daemon=True).start()
+            threading.Thread(target=self._accept_clients, name="control", daemon=True).start()
         except BaseException:
             self._socket.close()
             raise
@@ -55,11 +55,13 @@ class Server:
         protocol.disconnect(self._socket)
         self._socket.close()
 
-    def _accept(self) -> None:
+    def _accept_clients(self) -> None:
         while not self._closed.is_set():
             try:
                 client, _ = self._socket.accept()
-            except OSError:  # It is closed, or there is no descriptor now.
+            except OSError:
+                # Pause to avoid a busy loop, because the process may be out of file descriptors.
+                # If the server was closed instead, the wait returns at once.
                 self._closed.wait(0.1)
                 continue
             if len(clients := self._clients.copy()) >= CLIENTS_MAX:
@@ -67,24 +69,26 @@ class Server:
                 self._clients.pop(oldest, None)
             self._clients[client] = False
             try:
-                threading.Thread(target=self._serve, args=[client], daemon=True).start()
+                threading.Thread(target=self._serve_client, args=[client], daemon=True).start()
             except RuntimeError:
                 del self._clients[client]
                 client.close()
 
-    def _serve(self, client: socket.socket) -> None:
+    def _serve_client(self, client: socket.socket) -> None:
+        """Answer one request if the client runs as the same user, and close the connection."""
         with client, suppress(OSError, UnicodeError):
-            if protocol.is_own(client):
-                protocol.send(client, protocol.Hello(protocol.VERSION), TIMEOUT_S)
+            if protocol.is_same_user(client):
+                protocol.send(client, protocol.ServerHello(protocol.VERSION), TIMEOUT_S)
                 line = protocol.receive(client, TIMEOUT_S, protocol.REQUEST_MAX)
                 self._clients[client] = True
-                if isinstance(answer := self._answer(line), socket.socket):
-                    _hand_over(client, answer)
+                if isinstance(answer := self._answer_request(line), socket.socket):
+                    _send_session_socket(client, answer)
                 else:
                     protocol.send(client, answer, TIMEOUT_S)
         self._clients.pop(client, None)
 
-    def _answer(self, line: bytearray) -> Answer | socket.socket:
+    def _answer_request(self, line: bytearray) -> Answer | socket.socket:
+        """Decode and handle one JSON request, and turn any error into a `Failed` answer."""
         try:
             request = msgspec.json.decode(line, type=Request)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
@@ -97,8 +101,11 @@ class Server:
             return Failed(str(error) or repr(error), refused=False)
 
 
-def _hand_over(client: socket.socket, session: socket.socket) -> None:
+def _send_session_socket(client: socket.socket, session: socket.socket) -> None:
+    """Pass the client a socket that is connected to a node, and close this process's copy."""
     with session:
         client.settimeout(TIMEOUT_S)
         socket.send_fds(client, [msgspec.json.encode(protocol.Done()) + b"\n"], [session.fileno()])
-        client.recv(1)  # macOS may discard a socket that is closed here while it is on its way.
+        # Keep `session` open until the client responds. macOS may discard a passed socket if the
+        # sender closes it before the client has received it.
+        client.recv(1)

@@ -27,7 +27,9 @@ from cluster_reconciler.actors.driver.outputs import (
 from cluster_reconciler.actors.reports.events import ClusterEvent
 
 
-def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost) -> None:
+def execute_driver_outputs(
+    outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost
+) -> None:
     """Have `host` execute `outputs`, the instructions that the driver has returned, in order.
 
     Some instructions get an immediate answer, such as whether a cancellation worked.  The driver
@@ -51,15 +53,15 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
                 _reply(output)
             elif type(output) is Defect:
                 raise output.error
-            elif (answer := _ask_executors(output, host)) is not None:
-                carry_out(driver.handle(answer, now), driver, now, host)
+            elif (answer := _dispatch_to_executors(output, host)) is not None:
+                execute_driver_outputs(driver.handle(answer, now), driver, now, host)
         except Exception as error:  # noqa: BLE001 - raised below
             failed = failed or error
     if failed is not None:
         raise failed
 
 
-def _ask_executors(
+def _dispatch_to_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
     """Hand the driver's instruction `output` to `host`, which starts and cancels provider calls.
@@ -87,7 +89,9 @@ def _ask_executors(
 
 
 def _reply(output: Reply) -> None:
-    with suppress(InvalidStateError):  # The cluster's shutdown has already answered.
+    """Deliver the driver's answer or error to the future on which the requester is waiting."""
+    # The cluster's shutdown may already have completed this future.
+    with suppress(InvalidStateError):
         if output.error is None:
             output.to.set_result(output.value)
         else:

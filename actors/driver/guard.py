@@ -26,11 +26,12 @@ class InvariantGuard:
         """Create the guard.  Raises RuntimeError if Python runs without assertions."""
         if not __debug__:
             raise RuntimeError(
-                "the invariants are checked by assertions, and this Python leaves them out (-O or "
-                "PYTHONOPTIMIZE): run it without, or do not ask for the checks "
-                "(debug_invariants, check_invariants)"
+                "cannot check invariants, because this Python skips assertions (-O or "
+                "PYTHONOPTIMIZE); run Python without that option, or turn off debug_invariants "
+                "and check_invariants"
             )
-        from cluster_reconciler.decider import invariants  # noqa: PLC0415  # few runs check
+        # Import the checks only here, because most runs do not enable them.
+        from cluster_reconciler.decider import invariants  # noqa: PLC0415
 
         self._checks = invariants
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
@@ -38,16 +39,16 @@ class InvariantGuard:
         self._put: dict[LogicalNodeId, ManagedNode] = {}
         """A copy of the nodes that the driver has stored, to detect changes by other code."""
 
-    def plan(
+    def verify_plan(
         self, state: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
     ) -> None:
         """Raise InvariantBroken if the plan, or the state it was made from, breaks an invariant."""
         if state.nodes is not self._live:
             self._live, self._put = state.nodes, dict(state.nodes)
-        self._must_hold(self._checks.state.check_owner, state, self._put)
-        self._must_hold(self._checks.check_plan, state, desired, now, plan)
+        self._run_invariant_check(self._checks.state.check_driver_is_only_writer, state, self._put)
+        self._run_invariant_check(self._checks.check_plan, state, desired, now, plan)
 
-    def differs(self, text: str) -> None:
+    def fail_on_plan_mismatch(self, text: str) -> None:
         """Raise InvariantBroken because incremental planning disagrees with a full scan of all
         nodes.
 
@@ -55,11 +56,11 @@ class InvariantGuard:
         """
         raise InvariantBroken(text)
 
-    def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:
+    def verify_dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:
         """Raise InvariantBroken if submitting this provider operation would break an invariant."""
-        self._must_hold(self._checks.check_dispatch, state, effect)
+        self._run_invariant_check(self._checks.check_dispatch, state, effect)
 
-    def fold(
+    def verify_observation(
         self,
         node_id: LogicalNodeId,
         node: ManagedNode,
@@ -71,9 +72,11 @@ class InvariantGuard:
         Raises InvariantBroken if it is about any attempt or provider operation other than the
         node's current one.
         """
-        self._must_hold(self._checks.state.check_correlation, node_id, node, attempt, observation)
+        self._run_invariant_check(
+            self._checks.state.check_observation_is_current, node_id, node, attempt, observation
+        )
 
-    def change(
+    def verify_change(
         self,
         node_id: LogicalNodeId,
         old: ManagedNode | None,
@@ -89,20 +92,21 @@ class InvariantGuard:
             self._put.pop(node_id, None)
         else:
             self._put[node_id] = new
-            self._must_hold(self._checks.check_node, node_id, new, next_after)
+            self._run_invariant_check(self._checks.check_node, node_id, new, next_after)
         change = partial(self._checks.check_change, next_before=next_before, next_after=next_after)
-        self._must_hold(change, node_id, old, new)
+        self._run_invariant_check(change, node_id, old, new)
 
-    def take_in(self, node_id: LogicalNodeId, node: ManagedNode) -> None:
-        """Accept a job that has ended in an earlier start, and so enters without an action."""
+    def register_restored_node(self, node_id: LogicalNodeId, node: ManagedNode) -> None:
+        """Register a finished job from an earlier run, so that its arrival fails no check."""
         self._put[node_id] = node
 
-    def rest(self, state: ClusterState, desired: ExpandedShape) -> None:
+    def verify_after_cycle(self, state: ClusterState, desired: ExpandedShape) -> None:
         """Raise InvariantBroken if the state after a planning cycle breaks an invariant."""
-        self._must_hold(self._checks.check_state, state)
-        self._must_hold(self._checks.check_converged, state, desired)
+        self._run_invariant_check(self._checks.check_state, state)
+        self._run_invariant_check(self._checks.check_converged, state, desired)
 
-    def _must_hold(self, check: Callable[..., None], *values: object) -> None:
+    def _run_invariant_check(self, check: Callable[..., None], *values: object) -> None:
+        """Call `check(*values)`, and raise InvariantBroken if one of its assertions fails."""
         try:
             check(*values)
         except AssertionError as error:

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from cluster_reconciler.actors.driver.outputs import Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.system.orders import OrderName, current_order
+from cluster_reconciler.actors.system.orders import RequestName, current_order
 from cluster_reconciler.decider import ExpandedShape, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.orders.shapes import EarlierSuccess
 from cluster_reconciler.messages import (
@@ -66,14 +66,14 @@ class DriverHost(Executor, Protocol):
         """
 
     def happened(self, event: ClusterEvent) -> None:
-        """Publish an event."""
+        """Pass an event on to the cluster's listeners."""
 
     def cycle_done(self, generation: int, converged: bool, /) -> None:
         """Report that a planning cycle has completed, and whether the cluster has converged."""
 
 
 class StatusQuery(Struct, frozen=True, gc=False, tag=True, repr_omit_defaults=True):
-    """Asks for the `Moment` from which the sender builds the cluster's current status."""
+    """Asks for a `ClusterSnapshot`, from which the sender builds the cluster's status."""
 
     jobs: tuple[LogicalNodeId, ...] | None = None
     """If given, the answer is only a tuple with the `NodeStatus` of each of these tasks."""
@@ -86,7 +86,7 @@ class UpdateRetry(Struct, frozen=True, gc=False, tag=True):
 
 
 class KeepResults(Struct, frozen=True, gc=False, tag=True):
-    """A request to count tasks that the next shape adds as done, since an earlier run did them."""
+    """A request to reuse an earlier run's results for the tasks that the next shape adds."""
 
     rows: dict[NodeGroupId, Rows]
     """The numbered rows of each `matrix`, with those of `jobs` among them."""
@@ -101,12 +101,12 @@ class AddRows(Struct, frozen=True, gc=False, tag=True):
 
 
 class Asked(Struct, frozen=True):
-    """A message whose sender waits for the answer."""
+    """A request to the driver, with the future on which its sender waits for the reply."""
 
     message: object
     reply: "Future[object]"
-    given_as: OrderName | None = field(default_factory=current_order.get)
-    """The order that the sender gave, if `message` alone does not tell."""
+    given_as: RequestName | None = field(default_factory=current_order.get)
+    """The name of the sender's command, if `message` alone does not identify it."""
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
         """Handle the request by calling `by(message)`, and return a list with the one reply to

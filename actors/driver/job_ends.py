@@ -3,20 +3,20 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.reports.accounts import accounts_of
+from cluster_reconciler.actors.reports.accounts import job_accounts_at_shutdown
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.reports.life_status import why_barred, why_skipped
+from cluster_reconciler.actors.reports.life_status import max_failures_text, why_skipped
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.state import DESTROYED
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, NodeGroupId
 from cluster_reconciler.messages.accounts import JobAccount
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 
 _NOT_BEGUN = JobAccount(outcome="started")
 
 
-class JobEnds:
+class JobResultReporter:
     """Follows a driver's jobs, and reports each final result once.
 
     Only the driver's thread may use it.  It examines only the jobs that may have changed.
@@ -33,37 +33,46 @@ class JobEnds:
         self._reported: dict[LogicalNodeId, tuple[int | None, str | None]] = {}
         self._draining_gangs: set[LogicalNodeId] = set()
 
-    def look(self) -> list[ClusterEvent]:
+    def collect_result_events(self) -> list[ClusterEvent]:
         """Return the new RESULT events.  Call this after each message that the driver handles."""
         driver = self._driver
         self._changed |= driver.touched
         if driver.planning.latest is self._plan:
-            return []  # A cycle follows every change.
+            # The decider has not planned since the last call.  Keep the jobs in `_changed` until it
+            # has, because a planning cycle follows every change.
+            return []
         self._plan, earlier, self._desired = driver.planning.latest, self._desired, driver.desired
         names, self._changed = self._changed, set()
         if earlier.lives or driver.desired.lives:
-            names |= self._changed_from_outside(earlier)
-            names |= self._note_barred(names, earlier)
+            names |= self._indirectly_changed_jobs(earlier)
+            names |= self._update_blocked_tasks(names, earlier)
         if not driver.state.nodes:
             names, self._draining_gangs = names | self._draining_gangs, set()
-        ended = self._without_machine(names, earlier)
+        ended = self._jobs_without_machine(names, earlier)
         if not ended:
             return []
         desired, until = driver.desired, driver.now
         if driver.before_drain:
             desired, until = driver.before_drain.desired, driver.before_drain.at
-        accounts = accounts_of([*filter(None, map(self._node, ended))], desired, until)
+        accounts = job_accounts_at_shutdown(
+            [*filter(None, map(self._current_or_removed_node, ended))], desired, until
+        )
         events = (
-            self._news(ended[name], accounts.get(name, _NOT_BEGUN), desired)
+            self._unreported_result_event(ended[name], accounts.get(name, _NOT_BEGUN), desired)
             for name in sorted(ended)
         )
         return [event for event in events if event]
 
-    def _node(self, name: LogicalNodeId) -> ManagedNode | None:
+    def _current_or_removed_node(self, name: LogicalNodeId) -> ManagedNode | None:
+        """Return the node's state, or its last known state if the shutdown has removed it."""
         return self._driver.state.nodes.get(name) or self._driver.last_seen.get(name)
 
-    def _changed_from_outside(self, earlier: ExpandedShape) -> set[LogicalNodeId]:
-        """Return the jobs that a new shape or the result of an earlier step may have ended."""
+    def _indirectly_changed_jobs(self, earlier: ExpandedShape) -> set[LogicalNodeId]:
+        """Return the jobs whose result may have changed without any event on their own nodes.
+
+        The cause is a change of the shape since `earlier`, or the result of a pipeline step for
+        which they wait.
+        """
         driver, desired = self._driver, self._desired
         added = desired.added_since(earlier)
         names = set(added)
@@ -73,22 +82,24 @@ class JobEnds:
         if driver.draining:
             return names
         groups = driver.planning.groups(driver.state, desired, driver.now)
-        skipped = {name: why_skipped(job, groups) for name, job in groups.skipped(desired).items()}
+        skipped = {
+            name: why_skipped(job, groups) for name, job in groups.skipped_groups(desired).items()
+        }
         if skipped != self._skipped or is_edited:
             names.update(*(desired.members.get(group, ()) for group in skipped | self._skipped))
         self._skipped = skipped
         return names
 
-    def _note_barred(
+    def _update_blocked_tasks(
         self, changed: set[LogicalNodeId], earlier: ExpandedShape
     ) -> set[LogicalNodeId]:
-        """Update which tasks `max_failures` keeps from beginning, and return those looked at."""
+        """Update which tasks `max_failures` blocks, and return the tasks that were checked."""
         driver = self._driver
         desired = self._desired
         if driver.draining:
             return set()
         groups = driver.planning.groups(driver.state, desired, driver.now)
-        halted = groups.halted(desired)
+        halted = groups.groups_at_max_failures(desired)
         if not (halted or self.halted):
             return set()
         is_edited = desired is not earlier and not desired.added_since(earlier)
@@ -96,37 +107,44 @@ class JobEnds:
             changed = self.barred.union(*(desired.members[group] for group in halted))
         self.halted = halted
         for name in changed:
-            if groups.is_barred(name, group_of(name), desired):
+            if groups.is_blocked_by_max_failures(name, group_of(name), desired):
                 self.barred.add(name)
             else:
                 self.barred.discard(name)
         return changed
 
-    def _without_machine(
+    def _jobs_without_machine(
         self, names: set[LogicalNodeId], earlier: ExpandedShape
     ) -> dict[LogicalNodeId, LogicalNodeSpec]:
-        """Return the jobs among `names` that can be judged now, because no machine is left."""
+        """Return the jobs among `names` whose result can be reported: they have no machine."""
         driver, jobs = self._driver, {}
         for name in names:
-            node = self._node(name)
+            node = self._current_or_removed_node(name)
             if node and (node.life is None or node.record.stage is not DESTROYED):
                 self._reported.pop(name, None)
                 continue
-            spec = node.record.desired if node else _spec(name, self._desired, earlier)
-            if not (spec and spec.boot.lifecycle and spec.boot.lifecycle.is_job) or is_pool(spec):
+            spec = node.record.desired if node else _find_node_spec(name, self._desired, earlier)
+            if not (
+                spec and spec.boot.lifecycle and spec.boot.lifecycle.is_job
+            ) or is_pool_machine_holder(spec):
                 self._reported.pop(name, None)
             elif driver.draining and spec.boot.lifecycle.together and driver.state.nodes:
-                self._draining_gangs.add(name)  # Its result depends on the other members.
+                # A gang member's result depends on the other members, so wait for the drain to end.
+                self._draining_gangs.add(name)
             else:
                 jobs[name] = spec
         return jobs
 
-    def _news(
+    def _unreported_result_event(
         self, spec: LogicalNodeSpec, account: JobAccount, desired: ExpandedShape
     ) -> ClusterEvent | None:
+        """Return the job's RESULT event, or None if it has none or that was already reported."""
         name = spec.logical_node_id
-        node, before = self._node(name), self._reported.pop(name, None)
-        event, is_removed = self._event(spec, account, desired), _spec(name, desired) is None
+        node, before = self._current_or_removed_node(name), self._reported.pop(name, None)
+        event, is_removed = (
+            self._result_event(spec, account, desired),
+            _find_node_spec(name, desired) is None,
+        )
         if event is None:
             return None
         mark = event.attempt, event.result
@@ -134,7 +152,7 @@ class JobEnds:
             self._reported[name] = mark
         return None if before == mark or (before and is_removed) else event
 
-    def _event(
+    def _result_event(
         self, spec: LogicalNodeSpec, account: JobAccount, desired: ExpandedShape
     ) -> ClusterEvent | None:
         """Describe the end of a job that has no machine, or return None if it may still run."""
@@ -145,9 +163,9 @@ class JobEnds:
             elif spec.group_id in self._skipped and name in desired.nodes:
                 account = replace(account, outcome="skipped", cause=self._skipped[spec.group_id])
             elif name in self.barred:
-                cause = why_barred(spec.group_id, desired)
+                cause = max_failures_text(spec.group_id, desired)
                 account = replace(account, outcome="skipped", cause=cause)
-            elif _spec(name, desired) is None or self._driver.draining:
+            elif _find_node_spec(name, desired) is None or self._driver.draining:
                 account = replace(account, outcome="stopped")
             else:
                 return None
@@ -161,9 +179,10 @@ class JobEnds:
             result=account.outcome,
             exit_code=account.exit_code,
             outputs=account.outputs or None,
+            provider=account.provider or None,
         )
 
 
-def _spec(name: LogicalNodeId, *shapes: ExpandedShape) -> LogicalNodeSpec | None:
+def _find_node_spec(name: LogicalNodeId, *shapes: ExpandedShape) -> LogicalNodeSpec | None:
     specs = (shape.nodes.get(name) or shape.stopped.get(name) for shape in shapes)
     return next(filter(None, specs), None)

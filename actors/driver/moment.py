@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.events import NodeHistory
 from cluster_reconciler.actors.reports.gangs import gang_warnings
-from cluster_reconciler.actors.reports.hosts import host_warnings
-from cluster_reconciler.actors.reports.life_status import LifeStatuses
-from cluster_reconciler.actors.reports.provider_lists import EntryError
+from cluster_reconciler.actors.reports.hosts import avoided_host_warnings
+from cluster_reconciler.actors.reports.life_status import JobStatusBuilder
+from cluster_reconciler.actors.reports.provider_lists import ListedProviderError
 from cluster_reconciler.actors.reports.status import (
     ClusterStatus,
     FailureNote,
@@ -20,30 +20,30 @@ from cluster_reconciler.actors.reports.status import (
     cluster_status,
     job_status,
 )
-from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, to_count
-from cluster_reconciler.actors.reports.verdict_waits import with_verdict_waits
+from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, tasks_to_hide
+from cluster_reconciler.actors.reports.verdict_waits import with_report_ready_waits
 from cluster_reconciler.decider import ClusterState, ExpandedShape, RetryPolicy
-from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.lives.groups import Condition, GroupCounts
 from cluster_reconciler.decider.notices import HostAvoided
-from cluster_reconciler.decider.orders.nodes import task_called
+from cluster_reconciler.decider.orders.nodes import find_task
 from cluster_reconciler.decider.revision import Situation
 from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId
 
 
-class Moment(Struct, frozen=True, dict=True):
+class ClusterSnapshot(Struct, frozen=True, dict=True):
     """Holds the cluster as it was between two messages.  Later messages do not change it."""
 
     state: ClusterState
     desired: ExpandedShape
     now: datetime
-    counted: Groups | None
+    counted: GroupCounts | None
     """A copy of the planner's counts, or None if they are far behind."""
     held_back: Collection[LogicalNodeId]
     """The nodes that a limit has held back in the latest cycle."""
     is_exhausted: bool
     """Whether the run has used up its attempt ids."""
     failures: Mapping[LogicalNodeId, FailureNote]
-    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError]
+    provider_errors: Mapping[tuple[NodeGroupId, str], ListedProviderError]
     restarts: Mapping[LogicalNodeId, int]
     exit_codes: Mapping[LogicalNodeId, int]
     costs: Mapping[LogicalNodeId, float]
@@ -60,16 +60,19 @@ class Moment(Struct, frozen=True, dict=True):
     """Whether the embedding program decides when services are ready."""
 
     @cached_property
-    def groups(self) -> Groups:
-        """Return the counts of the groups' nodes."""
-        return self.counted or Groups.of(self.state, self.desired, self.now)
+    def group_progress(self) -> GroupCounts:
+        """Return each group's progress, such as which nodes have succeeded or failed."""
+        return self.counted or GroupCounts.of(self.state, self.desired, self.now)
 
     def have_jobs_ended(self) -> bool:
-        """Return what the status would say in `finished`, without describing each node."""
-        return self.groups.have_finished(self.desired)
+        """Return whether the shape has jobs and all have ended, without building a full status."""
+        return self.group_progress.have_all_jobs_finished(self.desired)
 
-    def unlisted(self, examples: int) -> Unlisted:
-        """Return the tasks that a short status only counts, if it lists this many of each kind."""
+    def choose_tasks_to_omit(self, examples: int) -> Unlisted:
+        """Choose the queued and succeeded tasks that a short status counts but does not list.
+
+        Of each set of similar tasks, `examples` tasks stay listed.
+        """
         unlisted = {}
         pools = {pool for own in self.desired.pools.values() for pool in own}
         for name, group in self.desired.lives.items():
@@ -77,24 +80,26 @@ class Moment(Struct, frozen=True, dict=True):
             if not is_sweep or group.count <= examples:
                 continue
             if group.boot.lifecycle and group.boot.lifecycle.together:
-                continue  # The result of a gang's member depends on all the others.
-            queued, successes = self._kinds(name)
-            if counted := to_count(queued, examples, have_run=False):
+                # Omit no member of a gang, because each member's result depends on the others.
+                continue
+            queued, successes = self._queued_and_succeeded_tasks(name)
+            if counted := tasks_to_hide(queued, examples, have_run=False):
                 unlisted[queued[0]] = counted
             for alike in successes:
-                if counted := to_count(alike, examples, have_run=True):
+                if counted := tasks_to_hide(alike, examples, have_run=True):
                     unlisted[alike[-1]] = counted
         return unlisted
 
-    def _kinds(
+    def _queued_and_succeeded_tasks(
         self, group: NodeGroupId
     ) -> tuple[list[LogicalNodeId], Iterable[list[LogicalNodeId]]]:
-        """Return the group's tasks that have not begun, and its successes by what they ran.
+        """Return the group's queued tasks, and its succeeded tasks in lists of similar ones.
 
-        This is all that a short status does for each task, so it calls no Python function.
+        Tasks are similar if they have the same code, settings, provider and missing outputs.  The
+        loop visits every task of a sweep, so it avoids calls of Python functions for speed.
         """
         nodes, stopped = self.state.nodes, self.desired.stopped
-        conditions = self.groups.members[group]
+        conditions = self.group_progress.members[group]
         pinned = enumerate(self.desired.shape.pinned)
         pins = {name: index for index, pin in pinned for name in pin.nodes}
         succeeded = Condition.SUCCEEDED
@@ -116,7 +121,7 @@ class Moment(Struct, frozen=True, dict=True):
     def status(self, unlisted: Unlisted = NONE_UNLISTED) -> ClusterStatus:
         """Build the status.  The `unlisted` tasks are in its counts, but not among its nodes."""
         state, desired = self.state, self.desired
-        about_hosts = host_warnings(self.avoided_hosts, self.waiting_for_hosts(state))
+        about_hosts = avoided_host_warnings(self.avoided_hosts, self.waiting_for_hosts(state))
         status = cluster_status(
             state,
             desired,
@@ -128,26 +133,26 @@ class Moment(Struct, frozen=True, dict=True):
             restarts=self.restarts,
             exit_codes=self.exit_codes,
             costs=self.costs,
-            groups=self.groups,
+            groups=self.group_progress,
             requeue_at=self.requeue_at,
             warnings=self.warnings + gang_warnings(state, desired) + about_hosts,
             retry=self.retry,
             unlisted=unlisted,
         )
         status = replace(status, open_for=self.open_for)
-        return with_verdict_waits(status, state) if self.has_verdicts else status
+        return with_report_ready_waits(status, state) if self.has_verdicts else status
 
 
 def task_statuses(
     names: tuple[LogicalNodeId, ...], situation: Situation, history: NodeHistory
 ) -> tuple[NodeStatus, ...]:
-    """Return the status of these tasks, in a time that does not grow with the others."""
+    """Return the status of the named tasks, without scanning the run's other tasks."""
     state = situation.state
     desired = situation.desired
     now = situation.now
-    jobs = {task_called(name, desired).group_id for name in names}
+    jobs = {find_task(name, desired).group_id for name in names}
     machines = (name for job in jobs for name in desired.machines_of(job))
-    lives = LifeStatuses(
+    lives = JobStatusBuilder(
         state, desired, now, history.costs, situation.groups(), (*names, *machines)
     )
     statuses = []

@@ -159,18 +159,21 @@ class Answered(Struct, frozen=True):
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
             effect, failed = output.effect, EffectError(str(error) or type(error).__name__)
-            return _failed(effect.node, effect.operation, failed)
+            return _failure_message(effect.node, effect.operation, failed)
         if isinstance(output, Withdraw) and self.never_runs:
             failed = EffectError("withdrawn before it began", Disposition.DEFINITE, not_run=True)
-            return _failed(output.node, output.operation, failed)
+            return _failure_message(output.node, output.operation, failed)
         return None
 
 
-def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> NodeObserved:
+def _failure_message(
+    node: LogicalNodeId, operation: OperationId, error: EffectError
+) -> NodeObserved:
+    """Build the message that tells the driver that a node's provider operation has failed."""
     return NodeObserved(node, operation.attempt, OperationFailed(operation, error))
 
 
-def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
+def cleanup_instructions(action: NodeAction, node: ManagedNode) -> list[Output]:
     """Return the cleanup instructions needed after `action` has been applied to `node`.
 
     When a node begins to stop, its pending provider call is cancelled (`Withdraw`).  When its
@@ -178,7 +181,8 @@ def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
     actions, the list is empty.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
-        # It must not begin now: it could make a machine, or start a command, only to end it.
+        # Withdraw the pending call, which could create a machine or start a command for a node that
+        # is already stopping.
         return [Withdraw(action.node, node.pending.id)]
     if type(action) is MarkDestroyed:
         return [Retire(AttemptIdentity(node.record.run_id, action.node, node.attempt))]

@@ -24,11 +24,11 @@ from cluster_reconciler.decider import (
     is_overdue,
     reconcile,
 )
-from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.decider.reconcile import in_flight
+from cluster_reconciler.decider.lives.groups import GroupCounts
+from cluster_reconciler.decider.reconcile import count_occupied_slots
 from cluster_reconciler.messages import LogicalNodeId
 
-SHOWN_MAX = 600
+QUOTED_CHARS_MAX = 600
 """The maximum number of characters of each plan to quote in the warning that incremental and full
 planning disagree.
 """
@@ -43,10 +43,8 @@ BUSY_TICKS = 10
 _WARNING = "internal error: the cluster goes on, more slowly; please report it, with the trace"
 
 
-class Planning(IncrementalReconciler):
-    """Plans each planning cycle from only the nodes that changed, and periodically verifies the
-    result against a plan made from all nodes.
-    """
+class SelfCheckingPlanner(IncrementalReconciler):
+    """Plans from the changed nodes only, and periodically checks that against a full plan."""
 
     def __init__(self, differs: Callable[[str], None], *, always: bool = False) -> None:
         """Create the planner.
@@ -64,8 +62,8 @@ class Planning(IncrementalReconciler):
         self.latest: ReconcilePlan | None = None
         """The steps that the latest planning cycle decided on, or None before the first cycle.
 
-        The plan's list of delayed nodes (`held_back`) may be left empty.  Call `named()` if you
-        need that list.
+        The plan's list of delayed nodes (`held_back`) may be left empty.  Call
+        `plan_with_held_back()` if you need that list.
         """
         self._differs = differs
         self._always = always
@@ -88,23 +86,23 @@ class Planning(IncrementalReconciler):
             return ()
         return (_WARNING,)
 
-    def named(self) -> ReconcilePlan | None:
+    def plan_with_held_back(self) -> ReconcilePlan | None:
         """Return the latest plan, including the names of the nodes that it had to postpone.
 
         The names are in the plan's `held_back` field.  A node is postponed by a limit such as the
         maximum number of concurrent provider calls.  Return None if nothing has been planned yet.
         """
-        return None if self.latest is None else self._with_names(self.latest)
+        return None if self.latest is None else self._with_postponed_nodes(self.latest)
 
     def tick(self) -> None:
-        """Note a safety tick, and have the next cycle compared if that is due."""
+        """Count a tick of the periodic timer, and schedule a check against the full plan if due."""
         self._ticks += 1
         if self._cycles < BUSY_CYCLES or self._ticks >= BUSY_TICKS:
             self._ticks = 0
-            self.compare_next()
+            self.schedule_full_plan_check()
         self._cycles = 0
 
-    def compare_next(self) -> None:
+    def schedule_full_plan_check(self) -> None:
         """Check the next cycle's incremental plan against a plan made from all nodes."""
         self._compare = True
 
@@ -120,31 +118,31 @@ class Planning(IncrementalReconciler):
             try:
                 plan = self.reconcile(state, desired, now)
             except Exception as error:  # noqa: BLE001 - a defect here must not stop the cycles
-                self._distrust(f"it raised {error!r}")
+                self._disable_incremental(f"it raised {error!r}")
         if plan is None or self._compare:
             full = reconcile(state, desired, now)
             if plan is not None:
-                self._compare_with(full, plan, state, now)
+                self._compare_with_full_plan(full, plan, state, now)
             self.waiting = set(full.held_back)
             plan = full
         self.latest = plan
         return plan
 
-    def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
+    def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> GroupCounts:
         """Return each group's progress, such as which nodes have a machine, have succeeded or have
         failed.
 
         This covers jobs, and services with job-like settings such as `setup` or `outputs`.
         """
-        return (super().groups if self._trusted else Groups.of)(observed, desired, now)
+        return (super().groups if self._trusted else GroupCounts.of)(observed, desired, now)
 
-    def copy_of_groups(
+    def copy_group_progress_if_cheap(
         self, observed: ClusterState, desired: ExpandedShape, now: datetime
-    ) -> Groups | None:
-        """Return a copy of `groups`, or None if updating them is slow, as after a new shape."""
+    ) -> GroupCounts | None:
+        """Return a copy of each group's progress, or None if it would need a slow recount."""
         is_known = desired is self._desired or desired.added_since(self._desired)
         if self._trusted and is_known and len(self._open) <= RECOUNTED_MAX:
-            return self.groups(observed, desired, now).copied()
+            return self.groups(observed, desired, now).copy_counts()
         return None
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
@@ -152,9 +150,11 @@ class Planning(IncrementalReconciler):
         incremental = super().overdue(observed, now) if self._trusted else None
         if incremental is not None and not self._always:
             return incremental
-        every = _all_overdue(observed, now)
+        every = _scan_for_overdue_nodes(observed, now)
         if incremental is not None and incremental != every:
-            self._distrust(f"overdue are {_short(incremental)}; of all nodes it is {_short(every)}")
+            self._disable_incremental(
+                f"overdue are {_truncate(incremental)}; of all nodes it is {_truncate(every)}"
+            )
         return every
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
@@ -165,16 +165,16 @@ class Planning(IncrementalReconciler):
             return incremental
         converged = is_converged(observed, desired)
         if incremental is not None and incremental != converged:
-            self._distrust(f"converged is {incremental}; of all nodes it is {converged}")
+            self._disable_incremental(f"converged is {incremental}; of all nodes it is {converged}")
         return converged
 
     def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
         """Return whether the shape has jobs and all of them have ended."""
         if self._trusted:
             return super().have_finished(observed, desired)
-        return Groups.of(observed, desired, END_OF_TIME).have_finished(desired)
+        return GroupCounts.of(observed, desired, END_OF_TIME).have_all_jobs_finished(desired)
 
-    def _compare_with(
+    def _compare_with_full_plan(
         self, full: ReconcilePlan, plan: ReconcilePlan, state: ClusterState, now: datetime
     ) -> None:
         """Check the incremental planner against a full scan of all nodes, and report any mismatch.
@@ -183,36 +183,46 @@ class Planning(IncrementalReconciler):
         in progress and the nodes past their deadline must match too.
         """
         self.compared += 1
-        named = self._with_names(plan)
+        named = self._with_postponed_nodes(plan)
         counts = {gate: number for gate, number in self._in_flight.items() if number}
         due = super().overdue(state, now)
         if named != full:
-            self._distrust(_difference(named, full))
-        elif counts != in_flight(state):
-            self._distrust(f"in flight are {counts}; of all nodes it is {in_flight(state)}")
-        elif due != (every := _all_overdue(state, now)):
-            self._distrust(f"overdue are {_short(due)}; of all nodes it is {_short(every)}")
+            self._disable_incremental(_describe_plan_difference(named, full))
+        elif counts != count_occupied_slots(state):
+            self._disable_incremental(
+                f"in flight are {counts}; of all nodes it is {count_occupied_slots(state)}"
+            )
+        elif due != (every := _scan_for_overdue_nodes(state, now)):
+            self._disable_incremental(
+                f"overdue are {_truncate(due)}; of all nodes it is {_truncate(every)}"
+            )
 
-    def _with_names(self, plan: ReconcilePlan) -> ReconcilePlan:
+    def _with_postponed_nodes(self, plan: ReconcilePlan) -> ReconcilePlan:
+        """Return the plan with `held_back` set to the nodes that wait for a concurrency limit."""
         if plan.held_back or not self.waiting:
             return plan
         return replace(plan, held_back=self.held_back())
 
-    def _distrust(self, how: str) -> None:
+    def _disable_incremental(self, how: str) -> None:
+        """Report a defect of incremental planning, and plan from all nodes from now on.
+
+        Incremental planning examines only the changed nodes.  `how` describes what went wrong.
+        """
         self.differences += 1
         self._trusted = False
         self._differs(f"a defect: the plan of what changed is not that of all: {how}")
 
 
-def _all_overdue(observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
+def _scan_for_overdue_nodes(observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
+    """Scan all nodes, and return those whose operation or wait has passed its deadline."""
     return sorted(n for n, node in observed.nodes.items() if is_overdue(node, now))
 
 
-def _short(value: object) -> str:
-    return str(value)[:SHOWN_MAX]
+def _truncate(value: object) -> str:
+    return str(value)[:QUOTED_CHARS_MAX]
 
 
-def _difference(incremental: ReconcilePlan, full: ReconcilePlan) -> str:
+def _describe_plan_difference(incremental: ReconcilePlan, full: ReconcilePlan) -> str:
     """Describe both plans, starting at the first action in which they differ."""
     same = 0
     for ours, theirs in zip(incremental.actions, full.actions, strict=False):
@@ -220,6 +230,6 @@ def _difference(incremental: ReconcilePlan, full: ReconcilePlan) -> str:
             break
         same += 1
     actual, expected = (
-        _short(replace(plan, actions=plan.actions[same:])) for plan in (incremental, full)
+        _truncate(replace(plan, actions=plan.actions[same:])) for plan in (incremental, full)
     )
     return f"after {same} equal actions it is {actual}; of all nodes it is {expected}"

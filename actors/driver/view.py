@@ -1,4 +1,9 @@
-"""Defines all that other threads may see of the driver, without sending it a message."""
+"""Defines all that other threads may see of the driver, without sending it a message.
+
+Nodes and shapes are frozen, so the view shares them.  The tables of nodes change in place, so the
+view returns one entry or a copy.  `dict(table)` is atomic in CPython and needs no lock, but its
+cost grows with the cluster.  Code that runs for each message should ask for single nodes.
+"""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -70,28 +75,36 @@ class DriverView:
 
     @property
     def backlogs(self) -> Mapping[NodeGroupId, Backlog]:
-        """Return the backlog of each job that lists providers."""
-        return MappingProxyType(self._driver.state.backlogs)  # The driver replaces it whole.
+        """For each job with several providers, return which of them may take its queued tasks."""
+        # No copy is needed, because the driver replaces this dict instead of changing it.
+        return MappingProxyType(self._driver.state.backlogs)
 
     def node(self, name: LogicalNodeId) -> ManagedNode | None:
         """Return the node's latest state, or None if there is no such node."""
         return self._driver.state.nodes.get(name)
+
+    def provider_of(self, name: LogicalNodeId, attempt: int | None) -> str | None:
+        """Return the provider of a node's attempt, or None if that is not its latest attempt."""
+        return self._driver.provider_of(name, attempt)
 
     def restarts_of(self, name: LogicalNodeId) -> int:
         """Return how often the node has been restarted."""
         return self._driver.restarts.get(name, 0)
 
     def cost_of(self, name: LogicalNodeId) -> float | None:
-        """Return the cost of the node's destroyed machines, or its part of shared ones, if any."""
+        """Return what the node's past machines have cost, or None if no cost is recorded.
+
+        For a machine that several tasks shared, only this node's share counts.
+        """
         return self._driver.costs.get(name)
 
     # -- copies that grow with the groups ---------------------------------------------------------
 
-    def gatherings(self) -> dict[NodeGroupId, Gathering]:
+    def waiting_gangs(self) -> dict[NodeGroupId, Gathering]:
         """Return the state of each gang that waits for machines."""
         return dict(self._driver.state.gatherings)
 
-    def totals(self) -> dict[tuple[NodeGroupId, EventKind], int]:
+    def event_counts_by_group(self) -> dict[tuple[NodeGroupId, EventKind], int]:
         """Return the number of restarts, failures and results in each group."""
         return dict(self._driver.totals)
 
@@ -105,8 +118,11 @@ class DriverView:
         """Return the latest state of every node."""
         return dict(self._driver.state.nodes)
 
-    def last_seen(self) -> dict[LogicalNodeId, ManagedNode]:
-        """Return the last state of each node with a lifecycle that the shutdown has removed."""
+    def nodes_removed_by_shutdown(self) -> dict[LogicalNodeId, ManagedNode]:
+        """Return the last state of the nodes that the shutdown has removed.
+
+        Only nodes with a `Lifecycle` are included, such as the tasks of jobs.
+        """
         return dict(self._driver.last_seen)
 
     def restarts(self) -> dict[LogicalNodeId, int]:
@@ -120,11 +136,11 @@ class DriverView:
         node = self.node(name)
         if node is None:
             return frozenset()
-        return self._driver.policies.hosts.avoided_by(node, self._driver.state)
+        return self._driver.policies.hosts.hosts_to_avoid(node, self._driver.state)
 
-    def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
+    def groups_that_avoid_host(self, host: str) -> list[NodeGroupId]:
         """Return the groups for whose jobs this host is, or may be, faulty."""
-        return self._driver.policies.hosts.groups_that_avoid(host)
+        return self._driver.policies.hosts.groups_avoiding_host(host)
 
     def final_status(self) -> ClusterStatus:
         """Return the status after the last message.  Call this only once the driver has stopped."""

@@ -25,7 +25,7 @@ from os import PathLike
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
-from cluster_reconciler.actors.embedding.cluster import Cluster, reader_of
+from cluster_reconciler.actors.embedding.cluster import Cluster, run_reader_of
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import FileOptions, StartOptions
@@ -40,7 +40,7 @@ from cluster_reconciler.actors.runtime.errors import (
 from cluster_reconciler.actors.runtime.orders import LOST
 from cluster_reconciler.actors.runtime.subscriptions import UnreadEvents
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.outages import Unchecked
+from cluster_reconciler.executors.outages import UncheckedHost
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
@@ -83,7 +83,9 @@ class AsyncCluster:
         cls, shape: ClusterShape, *, providers: Iterable[Provider], **options: Unpack[StartOptions]
     ) -> "Starting":
         """Start a cluster like `Cluster.start`.  Use the result with `await` or `async with`."""
-        return Starting(cls._started(partial(Cluster.start, shape, providers=providers, **options)))
+        return Starting(
+            cls._start_in_thread(partial(Cluster.start, shape, providers=providers, **options))
+        )
 
     @classmethod
     def from_file(
@@ -96,18 +98,19 @@ class AsyncCluster:
     ) -> "Starting":
         """Start a cluster from a shape file.  Use the result with `await` or `async with`."""
         return Starting(
-            cls._started(
+            cls._start_in_thread(
                 partial(Cluster.from_file, path, serve=serve, provider=provider, **options)
             )
         )
 
     @classmethod
-    async def _started(cls, start: Callable[[], Cluster]) -> Self:
+    async def _start_in_thread(cls, start: Callable[[], Cluster]) -> Self:
         started: list[Cluster] = []
         try:
             await _in_thread(lambda: started.append(start()))
         except asyncio.CancelledError:
-            if started:  # The caller never gets it, so nobody else could close it.
+            # Close a cluster that has started, because the cancelled caller never receives it.
+            if started:
                 await _in_thread(started[0].close)
             raise
         return cls(started[0])
@@ -136,7 +139,7 @@ class AsyncCluster:
         """Return the run's machines that are not known to be destroyed."""
         return self.sync.possibly_left()
 
-    def unchecked(self) -> tuple[Unchecked, ...]:
+    def unchecked(self) -> tuple[UncheckedHost, ...]:
         """Return the hosts and provider services that could not be checked for leftover machines
         when the cluster shut down.
         """
@@ -152,7 +155,7 @@ class AsyncCluster:
         It starts with the next event, or with earlier events if `past` is true.  Waiting for an
         event can be cancelled without losing it.
         """
-        return _Events(self._internals.subscriptions.reader(past=past))
+        return _Events(self._internals.subscriptions.open_reader(past=past))
 
     async def status(self, *, details: bool = True) -> ClusterStatus:
         """Return the current status of the cluster and its nodes."""
@@ -189,11 +192,13 @@ class AsyncCluster:
         idle: Callable[[], None] = lambda: None,
     ) -> "AsyncIterator[LogLine]":
         """Iterate over the nodes' output with `async for`, even after `close`."""
-        run = await _in_thread(lambda: reader_of(self.sync))
+        run = await _in_thread(lambda: run_reader_of(self.sync))
         lines = await _in_thread(
-            lambda: run.polled_logs(*names, tail=tail, previous=previous, all=all, follow=follow)
+            lambda: run.logs_without_blocking(
+                *names, tail=tail, previous=previous, all=all, follow=follow
+            )
         )
-        while batch := await _in_thread(lambda: _next_batch(lines)):
+        while batch := await _in_thread(lambda: _take_batch_until_none(lines)):
             for line in batch:
                 if line is not None:
                     yield line
@@ -230,7 +235,7 @@ class AsyncCluster:
         return await _in_thread(lambda: self.sync.stop_nodes(nodes, attempt=attempt))
 
     async def cancel(self, jobs: str | Iterable[str], *, attempt: int | None = None) -> bool:
-        """Give up the jobs with these names, groups or settings.  `start_nodes` undoes this."""
+        """Cancel the jobs with these names, groups or settings.  `start_nodes` undoes this."""
         return await _in_thread(lambda: self.sync.cancel(jobs, attempt=attempt))
 
     async def report_ready(self, node: str, attempt: int, *, restarts: int | None = None) -> bool:
@@ -290,19 +295,20 @@ class AsyncCluster:
             except NotFinished:
                 if monotonic() >= deadline:
                     raise
-            with self._internals.budget_first():
-                while self._internals.may_wait_for_jobs(deadline):  # noqa: ASYNC110
+            with self._internals.reporting_spent_budget():
+                while self._internals.should_wait_for_jobs(deadline):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
 
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the desired shape.  The wait can safely be cancelled."""
         deadline = deadline_after(timeout)
         while True:
-            with self._internals.budget_first():
-                await self._converged_or(deadline)
+            with self._internals.reporting_spent_budget():
+                await self._poll_until_converged(deadline)
             try:
                 return await _in_thread(lambda: self.sync.wait_converged(0))
-            except NotConverged:  # Before the deadline: a node was lost in between.
+            except NotConverged:
+                # A node may have been lost since the wait above, so retry until the deadline.
                 if monotonic() >= deadline:
                     raise
 
@@ -321,7 +327,7 @@ class AsyncCluster:
         """
         await _in_thread(lambda: self.sync.close(drain))
 
-    async def _converged_or(self, deadline: float) -> None:
+    async def _poll_until_converged(self, deadline: float) -> None:
         generation = self._internals.generation
         while not self._internals.calls.wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
@@ -368,7 +374,8 @@ class _Events(AsyncIterator[ClusterEvent]):
         self._taken: list[ClusterEvent] = []
 
     async def __anext__(self) -> ClusterEvent:
-        await asyncio.sleep(0)  # A flood of events must not starve other tasks.
+        # Yield to the event loop, so that a flood of events cannot starve other tasks.
+        await asyncio.sleep(0)
         while not self._taken:
             if not self._reader.is_ready():
                 await asyncio.sleep(POLL_S)
@@ -379,8 +386,8 @@ class _Events(AsyncIterator[ClusterEvent]):
         return self._taken.pop(0)
 
 
-def _next_batch(items: Iterable[T | None]) -> list[T | None]:
-    """Take a limited number of items, up to and including the next None."""
+def _take_batch_until_none(items: Iterable[T | None]) -> list[T | None]:
+    """Take at most `LINES_AT_ONCE` items.  A None is included, and ends the batch early."""
     batch: list[T | None] = []
     for item in islice(items, LINES_AT_ONCE):
         batch.append(item)
@@ -399,7 +406,7 @@ async def _in_thread(call: Callable[[], T]) -> T:
                 await asyncio.wait([result])
             except asyncio.CancelledError as error:
                 cancelled = error
-    # A cancellation must not hide that machines are left.
+    # These two errors take priority over a cancellation, because machines may be left behind.
     if cancelled and not isinstance(result.exception(), DrainIncomplete | DriverDied):
         raise cancelled
     return result.result()

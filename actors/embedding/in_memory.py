@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
 from cluster_reconciler.actors.runtime.launch import PreparedStart
-from cluster_reconciler.actors.runtime.log_writer import LogWriter, temporary_folder
+from cluster_reconciler.actors.runtime.log_writer import LogWriter, temporary_log_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import has_run_folder
 
@@ -23,47 +23,56 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.service.own_files import OwnRunFiles
 
 
-def start_in_memory(launch: PreparedStart) -> tuple[RunningCluster, Callable[[], "OwnRunFiles"]]:
-    """Start the cluster, and return it with a function that opens its results and logs."""
+def start_without_state_file(
+    launch: PreparedStart,
+) -> tuple[RunningCluster, Callable[[], "OwnRunFiles"]]:
+    """Start a cluster that has no state file and does not answer the command line.
+
+    Return the cluster, and a function that opens its results and logs.
+    """
     project = ""
     with suppress(OSError):  # The working directory may have been deleted.
         project = os.getcwd()
-    cluster = _begin(launch)
-    logs = temporary_folder(cluster)
+    cluster = _start_unless_run_id_in_use(launch)
+    logs = temporary_log_folder(cluster)
     LogWriter(cluster, logs)
 
     @cache
-    def files() -> "OwnRunFiles":
-        from cluster_reconciler.actors.service.own_files import files_in_memory
+    def open_files() -> "OwnRunFiles":
+        """Return the object through which this cluster's results and logs are read."""
+        from cluster_reconciler.actors.service.own_files import files_of_unsaved_run
 
-        return files_in_memory(cluster, launch.shape, project, logs)
+        return files_of_unsaved_run(cluster, launch.shape, project, logs)
 
-    def table(folders: Mapping[str, str | None]) -> bytes:
-        from cluster_reconciler.actors.service.step_table import step_table
+    def encode_results_file(folders: Mapping[str, str | None]) -> bytes:
+        """Build the JSON `results_file` that tells a pipeline step about the jobs before it."""
+        from cluster_reconciler.actors.service.step_table import build_results_file
 
-        return step_table(files(), folders)
+        return build_results_file(open_files(), folders)
 
-    cluster.internals.offer_tables(logs, table)
-    return cluster, files
+    cluster.internals.set_results_source(logs, encode_results_file)
+    return cluster, open_files
 
 
-def _begin(launch: PreparedStart) -> RunningCluster:
+def _start_unless_run_id_in_use(launch: PreparedStart) -> RunningCluster:
+    """Start the cluster.  If another run has the same id, raise an error that names that run."""
     run_id = launch.shape.run_id
-    if _may_share_id(run_id):
-        from cluster_reconciler.actors.service.id_conflicts import guarded
+    if _is_run_id_stored(run_id):
+        from cluster_reconciler.actors.service.id_conflicts import start_unless_id_taken
 
-        return guarded(launch.begin, run_id, launch.providers, store=None)
+        return start_unless_id_taken(launch.begin, run_id, launch.providers, store=None)
     try:
         return launch.begin()
     except RunLocked as locked:
-        from cluster_reconciler.actors.service.id_conflicts import name_holder
+        from cluster_reconciler.actors.service.id_conflicts import raise_with_lock_holder
 
-        name_holder(locked, run_id)
+        raise_with_lock_holder(locked, run_id)
         raise
 
 
-def _may_share_id(run_id: int) -> bool:
+def _is_run_id_stored(run_id: int) -> bool:
     try:
         return has_run_folder(run_id)
-    except (OSError, ProviderError):  # Without a state directory no run is stored.
+    except (OSError, ProviderError):
+        # The state directory cannot be used, so treat the id as free.
         return False

@@ -19,7 +19,7 @@ def lazy_names(
     """
     where = {name: home for home, names in homes.items() for name in names}
 
-    def getattribute(name: str) -> object:
+    def import_attribute(name: str) -> object:
         module = sys.modules[package]
         if name not in where:
             message = f"module {package!r} has no attribute {name!r}"
@@ -28,7 +28,8 @@ def lazy_names(
         setattr(module, name, value)
         return value
 
-    def directory() -> list[str]:
+    def list_attributes() -> list[str]:
+        """List the package's names, including those not imported yet.  This is its `__dir__`."""
         return sorted({*vars(sys.modules[package]), *where})
 
-    return getattribute, directory, sorted(where)
+    return import_attribute, list_attributes, sorted(where)

@@ -19,25 +19,28 @@ from cluster_reconciler.actors.functions.pickling import LARGE
 SHARED = ".shared"
 
 
-def save(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
-    """Write a call whole or not at all, so that only this user can read it.
+def save_call(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
+    """Store a pickled call atomically at `path`, readable only by this user.
 
-    `archive` has the members that all calls have, and `members` the others by their names.
+    `archive` is a zip of the files that are the same for all calls.  `members` maps the names of
+    this call's own files to their contents.
     """
     os.makedirs(path.parent, 0o700, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
         draft = Path(folder, "draft")
         if any(len(content) >= LARGE for content in members.values()):
-            _write_folder(draft, archive, members, path.with_name(SHARED))
+            _store_call_as_folder(draft, archive, members, path.with_name(SHARED))
         else:
-            _write_archive(draft, archive, members)
-        if draft.is_dir() or path.is_dir():  # Only a file can replace a file in one step.
+            _store_call_as_zip(draft, archive, members)
+        # If `draft` or `path` is a folder, `os.replace` cannot overwrite `path`, so delete it
+        # first.
+        if draft.is_dir() or path.is_dir():
             remove(path)
         os.replace(draft, path)
 
 
 def remove(path: Path) -> None:
-    """Delete a call, and the large pieces that no other call has."""
+    """Delete a stored function call, and the shared files that no other call links to."""
     with suppress(OSError):
         if not path.is_dir():
             path.unlink()
@@ -48,7 +51,8 @@ def remove(path: Path) -> None:
                 piece.unlink()
 
 
-def _write_archive(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
+def _store_call_as_zip(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
+    """Store a function call at `path` as a zip file: `archive` plus the files in `members`."""
     content = io.BytesIO(archive)
     with zipfile.ZipFile(content, "a") as extended:
         for name, member in members.items():
@@ -57,7 +61,13 @@ def _write_archive(path: Path, archive: bytes, members: Mapping[str, bytes]) -> 
     path.write_bytes(content.getvalue())
 
 
-def _write_folder(folder: Path, archive: bytes, members: Mapping[str, bytes], shared: Path) -> None:
+def _store_call_as_folder(
+    folder: Path, archive: bytes, members: Mapping[str, bytes], shared: Path
+) -> None:
+    """Store a function call as a folder: the unpacked zip `archive` plus the files in `members`.
+
+    Large files are hard-linked with the folder `shared`, so that equal content is stored once.
+    """
     folder.mkdir(0o700)
     zipfile.ZipFile(io.BytesIO(archive)).extractall(folder)
     shared.mkdir(0o700, exist_ok=True)
@@ -65,16 +75,22 @@ def _write_folder(folder: Path, archive: bytes, members: Mapping[str, bytes], sh
         if len(content) < LARGE:
             (folder / name).write_bytes(content)
         else:
-            _write_once(folder / name, content, shared / sha256(content).hexdigest())
+            _link_or_write(folder / name, content, shared / sha256(content).hexdigest())
 
 
-def _write_once(path: Path, content: bytes, shared: Path) -> None:
-    """Make `path` a hard link to `shared`, or else write it and offer it to later calls."""
+def _link_or_write(path: Path, content: bytes, shared: Path) -> None:
+    """Create `path` as a hard link to the file `shared`, or else by writing `content`.
+
+    A newly written file is then linked as `shared`, so that later calls need no copy of their own.
+    """
     with suppress(OSError):
-        if shared.stat().st_size == len(content):  # A crash of the machine may have cut it short.
+        # Check the size, because a crash of the computer may have truncated the shared file.
+        if shared.stat().st_size == len(content):
             os.link(shared, path)
             return
     path.write_bytes(content)
-    with suppress(OSError):  # Without hard links, each call has its own copy.
+    # Link the new file to `shared`, so that later calls can reuse it.  Ignore a failure, which only
+    # means that each call stores its own copy.
+    with suppress(OSError):
         shared.unlink(missing_ok=True)
         os.link(path, shared)

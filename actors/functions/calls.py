@@ -40,40 +40,54 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.functions import call_files
 from cluster_reconciler.actors.functions.errors import NotPicklable
-from cluster_reconciler.actors.functions.generators import SentGenerators
-from cluster_reconciler.actors.functions.hydra_whitelist import with_whitelist
-from cluster_reconciler.actors.functions.keys import PATHS_MAX, Hasher, names_in
+from cluster_reconciler.actors.functions.generators import RandomGeneratorTracker
+from cluster_reconciler.actors.functions.hydra_whitelist import with_hydra_whitelist
+from cluster_reconciler.actors.functions.keys import PATHS_MAX, StableHasher, globals_and_imports
 from cluster_reconciler.actors.functions.log_settings import log_levels
-from cluster_reconciler.actors.functions.module_settings import values_of
+from cluster_reconciler.actors.functions.module_settings import module_variables_as_text
 from cluster_reconciler.actors.functions.modules import (
-    Module,
-    OwnModules,
-    is_installed,
+    ModuleSource,
+    UserModuleReader,
+    is_library_file,
     may_be_path,
 )
 from cluster_reconciler.actors.functions.pickling import (
+    PickleDigestCache,
     Pickler,
-    QuickDigests,
     ReferringPickler,
-    pickled_in_pieces,
+    pickle_in_pieces,
 )
-from cluster_reconciler.actors.functions.state.changes import ChangeFinder, ModuleState
+from cluster_reconciler.actors.functions.state.changes import (
+    ChangedModuleVariables,
+    ModuleChangeFinder,
+)
 from cluster_reconciler.actors.functions.state.fingerprints import (
     Field,
     VariableFingerprinter,
-    field_of,
-    label_of,
+    dotted_variable_name,
+    field_path_of_variable,
 )
-from cluster_reconciler.actors.functions.state.reach import Reach, Walks, words_in
-from cluster_reconciler.actors.functions.state.shared_objects import SharedObjects, shared_objects
+from cluster_reconciler.actors.functions.state.reach import (
+    ReachabilityWalker,
+    Walks,
+    looked_up_names,
+)
+from cluster_reconciler.actors.functions.state.shared_objects import (
+    SharedObjects,
+    find_shared_mutable_objects,
+)
 from cluster_reconciler.actors.functions.state.usage import VariableUsage
-from cluster_reconciler.actors.functions.state.working_memory import WorkingMemory, working_memory
+from cluster_reconciler.actors.functions.state.working_memory import (
+    ScratchVariables,
+    find_scratch_variables,
+)
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.executors.node import call as program
 from cluster_reconciler.executors.node import call_reads, call_state
 from cluster_reconciler.executors.node.call import FILE
 
-# `os._exit(0)`, or `exit(0)` in a library, must not count as a success.
+# This shell code fails unless the call has saved its result in the file `OUTCOME`.  Otherwise a
+# call that ends early with `os._exit(0)` would count as a success.
 _REQUIRE_OUTCOME = (
     f"{{ test -f {program.OUTCOME} || ! echo Python has exited before the call returned >&2; }}"
 )
@@ -115,23 +129,25 @@ class PreparedCall(Struct, frozen=True):
     """The variables of modules that the script has changed, and that `key` covers."""
 
     def __repr__(self) -> str:
-        return f"Call({self.name}, {self.key})"  # `members` has the arguments.
+        # Leave out `members`, which holds the pickled arguments.
+        return f"Call({self.name}, {self.key})"
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Store the call at a path that Python can run."""
-        call_files.save(Path(path), _common_part(), self.members)
+        """Write the call to `path` as a zip file or a folder, which `python PATH` executes."""
+        call_files.save_call(Path(path), _zip_files_for_every_call(), self.members)
 
 
-def group_keys(
+def call_group_settings(
     folder: str | os.PathLike[str], python: str, given: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Add to the user's keys those of a group whose tasks each run the file `folder/$call`.
+    """Return the settings of the group that runs the calls, merged with the user's `given` ones.
 
-    `python` is the shell's command for Python on a node.  Raises ValueError.
+    Each task runs the file `folder/$call`.  `python` is the shell command for Python on a node.
+    Raises ValueError for a setting that calls do not support.
     """
     for key, why in _REFUSED.items():
         if given.get(key):
-            raise ValueError(f"calls cannot have the key {key}: {why}")
+            raise ValueError(f"function calls do not support the option {key}: {why}")
     outputs = given.get("outputs") or []
     outputs = [outputs] if isinstance(outputs, str | os.PathLike) else outputs
     codes = given.get("final_exit_codes", ())
@@ -148,32 +164,35 @@ def group_keys(
     }
 
 
-class _Needs(Struct, frozen=True):
-    """What a call needs of the user's modules."""
+class _CallDependencies(Struct, frozen=True):
+    """The modules, module variables and functions that a call depends on."""
 
-    reached: dict[str, Module | None]
+    reached: dict[str, ModuleSource | None]
     """The modules that it can import.  Those that are not the user's own are None."""
     doubt: str
-    state: ModuleState
-    memory: WorkingMemory
+    state: ChangedModuleVariables
+    memory: ScratchVariables
     shared: SharedObjects
     functions: list[FunctionType]
     """The user's functions that it can call by their names."""
 
     @property
-    def in_key(self) -> ModuleState:
-        return self.state.without(self.memory.collected)
+    def variables_in_resume_key(self) -> ChangedModuleVariables:
+        """Return the module variables that count in the key by which `resume` finds the call."""
+        return self.state.without_fields(self.memory.collected)
 
     @property
-    def modules(self) -> list[Module]:
+    def user_modules(self) -> list[ModuleSource]:
+        """Return the source files of the user's own modules that the call can import."""
         return [*filter(None, self.reached.values())]
 
 
-class Packer:
-    """Packs the calls of one executor.
+class CallPacker:
+    """Pickles an executor's calls, together with the user's modules that they need.
 
-    `copy` is the folder that its nodes get, if any.  With `surroundings`, they note what they read.
-    `earlier` has the keys of the calls that earlier starts have submitted.
+    `copy` is the folder that is copied to the nodes, if any.  If `surroundings` is given, nodes
+    record which files and variables each call reads.  `earlier` holds the keys of the calls that
+    earlier scripts submitted.
     """
 
     def __init__(
@@ -186,55 +205,68 @@ class Packer:
         self._walks: Walks = {}
         self._surroundings = surroundings
         self._copy = os.path.abspath(os.path.expanduser(copy)) if copy else ""
-        self._own = OwnModules()
-        self._changes = ChangeFinder()
-        self._generators = SentGenerators()
+        self._own = UserModuleReader()
+        self._changes = ModuleChangeFinder()
+        self._generators = RandomGeneratorTracker()
 
     def pack(
         self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
     ) -> PreparedCall:
-        """Return the call `function(*args, **kwargs)` with its key.  Raises NotPicklable."""
-        name, call = _name_of(function), (function, (*args,), {**kwargs})
-        sent = with_whitelist(function), *call[1:]
+        """Pickle the call `function(*args, **kwargs)` for a node.  Raises NotPicklable.
+
+        The result includes the call's key: a hash by which `resume` finds an earlier result.
+        """
+        name, call = _function_display_name(function), (function, (*args,), {**kwargs})
+        sent = with_hydra_whitelist(function), *call[1:]
         try:
-            pickler, pieces, pickles = pickled_in_pieces(sent)
+            pickler, pieces, pickles = pickle_in_pieces(sent)
         except Exception as error:
-            culprit = _culprit(name, args, kwargs)
+            culprit = _unpicklable_part(name, args, kwargs)
             remedy = "create such objects inside the function"
             raise NotPicklable(f"{culprit} cannot be pickled: {error}; {remedy}") from error
-        hasher = Hasher(pickler)
-        digest = _digest(hasher, call)
-        needs = self._add_state(call, pickler, hasher)
+        hasher = StableHasher(pickler)
+        digest = _hash_or_record_failure(hasher, call)
+        needs = self._collect_module_state(call, pickler, hasher)
         whole = [*pickler.whole.values()]
         classes = _classes_by_name(whole)
         script = vars(sys.modules["__main__"]).copy()
         writer = pickler
-        if needs.shared != SharedObjects():  # Only the first pickle has shown what is shared.
+        # If the call may modify an object that a module variable also holds, pickle the call again
+        # with a reference to that variable.  Otherwise the node would get two separate copies.
+        if needs.shared != SharedObjects():
             referring = functools.partial(ReferringPickler, needs.shared.references)
-            writer, pieces, pickles = pickled_in_pieces(sent, referring)
+            writer, pieces, pickles = pickle_in_pieces(sent, referring)
             writer.dump((needs.state.values | needs.shared.values, needs.state.aliases))
         writer.dump(
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
-        pieces.cut()
-        pickles += 2  # Those of the state and of the definitions.
+        pieces.end_piece()
+        # Add two to the number of pickles that the node must load: one holds the module variables,
+        # and one holds the classes and functions.
+        pickles += 2
 
-        settings = _settings_of(needs.reached)
+        settings = _import_time_settings(needs.reached)
         why_no_key = hasher.doubt or needs.doubt
         key = (
-            secrets.token_hex(10) if why_no_key else self._key(digest, needs.state, needs, settings)
+            secrets.token_hex(10)
+            if why_no_key
+            else self._compute_call_key(digest, needs.state, needs, settings)
         )
-        # Version 0.6.0 has counted collectors, so its calls are found under the key above.
+        # Version 0.6.0 used the key computed above.  Keep that key if an earlier script submitted
+        # it, so that the earlier result is reused.
         if needs.memory.emptied and not why_no_key and key not in self._earlier:
-            digest = Hasher(pickler, needs.memory.emptied).digest(call)
-            key = self._key(digest, needs.in_key, needs, settings)
+            # Hash again, without the contents of append-only containers such as a list of timings.
+            digest = StableHasher(pickler, needs.memory.emptied).digest(call)
+            key = self._compute_call_key(digest, needs.variables_in_resume_key, needs, settings)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
-        files = {module.path: module.content for module in needs.modules if module.path}
+        files = {module.path: module.content for module in needs.user_modules if module.path}
         members = {
             "about": f"{key}\n{program.PYTHON}".encode(),
-            "modules": marshal.dumps((files, self._data(needs.modules), _lines(whole), sums)),
-            "scope": marshal.dumps(self._scope(call, hasher, needs)),
-            "hash-seed": _hash_seed(),
+            "modules": marshal.dumps(
+                (files, self._data_folders_on_node(needs.user_modules), _source_lines(whole), sums)
+            ),
+            "scope": marshal.dumps(self._reads_to_record(call, hasher, needs)),
+            "hash-seed": _startup_hash_seed(),
             "logging": marshal.dumps(log_levels()),
             "counts": marshal.dumps((pickles, len(pieces.pieces))),
             **{f"piece-{number}": piece for number, piece in enumerate(pieces.pieces)},
@@ -246,78 +278,91 @@ class Packer:
             members,
             classes,
             unchecked=tuple(sorted(map(".".join, settings.keys() - sums.keys()))),
-            warnings=tuple(self._warnings(call, pickler, needs)),
-            state=tuple(needs.in_key.variables()),
+            warnings=tuple(self._remote_behaviour_warnings(call, pickler, needs)),
+            state=tuple(needs.variables_in_resume_key.variable_names_in_key()),
         )
 
-    def _add_state(self, call: _Parts, pickler: Pickler, hasher: Hasher) -> _Needs:
+    def _collect_module_state(
+        self, call: _Parts, pickler: Pickler, hasher: StableHasher
+    ) -> _CallDependencies:
         """Pickle the state of the user's modules for a call that was just pickled and hashed."""
-        reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
+        reached, doubt = self._own.reachable_modules(hasher.modules | pickler.modules, hasher.texts)
         modules = {name: module for name, module in reached.items() if module}
-        quick = QuickDigests()
-        reach = Reach(self._own.module, pickler.whole, quick, self._walks)
-        variables = reach.variables(call, modules, hasher.texts)
+        quick = PickleDigestCache()
+        reach = ReachabilityWalker(self._own.module, pickler.whole, quick, self._walks)
+        variables = reach.find_reachable_variables(call, modules, hasher.texts)
         self._walks = reach.walks
         variables = variables if modules else {}
         for name in {place[0] for place in variables} - modules.keys():
             if module := self._own.module(name):
                 modules[name] = module
-        state = self._changes.state_of(variables, pickler.modules, modules, quick)
+        state = self._changes.find_changed_variables(variables, pickler.modules, modules, quick)
         usage = VariableUsage(reach, call, pickler.whole)
-        memory = working_memory(state, reach.values | variables, usage, modules)
-        state = state.without(memory.as_imported)
+        memory = find_scratch_variables(state, reach.values | variables, usage, modules)
+        state = state.without_fields(memory.as_imported)
         pickler.dump((state.values, state.aliases))
         if fields := [*state.values, *state.aliases, *state.aliases.values()]:
-            # The state may need further modules, which the hasher notes on its way.
-            _digest(hasher, [*state.values.values()])
+            # Find the modules that the changed variables need.  The digest is unused, but hashing
+            # collects those modules in `hasher.modules`.
+            _hash_or_record_failure(hasher, [*state.values.values()])
             names = hasher.modules | pickler.modules | {field[0] for field in fields}
-            reached, doubt = self._own.reached_from(names, hasher.texts)
-        parts = _parts_on_node(reach, state, reached, memory)
-        shared = shared_objects(parts, state, usage, reach.unfollowed)
-        return _Needs(reached, doubt, state, memory, shared, reach.functions)
+            reached, doubt = self._own.reachable_modules(names, hasher.texts)
+        parts = _module_values_read_by_call(reach, state, reached, memory)
+        shared = find_shared_mutable_objects(parts, state, usage, reach.unfollowed)
+        return _CallDependencies(reached, doubt, state, memory, shared, reach.functions)
 
-    def _key(
+    def _compute_call_key(
         self,
         digest: bytes,
-        state: ModuleState,
-        needs: _Needs,
+        state: ChangedModuleVariables,
+        needs: _CallDependencies,
         settings: Mapping[tuple[str, str], str | None],
     ) -> str:
+        """Hash all that affects the call's result, so that `resume` can recognise the call."""
         versions = {name: module.digest for name, module in needs.reached.items() if module}
         built = self._own.built
         versions = {name: built[name] for name in needs.reached.keys() & built} | versions
         known = sorted(item for item in settings.items() if item[1])
-        # A call without state must keep the key that earlier versions gave it.
-        with_state: list[object] = [state.identity] if state.fields() else []
-        if needs.shared != SharedObjects():  # The results of earlier versions may be wrong.
+        # Add module variables to the key only if the script has changed some.  Otherwise the key
+        # stays the same as in earlier releases, so their results can still be reused.
+        with_state: list[object] = [state.identity] if state.sent_fields() else []
+        # Earlier releases could compute a wrong result if a call shared a mutable object with a
+        # module variable.  Give such a call a different key, so that the old result is not reused.
+        if needs.shared != SharedObjects():
             with_state.append("shared objects")
         parts = program.PYTHON, digest, sorted(versions.items()), known, *with_state
         return sha256(ascii(parts).encode()).hexdigest()[:20]
 
-    def _scope(self, call: _Parts, hasher: Hasher, needs: _Needs) -> dict[str, Any] | None:
+    def _reads_to_record(
+        self, call: _Parts, hasher: StableHasher, needs: _CallDependencies
+    ) -> dict[str, Any] | None:
+        """Return which reads of files and variables the node should record, or None for none."""
         if self._surroundings is None:
             return None
-        named = hasher.paths.union(*(module.paths for module in needs.modules))
-        return self._surroundings.scope(_path_arguments(*call), named)
+        named = hasher.paths.union(*(module.paths for module in needs.user_modules))
+        return self._surroundings.settings_for_tracking_reads(_path_arguments(*call), named)
 
-    def _warnings(self, call: _Parts, pickler: Pickler, needs: _Needs) -> Iterator[str]:
+    def _remote_behaviour_warnings(
+        self, call: _Parts, pickler: Pickler, needs: _CallDependencies
+    ) -> Iterator[str]:
+        """Yield a warning for each way in which the call may act differently on a node."""
         yield from needs.state.warnings
-        yield from needs.state.warnings_on_varying(needs.shared.values)
+        yield from needs.state.varying_value_warnings(needs.shared.values)
         yield from needs.memory.warnings
         whole = [each for each in pickler.whole.values() if isinstance(each, FunctionType)]
-        names = dict(_variables_of(call, whole)) | needs.state.generators
-        names |= {label_of(field): value for field, value in needs.state.values.items()}
+        names = dict(_labelled_args_and_globals(call, whole)) | needs.state.generators
+        names |= {dotted_variable_name(field): value for field, value in needs.state.values.items()}
         generators = *pickler.generators, *needs.state.generators.values()
         yield from self._generators.warnings(generators, names)
         has_arguments = self._own.is_script and len(sys.argv) > 1
         for function in (*whole, *needs.functions) if has_arguments else ():
-            is_own = not is_installed(function.__code__.co_filename)
-            if is_own and words_in(function.__code__) & _COMMAND_LINE:
+            is_own = not is_library_file(function.__code__.co_filename)
+            if is_own and looked_up_names(function.__code__) & _COMMAND_LINE:
                 cause = f"{function.__name__} may read sys.argv, which has no arguments in a call"
                 yield f"{cause}; parse them in the script, and pass the values to the function"
 
-    def _data(self, modules: list[Module]) -> dict[str, str]:
-        """Return, for each folder of modules, where a node may find the data files beside them."""
+    def _data_folders_on_node(self, modules: list[ModuleSource]) -> dict[str, str]:
+        """Map each folder of modules to the path at which a node may find its data files."""
         if not any(b"__file__" in m.content or b"resources" in m.content for m in modules):
             return {}
         places = {}
@@ -330,13 +375,23 @@ class Packer:
         return places
 
 
-def _parts_on_node(
-    reach: Reach, state: ModuleState, reached: Mapping[str, Module | None], memory: WorkingMemory
+def _module_values_read_by_call(
+    reach: ReachabilityWalker,
+    state: ChangedModuleVariables,
+    reached: Mapping[str, ModuleSource | None],
+    memory: ScratchVariables,
 ) -> dict[Field, object]:
-    """Return the parts of the variables that the call reads in the modules which its node gets."""
-    literals = {p: value for p, value in reach.values.items() if field_of(p) not in state.parts}
+    """Return the module variables that the call reads, and their nested items and attributes.
+
+    Only the user's modules that are sent to the node are covered.
+    """
+    literals = {
+        p: value
+        for p, value in reach.values.items()
+        if field_path_of_variable(p) not in state.parts
+    }
     parts = state.parts | {
-        field: value for field, value, _ in VariableFingerprinter().parts_of(literals)
+        field: value for field, value, _ in VariableFingerprinter().fingerprint_fields(literals)
     }
     return {
         field: value
@@ -345,7 +400,8 @@ def _parts_on_node(
     }
 
 
-def _digest(hasher: Hasher, value: object) -> bytes:
+def _hash_or_record_failure(hasher: StableHasher, value: object) -> bytes:
+    """Return the value's hash, or empty bytes after noting the failure in `hasher.doubt`."""
     try:
         return hasher.digest(value)
     except Exception as error:
@@ -354,8 +410,8 @@ def _digest(hasher: Hasher, value: object) -> bytes:
 
 
 @functools.cache
-def _hash_seed() -> bytes:
-    """Return the PYTHONHASHSEED of this process.  A value that it has set itself has no effect."""
+def _startup_hash_seed() -> bytes:
+    """Return the PYTHONHASHSEED that this process started with, ignoring later changes to it."""
     if not sys.flags.hash_randomization:
         return b"0"
     try:
@@ -367,25 +423,30 @@ def _hash_seed() -> bytes:
     return seed if seed.isdigit() else b""
 
 
-def _settings_of(reached: Mapping[str, Module | None]) -> dict[tuple[str, str], str | None]:
+def _import_time_settings(
+    reached: Mapping[str, ModuleSource | None],
+) -> dict[tuple[str, str], str | None]:
+    """Return the variables that the modules fill from files or the environment, as text."""
     return {
         (name, variable): text
         for name, module in reached.items()
         if module
-        for variable, text in values_of(name, module.settings).items()
+        for variable, text in module_variables_as_text(name, module.settings).items()
     }
 
 
 def _classes_by_name(definitions: Iterable[object]) -> dict[str, type]:
     classes: dict[str, type] = {}
     for kind in (kind for kind in definitions if isinstance(kind, type)):
-        label = program.name_of(kind)
+        label = program.qualified_name(kind)
         classes[f"{label}#{len(classes)}" if label in classes else label] = kind
     return classes
 
 
-def _variables_of(call: _Parts, functions: Iterable[FunctionType]) -> Iterator[tuple[str, object]]:
-    """Yield the call's arguments and the globals of its functions, each after a label."""
+def _labelled_args_and_globals(
+    call: _Parts, functions: Iterable[FunctionType]
+) -> Iterator[tuple[str, object]]:
+    """Yield (label, value) for each argument of the call and each global that `functions` use."""
     function, args, kwargs = call
     while isinstance(function, functools.partial):
         args, kwargs = (*function.args, *args), function.keywords | kwargs
@@ -394,10 +455,13 @@ def _variables_of(call: _Parts, functions: Iterable[FunctionType]) -> Iterator[t
         yield f"in the argument {label}", value
     for definition in functions:
         scope = definition.__globals__
-        yield from ((name, scope[name]) for name in names_in(definition.__code__)[0] & scope.keys())
+        yield from (
+            (name, scope[name])
+            for name in globals_and_imports(definition.__code__)[0] & scope.keys()
+        )
 
 
-def _name_of(function: object) -> str:
+def _function_display_name(function: object) -> str:
     while isinstance(function, functools.partial):
         function = function.func
     name = getattr(function, "__qualname__", None) or type(function).__qualname__
@@ -407,7 +471,7 @@ def _name_of(function: object) -> str:
 def _path_arguments(
     function: object, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> list[str]:
-    """Return the absolute paths that are arguments themselves, or in a list that is one."""
+    """Return the absolute paths among a call's arguments, including those in lists and tuples."""
     values = [*args, *kwargs.values()]
     while isinstance(function, functools.partial):
         values += (*function.args, *function.keywords.values())
@@ -418,7 +482,7 @@ def _path_arguments(
     return [text for text in texts if text.startswith("/") and may_be_path(text)]
 
 
-def _culprit(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
+def _unpicklable_part(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Name the part of a call that cannot be pickled."""
     for label, value in (*enumerate(args, 1), *kwargs.items()):
         try:
@@ -428,7 +492,7 @@ def _culprit(name: str, args: Sequence[object], kwargs: Mapping[str, object]) ->
     return f"{name}, or a variable that it uses,"
 
 
-def _lines(definitions: list[object]) -> dict[str, dict[int, str]]:
+def _source_lines(definitions: list[object]) -> dict[str, dict[int, str]]:
     """Return the source lines of the functions, by file and number.
 
     A lambda is left out, since it often shares its line with the arguments.
@@ -443,8 +507,8 @@ def _lines(definitions: list[object]) -> dict[str, dict[int, str]]:
 
 
 @functools.cache
-def _common_part() -> bytes:
-    """Return an archive with the members that are the same for all calls."""
+def _zip_files_for_every_call() -> bytes:
+    """Return a zip of the files that every call needs on its node, such as cloudpickle."""
     content = io.BytesIO()
     sources = {f"cloudpickle/{p.name}": p for p in Path(cloudpickle.__file__).parent.glob("*.py")}
     sources["call_reads.py"] = Path(call_reads.__file__)
@@ -455,13 +519,14 @@ def _common_part() -> bytes:
         for name, function in vars(cloudpickle.cloudpickle).items()
         if isinstance(function, FunctionType)
         and not (function.__defaults__ or function.__kwdefaults__ or function.__closure__)
-        and names_in(function.__code__)[0] <= at_hand
+        and globals_and_imports(function.__code__)[0] <= at_hand
     }
     with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("helpers", marshal.dumps(helpers))
         archive.writestr("__main__.py", Path(program.__file__).read_bytes())
         for name, path in {**sources, "__main__.py": Path(program.__file__)}.items():
             code = compile(path.read_bytes(), f"{FILE}/{name}", "exec", optimize=2)
-            # The flag 1 marks bytecode that is not compared with its source (PEP 552).
+            # The byte 1 in the .pyc header makes Python load it without checking the source (PEP
+            # 552).
             archive.writestr(f"{name}c", MAGIC_NUMBER + b"\1" + bytes(11) + marshal.dumps(code))
     return content.getvalue()

@@ -17,7 +17,10 @@ class CallLost(CallError):
 
 
 class RunEnded(CallError, BrokenExecutor):
-    """The run has ended before the call, or is out of reach.  Its executor takes no more calls."""
+    """A call has no result, because its run ended first or cannot be reached.
+
+    The executor accepts no more calls.
+    """
 
 
 class CallExited(CallError):
@@ -41,11 +44,18 @@ class PythonMismatch(CallError):
 
 
 class RemoteError(CallError):
-    """The function has raised an exception that cannot be rebuilt here, or not without trust."""
+    """Replaces an exception that the function raised on its node and that cannot be raised here.
+
+    Either the original cannot be rebuilt, or it would have to be unpickled from an untrusted
+    source, such as a rented machine.
+    """
 
 
 class UntrustedValue(CallError):
-    """A rented machine or another user has given more than plain data.  It is kept in `path`."""
+    """A call's value was not unpickled, because it comes from a rented machine or another user.
+
+    Only plain data is loaded from such sources.  The value is kept in the file `path`.
+    """
 
     def __init__(self, message: str, path: str, load: Callable[[], Any]) -> None:
         super().__init__(message)
@@ -56,7 +66,8 @@ class UntrustedValue(CallError):
         return self._load()
 
     def __reduce__(self) -> tuple[object, ...]:
-        # `_load` holds the call's classes, and plain pickle refuses those defined in a function.
+        # Use cloudpickle for `_load`: it holds the call's classes, and plain pickle refuses classes
+        # that are defined in a function.
         return *super().__reduce__()[:2], {**vars(self), "_load": _Cloudpickled(self._load)}
 
 

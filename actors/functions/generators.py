@@ -21,9 +21,13 @@ _METHODS = MethodType, BuiltinMethodType
 _CLASS_NAMES = frozenset({"Random", "RandomState", "Generator"})
 
 
-def reduced_by_name(value: object) -> tuple[object, ...] | None:
-    """Return how to pickle `value` as the node's own generator, or None if it is no global one."""
-    if type(value).__name__ not in _CLASS_NAMES:  # The pickler asks this of every object.
+def reduce_global_generator(value: object) -> tuple[object, ...] | None:
+    """Return a `__reduce__` tuple that pickles a global random generator by its name.
+
+    The node then uses its own global generator.  Return None for any other value.
+    """
+    # Start with a cheap test, because the pickler calls this function for every object.
+    if type(value).__name__ not in _CLASS_NAMES:
         return None
     for module_name, name in _GLOBAL_GENERATORS.items():
         module = sys.modules.get(module_name)
@@ -32,7 +36,7 @@ def reduced_by_name(value: object) -> tuple[object, ...] | None:
     return None
 
 
-def is_generator(value: object) -> bool:
+def is_random_generator(value: object) -> bool:
     """Return whether `value` is a random generator of Python, NumPy or PyTorch."""
     kind = type(value)
     if kind.__name__ not in _CLASS_NAMES:
@@ -40,15 +44,15 @@ def is_generator(value: object) -> bool:
     return str(kind.__module__).partition(".")[0] in {"random", "numpy", "torch"}
 
 
-class SentGenerators:
-    """Remembers the script's own generators, and the state in which calls have got them."""
+class RandomGeneratorTracker:
+    """Detects calls that get a random generator in the same state, and so draw the same numbers."""
 
     def __init__(self) -> None:
         self._sent: dict[tuple[int, bytes], object] = {}
         """Each generator by its id and state.  Keeping it keeps the id unique."""
 
     def warnings(self, generators: Iterable[object], names: Mapping[str, object]) -> list[str]:
-        """Return a warning for each of a call's generators that an earlier call has got alike.
+        """Warn of each random generator that an earlier call received in the same state.
 
         `names` has the variables and arguments that may hold a generator, or a method of one.
         """
@@ -56,7 +60,7 @@ class SentGenerators:
             id(value.__self__ if isinstance(value, _METHODS) else value): name
             for name, value in names.items()
         }
-        own = (generator for generator in generators if not reduced_by_name(generator))
+        own = (generator for generator in generators if not reduce_global_generator(generator))
         sent = {(id(each), sha256(pickle.dumps(each)).digest()): each for each in own}
         repeated = [labels.get(key[0], "inside an object") for key in sent if key in self._sent]
         self._sent |= sent

@@ -23,7 +23,10 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.functions.module_settings import changed_in, settings_in
+from cluster_reconciler.actors.functions.module_settings import (
+    find_import_time_settings,
+    modified_variables,
+)
 
 ANY = "*"
 """Stands for all modules beside the script, or at the end of a name for all in that package."""
@@ -41,11 +44,11 @@ _NEVER_OWN = frozenset({"__main__", "__mp_main__", "cloudpickle", "cluster_recon
 
 
 class _TooManyFolders(Exception):
-    pass
+    """A search for the user's modules was abandoned, because there are too many subfolders."""
 
 
-class Module(Struct, frozen=True):
-    """One file of the user's code."""
+class ModuleSource(Struct, frozen=True):
+    """One of the user's Python files: its content, its hash, and what parsing it has found."""
 
     path: str
     """The file's place below a folder of `sys.path`."""
@@ -73,7 +76,7 @@ class Module(Struct, frozen=True):
     """Whether this process has imported an earlier version of the file."""
 
 
-def names_of_code_in(text: str) -> list[str]:
+def possible_code_names_in(text: str) -> list[str]:
     """Return the parts of a string that may name code, with dots as their separators.
 
     A library such as Hydra imports "models.Net", and a subprocess runs "python train.py".
@@ -93,7 +96,7 @@ def may_be_path(text: str) -> bool:
     return len(text) < 1024 and ("/" in text or "." in text) and text.isprintable()
 
 
-def imported_by(module: str, names: Iterable[str], package: str | None) -> list[str]:
+def modules_of_import(module: str, names: Iterable[str], package: str | None) -> list[str]:
     """Return the modules that `from module import names` may load inside `package`."""
     try:
         module = resolve_name(module, package)
@@ -102,7 +105,7 @@ def imported_by(module: str, names: Iterable[str], package: str | None) -> list[
     return [module, *(f"{module}.{name}" for name in names)]
 
 
-class OwnModules:
+class UserModuleReader:
     """Reads the user's modules.
 
     A script keeps the version that it has read first, unless it reloads the module, so an edit does
@@ -110,8 +113,8 @@ class OwnModules:
     """
 
     def __init__(self) -> None:
-        self.built = _built_from_source()
-        self._read: dict[str, tuple[object, Module]] = {}
+        self.built = _source_install_digests()
+        self._read: dict[str, tuple[object, ModuleSource]] = {}
         self._script = getattr(sys.modules["__main__"], "__file__", None)
         self._script = None if "IPython" in sys.modules and _is_in_ipython() else self._script
 
@@ -120,17 +123,17 @@ class OwnModules:
         """Return whether this program is a script, and not a notebook."""
         return self._script is not None
 
-    def reached_from(
+    def reachable_modules(
         self, names: Iterable[str], texts: Iterable[str]
-    ) -> tuple[dict[str, Module | None], str]:
-        """Return all modules that importing `names`, or what `texts` may name, can load.
+    ) -> tuple[dict[str, ModuleSource | None], str]:
+        """Return all modules that importing `names` can load, directly or indirectly.
 
-        Those that are not the user's own files map to None.  Also return why the list may be
-        incomplete, or "".
+        `texts` are strings that may name further modules, such as "models.Net".  A module that is
+        not the user's maps to None.  The second result says why modules may be missing, or is "".
         """
-        found: dict[str, Module | None] = {}
+        found: dict[str, ModuleSource | None] = {}
         texts = {*texts}
-        waiting, doubt = [*names, *self._named_in(texts)], ""
+        waiting, doubt = [*names, *self._modules_named_by_strings(texts)], ""
         while waiting:
             name = waiting.pop()
             if not name or name in found:
@@ -139,49 +142,52 @@ class OwnModules:
             module = found[name] = None if last == ANY else self.module(name)
             waiting.append(parent)
             try:
-                waiting.extend(self._all_in(parent) if last == ANY else ())
+                waiting.extend(self._modules_in_package(parent) if last == ANY else ())
             except _TooManyFolders as folder:
                 doubt = f"it may import anything in {folder}, which has too many folders"
             if module:
                 doubt = doubt or module.doubt
                 if module.uses_sys_path and name not in sys.modules:
                     doubt = f"the module {name} uses sys.path; import it at the top of the script"
-                waiting += [*module.imports, *self._named_in(module.texts)]
+                waiting += [*module.imports, *self._modules_named_by_strings(module.texts)]
                 texts |= module.texts
-            if ANY in found:  # A name may be computed, as in f"models.{kind}".
+            # `ANY` means that the code imports a computed name, such as f"models.{kind}".  Include
+            # all modules of each package that a string mentions, here `models`.
+            if ANY in found:
                 tops, texts = {text.partition(".")[0] for text in texts}, set()
                 waiting += [
-                    f"{top}.{ANY}" for top in tops if top in self.built or self._is_own(top)
+                    f"{top}.{ANY}" for top in tops if top in self.built or self._is_user_module(top)
                 ]
         return found, doubt
 
-    def _is_own(self, name: str) -> bool:
+    def _is_user_module(self, name: str) -> bool:
         """Return whether `name` is a module or package of the user's, other than the script."""
-        spec = _own_spec(name)
+        spec = _find_user_module_spec(name)
         return spec is not None and spec.origin != os.path.abspath(self._script or "notebook")
 
-    def _named_in(self, texts: Iterable[str]) -> Iterator[str]:
+    def _modules_named_by_strings(self, texts: Iterable[str]) -> Iterator[str]:
         """Yield the user's modules that strings such as "models.Net" or "train.py" refer to."""
         for text in (text for text in texts if "." in text):
             name, *rest = text.split(".")
             if name in self.built:
                 yield name
-            if not (self._is_own(name) if rest == ["py"] else _own_spec(name)):
+            if not (self._is_user_module(name) if rest == ["py"] else _find_user_module_spec(name)):
                 continue
-            while rest and _own_spec(f"{name}.{rest[0]}"):
+            while rest and _find_user_module_spec(f"{name}.{rest[0]}"):
                 name += f".{rest.pop(0)}"
             if rest == [ANY]:
                 yield text
-            # "data.csv" does not mean the module `data`, unless that may have something called so.
+            # "data.csv" could be a data file, or the attribute `csv` of the module `data`.  Assume
+            # the attribute only if data.py contains the word `csv` or an `import *`.
             elif rest in ([], ["py"]) or (
                 (module := self.module(name))
                 and re.search(rf"\b{rest[0]}\b|import \*".encode(), module.content)
             ):
                 yield name
 
-    def _all_in(self, package: str) -> Iterator[str]:
+    def _modules_in_package(self, package: str) -> Iterator[str]:
         """Yield the names of all modules in a package, or for "" all beside the script."""
-        spec = _own_spec(package) if package else None
+        spec = _find_user_module_spec(package) if package else None
         tops = spec.submodule_search_locations or [] if spec else []
         script = os.path.abspath(self._script or "notebook")
         for top in tops if package else [os.path.dirname(script)]:
@@ -195,9 +201,9 @@ class OwnModules:
                     if file.endswith(".py") and os.path.join(folder, file) != script:
                         yield ".".join([*above, file[:-3]]).removesuffix(".__init__")
 
-    def module(self, name: str) -> Module | None:
+    def module(self, name: str) -> ModuleSource | None:
         """Return the user's module of this name, or None if it is not a file of the user's."""
-        spec = _own_spec(name)
+        spec = _find_user_module_spec(name)
         if spec is None or spec.origin is None:
             return None
         loaded = getattr(sys.modules.get(name), "__spec__", None)
@@ -209,10 +215,12 @@ class OwnModules:
         try:
             content = Path(spec.origin).read_bytes()
         except OSError as error:
-            return Module("", "", b"", "", doubt=f"{spec.origin} cannot be read: {error.strerror}")
+            return ModuleSource(
+                "", "", b"", "", doubt=f"{spec.origin} cannot be read: {error.strerror}"
+            )
         if known is None or known.content != content:
             is_newer = (known and known_as is loaded) or _is_newer_than_bytecode(spec.origin)
-            known = _parsed(name, spec.origin, content)
+            known = _parse_module(name, spec.origin, content)
             known = replace(known, is_newer_than_import=bool(loaded and is_newer))
         elif known_as is not loaded:
             known = replace(known, is_newer_than_import=False)
@@ -220,13 +228,13 @@ class OwnModules:
         return known
 
 
-def is_own_class(kind: type) -> bool:
+def is_user_class(kind: type) -> bool:
     """Return whether a class is defined in one of the user's modules."""
-    return kind.__module__ in sys.modules and _own_spec(kind.__module__) is not None
+    return kind.__module__ in sys.modules and _find_user_module_spec(kind.__module__) is not None
 
 
-def has_other_content(module: Module) -> bool:
-    """Return whether the module's file now differs from what calls get."""
+def has_changed_on_disk(module: ModuleSource) -> bool:
+    """Return whether the module's file has changed since `module.content` was read."""
     try:
         return Path(module.origin).read_bytes() != module.content
     except OSError:
@@ -239,7 +247,8 @@ def _is_newer_than_bytecode(origin: str) -> bool:
         return False
     try:
         with open(cache_from_source(origin), "rb") as bytecode:
-            flags, *compiled = struct.unpack("<4xIII", bytecode.read(16))  # PEP 552
+            # The bytecode's header holds flags, and the source's mtime and size (PEP 552).
+            flags, *compiled = struct.unpack("<4xIII", bytecode.read(16))
         facts = os.stat(origin)
     except (OSError, struct.error):
         return False
@@ -250,17 +259,18 @@ def _is_in_ipython() -> bool:
     return sys.modules["IPython"].get_ipython() is not None
 
 
-def _own_spec(name: str) -> ModuleSpec | None:
+def _find_user_module_spec(name: str) -> ModuleSpec | None:
     """Locate a module of the user's without importing anything.  Return None for any other."""
     parent, _, last = name.rpartition(".")
     if name.partition(".")[0] in _NEVER_OWN:
         return None
     spec: ModuleSpec | None = getattr(sys.modules.get(name), "__spec__", None)
     if spec is None and parent:
-        above = _own_spec(parent)
+        above = _find_user_module_spec(parent)
         for folder in above.submodule_search_locations or () if above else ():
             spec = spec or PathFinder.find_spec(last, [folder])
-            if spec and not spec.origin:  # A namespace would search `sys.path` for its folders.
+            # Set a namespace package's folder explicitly, or Python would search `sys.path` for it.
+            if spec and not spec.origin:
                 spec.submodule_search_locations = [os.path.join(folder, last)]
     elif spec is None:
         with suppress(ImportError, ValueError):
@@ -268,47 +278,49 @@ def _own_spec(name: str) -> ModuleSpec | None:
     if spec is None:
         return None
     places = [spec.origin] if spec.has_location else spec.submodule_search_locations or []
-    return spec if any(place and not is_installed(place) for place in places) else None
+    return spec if any(place and not is_library_file(place) for place in places) else None
 
 
 @cache
-def is_installed(path: str) -> bool:
+def is_library_file(path: str) -> bool:
     """Return whether a file belongs to the standard library or to an installed package."""
     is_standard = Path(path).is_relative_to(sysconfig.get_path("stdlib"))
     return is_standard or not _INSTALLED.isdisjoint(Path(path).parts)
 
 
-def _parsed(name: str, origin: str, content: bytes) -> Module:
+def _parse_module(name: str, origin: str, content: bytes) -> ModuleSource:
     stem, _, suffix = os.path.basename(origin).partition(".")
     package = name if stem == "__init__" else name.rpartition(".")[0]
     path = f"{name.replace('.', '/')}{'/__init__' * (stem == '__init__')}.{suffix}"
     try:
         tree = ast.parse(content)
         digest = sha256(ast.dump(tree).encode()).hexdigest()
-    except (SyntaxError, ValueError, RecursionError):  # It is compiled, or the node reports it.
+    except (SyntaxError, ValueError, RecursionError):
+        # The file is a compiled module, or has an error that the node will report.  Its imports are
+        # unknown, so assume that it imports its whole package.
         siblings = frozenset([f"{package}.{ANY}"] if package else [])
-        return Module(path, origin, content, sha256(content).hexdigest(), siblings)
+        return ModuleSource(path, origin, content, sha256(content).hexdigest(), siblings)
     imports, texts, doubt = set[str](), set[str](), ""
     paths = set[str]()
-    uses_sys_path = _has_sys_path(tree)
+    uses_sys_path = _mentions_sys_path(tree)
     for node in ast.walk(tree):
         match node:
             case ast.Import(names):
                 imports.update(alias.name for alias in names)
             case ast.ImportFrom(module, names, level):
                 written = "." * level + (module or "")
-                imports.update(imported_by(written, (alias.name for alias in names), package))
+                imports.update(modules_of_import(written, (alias.name for alias in names), package))
             case ast.Name(word) | ast.Attribute(_, word) | ast.alias(word) if word in IMPORTERS:
                 imports.update((ANY, f"{name.partition('.')[0]}.{ANY}"))
             case ast.Name(word) | ast.Attribute(_, word) | ast.alias(word) if word in LOADERS:
                 doubt = f"the module {name} loads code with {word}"
-            case ast.FunctionDef(word) if uses_sys_path and _has_sys_path(node):
+            case ast.FunctionDef(word) if uses_sys_path and _mentions_sys_path(node):
                 doubt = f"{name}.{word} uses sys.path, so its imports are unknown"
             case ast.Constant(str(text)):
-                texts.update(names_of_code_in(text))
+                texts.update(possible_code_names_in(text))
                 if may_be_path(text) and os.path.isabs(text):
                     paths.add(text)
-    return Module(
+    return ModuleSource(
         path,
         origin,
         content,
@@ -317,15 +329,19 @@ def _parsed(name: str, origin: str, content: bytes) -> Module:
         frozenset(texts),
         doubt=doubt,
         uses_sys_path=uses_sys_path,
-        constants=_constants(tree),
-        settings=settings_in(tree),
+        constants=_literal_module_constants(tree),
+        settings=find_import_time_settings(tree),
         paths=frozenset(paths),
-        imported=dict(_imported(tree, package)),
-        with_computed_defaults=frozenset(_with_computed_defaults(tree)),
+        imported=dict(_imported_names(tree, package)),
+        with_computed_defaults=frozenset(_functions_with_computed_defaults(tree)),
     )
 
 
-def _imported(tree: ast.Module, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+def _imported_names(tree: ast.Module, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield (local name, origin) for each name that a module's top-level imports define.
+
+    For example, `from a import b as c` gives ("c", ("a", "b")).
+    """
     for node in tree.body:
         match node:
             case ast.Import(names):
@@ -333,11 +349,11 @@ def _imported(tree: ast.Module, package: str) -> Iterator[tuple[str, tuple[str, 
                     source = alias.name if alias.asname else alias.name.partition(".")[0]
                     yield alias.asname or source, (source,)
             case ast.ImportFrom(module, names, level):
-                for source in imported_by("." * level + (module or ""), (), package):
+                for source in modules_of_import("." * level + (module or ""), (), package):
                     yield from ((a.asname or a.name, (source, a.name)) for a in names)
 
 
-def _with_computed_defaults(tree: ast.Module) -> Iterator[str]:
+def _functions_with_computed_defaults(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             defaults = *node.args.defaults, *node.args.kw_defaults
@@ -345,13 +361,14 @@ def _with_computed_defaults(tree: ast.Module) -> Iterator[str]:
                 yield node.name
 
 
-def _has_sys_path(tree: ast.AST) -> bool:
+def _mentions_sys_path(tree: ast.AST) -> bool:
     paths = (n for n in ast.walk(tree) if isinstance(n, ast.Attribute) and n.attr == "path")
     return any(ast.unparse(node) == "sys.path" for node in paths)
 
 
-def _constants(tree: ast.Module) -> dict[str, object]:
-    assignments = Counter(changed_in(tree))
+def _literal_module_constants(tree: ast.Module) -> dict[str, object]:
+    """Return the module's variables that are assigned only once, with a literal value."""
+    assignments = Counter(modified_variables(tree))
     constants: dict[str, object] = {}
     for node in tree.body:
         match node:
@@ -359,13 +376,14 @@ def _constants(tree: ast.Module) -> dict[str, object]:
                 ast.Name(name), _, ast.expr() as value
             ) if assignments[name] == 1:
                 with suppress(ValueError, TypeError):
-                    # An empty container is usually a cache, or a registry that imports fill.
+                    # Do not count an empty container as a constant: it is usually a cache, or a
+                    # registry that imports fill.
                     if (literal := ast.literal_eval(value)) or isinstance(value, ast.Constant):
                         constants[name] = literal
     return constants
 
 
-def _built_from_source() -> dict[str, str]:
+def _source_install_digests() -> dict[str, str]:
     """Return a digest for each top-level package that was installed from a folder or repository.
 
     After `pip install .` the user's own code looks like a library, and changes without a new name.

@@ -16,8 +16,11 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped]
 
-from cluster_reconciler.actors.functions.generators import is_generator, reduced_by_name
-from cluster_reconciler.actors.functions.keys import names_in
+from cluster_reconciler.actors.functions.generators import (
+    is_random_generator,
+    reduce_global_generator,
+)
+from cluster_reconciler.actors.functions.keys import globals_and_imports
 
 LARGE = 2**20
 """The number of bytes from which a piece of a pickle is worth sharing between calls."""
@@ -25,8 +28,12 @@ ITEMS_MAX = 50
 """The most items of an object in a call that are each tried as a shared part."""
 
 
-def _reduce_cached(cached: Any) -> Any:
-    """Send a script's cached function whole.  By itself it pickles as a name that no node has."""
+def _reduce_cached_function(cached: Any) -> Any:
+    """Tell pickle how to store a function that is wrapped in `functools.lru_cache`.
+
+    By default only its name is stored.  A node cannot import a nested function or one of the main
+    script, so those are pickled with their code.
+    """
     if cached.__module__ != "__main__" and "<locals>" not in cached.__qualname__:
         return cached.__qualname__
     return functools.lru_cache(**cached.cache_parameters()), (cached.__wrapped__,)
@@ -38,13 +45,14 @@ def _reduce_cached_property(cached: Any) -> Any:
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles as cloudpickle does, and notes the code that it meets."""
+    """A cloudpickle pickler that records the modules, functions and classes that it pickles."""
 
     dispatch_table = ChainMap[type, Any](  # noqa: RUF012
         {
-            # Some versions of cloudpickle drop the file's name, which a traceback needs.
+            # Pickle code objects with `marshal`.  Some versions of cloudpickle drop the name of the
+            # source file, which tracebacks need.
             CodeType: lambda code: (marshal.loads, (marshal.dumps(code),)),
-            type(functools.cache(len)): _reduce_cached,
+            type(functools.cache(len)): _reduce_cached_function,
             functools.cached_property: _reduce_cached_property,
         },
         cloudpickle.Pickler.dispatch_table,
@@ -61,22 +69,24 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """The random generators that are sent as copies."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Note a module or definition, and return how to pickle it."""
-        if generator := reduced_by_name(value):
+        """Tell pickle how to store `value`, and record the module, function or class it needs."""
+        if generator := reduce_global_generator(value):
             return generator
-        if is_generator(value):
+        if is_random_generator(value):
             self.generators.append(value)
         reduced = super().reducer_override(value)
         if issubclass(type(value), ModuleType):
             self.modules.add(value.__name__)
         elif reduced is not NotImplemented:
-            if len(reduced) > 2:  # The others are built-in types without a name, such as NoneType.
+            # Record the functions and classes that are pickled with their code.  Skip a `reduced`
+            # of only two items, which cloudpickle returns for built-in types such as NoneType.
+            if len(reduced) > 2:
                 self.whole[id(value)] = value
         elif issubclass(type(value), type | FunctionType):
             self.modules.add(value.__module__)
         return reduced
 
-    def is_sent_whole(self, value: object) -> bool:
+    def is_pickled_by_value(self, value: object) -> bool:
         """Return whether a function or class is sent with its code, and not by its name."""
         return id(value) in self.whole or (
             (reduced := super().reducer_override(value)) is not NotImplemented and len(reduced) > 2
@@ -97,8 +107,11 @@ class ReferringPickler(Pickler):
         return self._references.get(id(value))
 
 
-class Pieces:
-    """Collects pickles so that each large buffer in them, such as an array's, is one piece."""
+class PicklePieces:
+    """Collects a pickler's output as a list of byte chunks, called pieces.
+
+    Each large buffer, such as an array's data, is a piece of its own, so that calls can share it.
+    """
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -111,42 +124,45 @@ class Pieces:
         if len(part) < LARGE:
             self._small.append(bytes(part))
         else:
-            self.cut()
+            self.end_piece()
             self.pieces.append(bytes(part))
 
-    def cut(self) -> None:
-        """End the present piece."""
+    def end_piece(self) -> None:
+        """Join the buffered small writes into one piece, and add that to `pieces`."""
         if piece := b"".join(self._small):
             self.pieces.append(piece)
             self.is_bulky = self.is_bulky or len(piece) >= LARGE
         self._small.clear()
 
 
-def pickled_in_pieces(
+def pickle_in_pieces(
     call: object, make: Callable[..., Pickler] = Pickler
-) -> tuple[Pickler, Pieces, int]:
-    """Pickle a call, and return the pickler, the pieces so far and the number of pickles.
+) -> tuple[Pickler, PicklePieces, int]:
+    """Pickle a call in chunks, so that calls with the same large argument can share its chunk.
 
-    The bytes of a long list depend on all that was pickled before it.  So if the call has such
-    parts, each is pickled first and by itself, and comes out the same in all calls that share it.
+    The pickled bytes of a long list depend on everything that was pickled before it.  Each such
+    large object is therefore pickled first and separately.  Return the pickler, the chunks and the
+    number of pickles.
     """
-    pieces = Pieces()
+    pieces = PicklePieces()
     pickler = make(pieces.write)
     pickler.dump(call)
-    pieces.cut()
+    pieces.end_piece()
     if not pieces.is_bulky:
         return pickler, pieces, 1
-    parts = sorted(_large_parts(call, set(pickler.memo.copy()), 6), key=lambda pair: -pair[0])
-    pieces = Pieces()
+    parts = sorted(
+        _find_large_objects(call, set(pickler.memo.copy()), 6), key=lambda pair: -pair[0]
+    )
+    pieces = PicklePieces()
     pickler = make(pieces.write)
     for part in (*(part for _, part in parts), call):
         pickler.dump(part)
-        pieces.cut()
+        pieces.end_piece()
     return pickler, pieces, len(parts) + 1
 
 
-def _large_parts(value: object, unseen: set[int], depth: int) -> list[tuple[int, object]]:
-    """Return the innermost large objects in a value, each after the size of its pickle.
+def _find_large_objects(value: object, unseen: set[int], depth: int) -> list[tuple[int, object]]:
+    """Return (pickled size, object) for the innermost large objects in `value`.
 
     `unseen` has the ids of the objects in the call's pickle that have not been tried yet.
     """
@@ -155,13 +171,14 @@ def _large_parts(value: object, unseen: set[int], depth: int) -> list[tuple[int,
     unseen.remove(id(value))
     if (size := _pickled_size(value)) < LARGE:
         return []
-    items = [*islice(_items_of(value), ITEMS_MAX + 1)]
+    items = [*islice(_contained_objects(value), ITEMS_MAX + 1)]
     inner = items if depth and len(items) <= ITEMS_MAX else ()
-    parts = [part for item in inner for part in _large_parts(item, unseen, depth - 1)]
+    parts = [part for item in inner for part in _find_large_objects(item, unseen, depth - 1)]
     return parts or [(size, value)]
 
 
-def _items_of(value: object) -> Iterable[object]:
+def _contained_objects(value: object) -> Iterable[object]:
+    """Return what `value` directly holds, such as items, attributes or a function's globals."""
     if isinstance(value, tuple | list):
         return value
     if isinstance(value, dict):
@@ -172,7 +189,9 @@ def _items_of(value: object) -> Iterable[object]:
         return [value.__self__]
     if isinstance(value, FunctionType):
         scope, cells = value.__globals__, value.__closure__ or ()
-        used = (scope[name] for name in sorted(names_in(value.__code__)[0]) if name in scope)
+        used = (
+            scope[name] for name in sorted(globals_and_imports(value.__code__)[0]) if name in scope
+        )
         return *used, *gc.get_referents(*cells), *(value.__defaults__ or ())
     attributes: dict[str, object] = getattr(value, "__dict__", {})
     return attributes.values()
@@ -184,13 +203,17 @@ def _pickled_size(value: object) -> int:
     return sum(sizes)
 
 
-class QuickDigests:
-    """Hashes pickles, each once while a call is packed.  The digests hold only in this process."""
+class PickleDigestCache:
+    """Caches the hash of each object's pickle while one call is being prepared.
+
+    The hashes cannot be compared between processes.
+    """
 
     def __init__(self) -> None:
-        self._known: dict[int, tuple[bytes, object]] = {}  # Keeping an object keeps its id unique.
+        # Store each object beside its digest, so that Python cannot free it and reuse its id.
+        self._known: dict[int, tuple[bytes, object]] = {}
 
-    def of(self, value: object) -> bytes:
+    def digest_of(self, value: object) -> bytes:
         """Return the digest of the value's pickle, or raise what pickling raises."""
         if id(value) not in self._known:
             self._known[id(value)] = _pickled_digest(value), value
@@ -198,14 +221,21 @@ class QuickDigests:
 
 
 def _pickled_digest(value: object) -> bytes:
+    """Return a SHA-256 hash of the value's pickle, without keeping the pickle in memory."""
     digest = sha256()
 
     def write(part: bytes) -> None:
+        """Add a chunk of the pickle to the hash.  Raises PicklingError if it names `__main__`."""
         if type(part) is bytes and b"__main__" in part:
-            raise pickle.PicklingError("a name does not show an edit of the script's definition")
+            raise pickle.PicklingError(
+                "cannot hash a value that refers to a definition in the main script: pickle "
+                "stores only the name, so edits would go unnoticed"
+            )
         digest.update(PickleBuffer(part).raw())
 
-    try:  # The plain pickler runs no Python code for each object, so it is several times quicker.
+    # Try the standard pickler first.  It is several times faster than our `Pickler`, which runs
+    # Python code for each object.
+    try:
         pickle.Pickler(SimpleNamespace(write=write), protocol=5).dump(value)
     except Exception:  # noqa: BLE001 - an object may raise anything
         Pickler(digest.update).dump(value)

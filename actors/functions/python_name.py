@@ -12,28 +12,38 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.resume.history import standing_in
+from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.resume.history import reusable_jobs
 
 
-def local_python(run: str, home: str) -> str:
-    """Return the shell's word for this Python, as the run's calls recorded in `home` have it."""
+def local_python_command(run: str, home: str) -> str:
+    """Return the shell command that starts this Python for local calls.
+
+    If the run's records in the folder `home` use an alias, such as `python3`, return that alias.  A
+    changed command would make the recorded calls run again.
+    """
     own = shlex.quote(sys.executable)
-    names = {own, *_aliases()}
-    starts = [start for start in read([home]).starts if start.record.run == run]
+    names = {own, *_python_aliases()}
+    starts = [start for start in read_records([home]).starts if start.record.run == run]
     used = []
-    for job in standing_in(starts).records.values():
-        # Records may be a stranger's, so they only choose among the names that are found here.
+    for job in reusable_jobs(starts).records.values():
+        # Accept only the paths in `names`, which we know to be this interpreter.  Any other path is
+        # unsafe to run, because another user might have written the record.
         used += [name for name in names if job.command.startswith(f"{name} ")]
-    # An earlier release may have used several names, and would keep the calls that have this one.
+    # Prefer `sys.executable` if the records use several aliases.  Earlier releases always chose it,
+    # so the same results are reused after an upgrade.
     if own in used or not used:
         return own
     return used[0]
 
 
-def _aliases() -> Iterator[str]:
-    """Yield the links to this Python and its copies.  Other folders are other environments."""
+def _python_aliases() -> Iterator[str]:
+    """Yield the paths of this interpreter's links and copies, such as `python` and `python3`.
+
+    Only its own folder is searched, because another folder would be another environment.
+    """
     for path in Path(sys.executable).parent.glob("python*"):
-        with suppress(OSError):  # A link may be broken.
+        # Skip files that cannot be read, such as broken symlinks.
+        with suppress(OSError):
             if filecmp.cmp(path, sys.executable, shallow=False):
                 yield shlex.quote(str(path))

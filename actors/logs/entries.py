@@ -8,7 +8,7 @@ from datetime import datetime
 from msgspec import Struct
 from msgspec.structs import force_setattr
 
-from cluster_reconciler.messages.uncoded import cause_in_event, step_of
+from cluster_reconciler.messages.uncoded import cause_in_event, event_code_from_text
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
@@ -62,9 +62,12 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     """In a RESULT event: "succeeded", "failed", "cancelled", "skipped" or "stopped"."""
     outputs: str | None = None
     """The folder of the job's fetched outputs, in a RESULT event."""
+    provider: str | None = None
+    """The provider of the node's attempt, if it is known."""
 
     def __post_init__(self) -> None:
-        if not self.step:  # It is from an older reconciler.
-            force_setattr(self, "step", step_of(self.kind, self.text))
+        # An older reconciler's event has no `step`, so derive that from the text.
+        if not self.step:
+            force_setattr(self, "step", event_code_from_text(self.kind, self.text))
             if self.kind in {"failed", "retry"}:
                 force_setattr(self, "cause", cause_in_event(self.text))

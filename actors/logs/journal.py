@@ -22,8 +22,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.logs.entries import LogLine, RunEvent
-from cluster_reconciler.actors.logs.segments import Cursor, append, append_to_part, parts
-from cluster_reconciler.actors.records.logs import log_name
+from cluster_reconciler.actors.logs.segments import (
+    RotatedLogReader,
+    append_to_rotated_log,
+    append_with_rotation,
+    list_rotated_log_files,
+)
+from cluster_reconciler.actors.records.logs import log_folder_name
 from cluster_reconciler.executors.node.keeper.recent_output import (
     COST_A_LINE,
     KEPT_BYTES,
@@ -33,7 +38,7 @@ from cluster_reconciler.executors.node.keeper.recent_output import (
 )
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS, PART_COST, SPOOL_COST
 from cluster_reconciler.messages import Step
-from cluster_reconciler.messages.uncoded import is_stored_gap_note
+from cluster_reconciler.messages.uncoded import is_old_dropped_lines_marker
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.reports.events import ClusterEvent
@@ -90,7 +95,7 @@ class _OutputRecord(Struct, frozen=True, array_like=True):
     """
 
 
-class _Limit(Struct, frozen=True):
+class _LogLimit(Struct, frozen=True):
     """Limits on how much of a node's output is kept on disk.
 
     Each attempt (a node's time on one machine) has its own log, and `attempts` is how many logs to
@@ -104,6 +109,7 @@ class _Limit(Struct, frozen=True):
     attempts: int = ATTEMPTS_MAX
 
     def size_of(self, record: _OutputRecord) -> int:
+        """Return how many bytes a block of output counts towards the log's size limit."""
         return len(record.text.encode()) + 1 + self.line_cost * (record.count or 0)
 
 
@@ -119,22 +125,22 @@ class _Restart(Struct, frozen=True, array_like=True):
     life: int
 
 
-def output_folder(run: Path, node: str) -> Path:
-    """Return the folder that stores this node's output."""
-    return run.joinpath("output", log_name(node))
+def node_log_folder(run: Path, node: str) -> Path:
+    """Return the folder that stores what this node has printed."""
+    return run.joinpath("output", log_folder_name(node))
 
 
-def _cut(text: str, length: int) -> str:
+def _truncate(text: str, length: int) -> str:
     if len(text) <= length:
         return text
     return f"{text[:length]} [characters that were not kept: {len(text) - length}]"
 
 
-def _writable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-class _Block(Struct):
+class _UnwrittenLineBlock(Struct):
     """A buffer of consecutive lines from a node's stdout or stderr that are not on disk yet.
 
     `first` is the line number that the provider gave to the first line.
@@ -151,19 +157,23 @@ class _Block(Struct):
     size: int = 0
 
 
-class _Unwritten:
+class _OutputBuffer:
     """The lines that a node has printed in one attempt and that are not yet written to disk.
 
     The buffer is bounded, so the oldest lines are dropped if the disk cannot keep up.
     """
 
     def __init__(self) -> None:
-        self.blocks: deque[_Block] = deque()
+        self.blocks: deque[_UnwrittenLineBlock] = deque()
         self.is_renumbered = False
-        self._open: _Block | None = None
+        self._open: _UnwrittenLineBlock | None = None
         self._numbers, self._size = [0, 0], 0
 
     def add(self, at: datetime, is_error: bool, number: int, line: str) -> None:
+        """Buffer one line that the node has printed, and drop the oldest lines if necessary.
+
+        `is_error` is true for stderr, and `number` is the line's number in that stream.
+        """
         block = self._open
         stands_alone = number <= 0 or "\n" in line
         if (
@@ -175,7 +185,7 @@ class _Unwritten:
         ):
             while self._size > SPOOL_COST or len(self.blocks) >= BLOCKS_MAX:
                 self._size -= self.blocks.popleft().size
-            block = _Block(at, is_error, number, self._numbers[not is_error], [])
+            block = _UnwrittenLineBlock(at, is_error, number, self._numbers[not is_error], [])
             self.blocks.append(block)
             self._open = None if stands_alone else block
             self.is_renumbered |= (number, line) == (0, RENUMBERED)
@@ -185,7 +195,7 @@ class _Unwritten:
         self._numbers[is_error] = number
 
 
-class _Position(Struct):
+class _LogWritePosition(Struct):
     """Tracks how many of a node's stdout and stderr lines have been written to its current log."""
 
     earlier: tuple[int, int] = (0, 0)
@@ -199,7 +209,7 @@ class _Position(Struct):
     added: tuple[int, int] = (0, 0)
     """The offsets to add to the provider's line numbers after its numbering has restarted."""
 
-    def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_OutputRecord]:
+    def make_log_records(self, attempt: int, unwritten: _OutputBuffer) -> Iterator[_OutputRecord]:
         """Convert the buffered lines in `unwritten` to records for the node's log file.
 
         This object tracks how many lines of stdout and stderr the log already has.  Those lines are
@@ -218,7 +228,7 @@ class _Position(Struct):
                 numbers[not is_error] = max(
                     numbers[not is_error], block.other + self.added[not is_error]
                 )
-                self.numbers, text = (numbers[0], numbers[1]), _writable("\n".join(lines))
+                self.numbers, text = (numbers[0], numbers[1]), _escape_surrogates("\n".join(lines))
                 yield _OutputRecord(block.at, attempt, is_error, self.numbers, text, count)
 
 
@@ -246,14 +256,14 @@ class Journal:
         self._lock = threading.Lock()
         """Guards the in-memory buffers.  It is never held during disk access."""
         self._events: list[RunEvent] = []
-        self._output: dict[tuple[str, int], _Unwritten] = defaultdict(_Unwritten)
+        self._output: dict[tuple[str, int], _OutputBuffer] = defaultdict(_OutputBuffer)
         self._flushing, self._writing = threading.Lock(), threading.Lock()
         self._lost_events = 0
         self._unsaved: dict[tuple[str, int], list[_OutputRecord]] = {}
         """The last block of each log that could not be written.  It is tried again, because
         without a later line no reader would notice that the end of the log is missing.
         """
-        self._positions: dict[str, dict[int, _Position]] = {}
+        self._positions: dict[str, dict[int, _LogWritePosition]] = {}
         self._lives: dict[str, tuple[int, int]] = {}
         """Maps each node whose command has restarted on the same machine to its attempt number and
         the number of restarts in that attempt.
@@ -267,21 +277,23 @@ class Journal:
         both = event.text + event.details
         if len(both) > TEXT_MAX or not both.isascii():
             text, details = (
-                _writable(_cut(part, TEXT_MAX)) for part in (event.text, event.details)
+                _escape_surrogates(_truncate(part, TEXT_MAX))
+                for part in (event.text, event.details)
             )
             event = replace(event, text=text, details=details)
         with self._lock:
             self._events.append(event)
         if len(self._events) >= PENDING_MAX:
-            self._write({})
+            self._write_events_and_output({})
 
     def add_output(self, event: "ClusterEvent") -> None:
         """Buffer a line of output until the next `flush`.  This never waits for the disk."""
         if event.node is None or event.attempt is None or (line := event.line) is None:
             return
-        if event.step is Step.GAP:  # Readers detect the gap from the line numbers.
+        # Do not store a notice of lost lines, because readers detect gaps from line numbers.
+        if event.step is Step.GAP:
             return
-        line = _cut(line, LINE_MAX)
+        line = _truncate(line, LINE_MAX)
         if event.step is Step.REDRAWN:
             line += REDRAWN
         with self._lock:
@@ -297,23 +309,30 @@ class Journal:
         """
         with self._flushing:
             with self._lock:
-                output, self._output = self._output, defaultdict(_Unwritten)
+                output, self._output = self._output, defaultdict(_OutputBuffer)
             self._catch_up()
-            self._write(output)
+            self._write_events_and_output(output)
 
-    def _write(self, output: dict[tuple[str, int], _Unwritten]) -> None:
+    def _write_events_and_output(self, output: dict[tuple[str, int], _OutputBuffer]) -> None:
+        """Write the buffered events, and then the nodes' printed lines in `output`, to disk.
+
+        `output` is keyed by (node, attempt).  A failed write is described in `fault`.
+        """
         with self._writing:
             with self._lock:
                 events, self._events = self._events, []
             for event in events:
                 begins = event.kind in {"inserted", "restarted"}
                 if begins and event.node is not None and event.attempt is not None:
-                    output.setdefault((event.node, event.attempt), _Unwritten())
+                    output.setdefault((event.node, event.attempt), _OutputBuffer())
             if not (events or output or self._unsaved):
                 return
-            # All positions advance first, so that lines which a full disk loses are counted.
+            # Build all records before writing any, because building them advances the line numbers.
+            # If a write then fails, readers see a gap in the numbers and report the lost lines.
             records = {
-                (node, attempt): [*self._position(node, attempt).records(attempt, unwritten)]
+                (node, attempt): [
+                    *self._log_position_of(node, attempt).make_log_records(attempt, unwritten)
+                ]
                 for (node, attempt), unwritten in output.items()
             }
             records |= {key: last for key, last in self._unsaved.items() if not records.get(key)}
@@ -324,10 +343,10 @@ class Journal:
                 (self._folder / "output").mkdir(0o700, exist_ok=True)
                 for event in events:
                     if event.kind == "restarted" and event.same_machine:
-                        self._write_restart(event)
-                of_jobs = self._limit_of_jobs()
+                        self._store_restart_time(event)
+                of_jobs = self._job_log_limit()
                 for (node, attempt), new in records.items():
-                    self._write_output(node, attempt, new, self._limit(node, of_jobs))
+                    self._write_output(node, attempt, new, self._log_limit_for(node, of_jobs))
                     del self._unsaved[node, attempt]
                 self.fault = None
             except OSError as error:
@@ -337,79 +356,88 @@ class Journal:
         text = f"up to {self._lost_events} events could not be written"
         note = [RunEvent(events[0].at, "dropped", None, None, text)] if self._lost_events else []
         self._lost_events += len(events)
-        append(self._folder / "events", 0, [*map(msgspec.json.encode, note + events)], EVENTS_PART)
+        append_with_rotation(
+            self._folder / "events", 0, [*map(msgspec.json.encode, note + events)], EVENTS_PART
+        )
         self._lost_events = 0
 
-    def _write_restart(self, event: RunEvent) -> None:
+    def _store_restart_time(self, event: RunEvent) -> None:
+        """Store when a node's command restarted on its machine, to split the log there."""
         node = event.node
         if node is None or (attempt := event.attempt) is None:
             return
-        folder = output_folder(self._folder, node)
+        folder = node_log_folder(self._folder, node)
         if node not in self._lives:
-            earlier = Cursor(folder / _LIVES, _Restart).read()[-1:]
+            earlier = RotatedLogReader(folder / _LIVES, _Restart).read()[-1:]
             self._lives[node] = (earlier[0].attempt, earlier[0].life) if earlier else (attempt, 0)
         life = self._lives[node][1] + 1 if self._lives[node][0] == attempt else 1
         self._lives[node] = attempt, life
         folder.mkdir(0o700, exist_ok=True)
         line = msgspec.json.encode(_Restart(attempt, event.at, life))
-        append(folder / _LIVES, 0, [line], LIVES_PART)
+        append_with_rotation(folder / _LIVES, 0, [line], LIVES_PART)
 
     def _write_output(
-        self, node: str, attempt: int, records: list[_OutputRecord], limit: _Limit
+        self, node: str, attempt: int, records: list[_OutputRecord], limit: _LogLimit
     ) -> None:
-        folder = self._folder_of(node)
-        position = self._position(node, attempt)
+        folder = self._log_folder_of(node)
+        position = self._log_position_of(node, attempt)
         lines: list[bytes] = []
         filled = position.filled
         for record in records:
             if filled >= limit.part_size:
-                append_to_part(
+                append_to_rotated_log(
                     folder, attempt, position.part, lines, limit.attempts, limit.first_parts
                 )
                 position.part += 1
                 lines, filled, position.filled = [], 0, 0
             lines.append(msgspec.json.encode(record))
             filled += limit.size_of(record)
-        append_to_part(folder, attempt, position.part, lines, limit.attempts, limit.first_parts)
+        append_to_rotated_log(
+            folder, attempt, position.part, lines, limit.attempts, limit.first_parts
+        )
         position.filled = filled
 
-    def _folder_of(self, node: str) -> str:
-        """Return the node's `output_folder` as text, which is far cheaper than a `Path`."""
-        return f"{self._output_root}/{log_name(node)}"
+    def _log_folder_of(self, node: str) -> str:
+        """Return the node's `node_log_folder` as text, which is far cheaper than a `Path`."""
+        return f"{self._output_root}/{log_folder_name(node)}"
 
-    def _limit(self, node: str, of_jobs: _Limit) -> _Limit:
-        return of_jobs if self._is_job(node) else _Limit(OUTPUT_PART)
+    def _log_limit_for(self, node: str, of_jobs: _LogLimit) -> _LogLimit:
+        """Return how much of the node's log to keep: `of_jobs` for a job, or a service's limit."""
+        return of_jobs if self._is_job(node) else _LogLimit(OUTPUT_PART)
 
-    def _limit_of_jobs(self) -> _Limit:
+    def _job_log_limit(self) -> _LogLimit:
+        """Return how much of each job's log to keep, which is less if the disk is nearly full."""
         with suppress(OSError):
             disk = shutil.disk_usage(self._folder)
             if disk.free < min(FREE_MIN, disk.total // 10):
-                return _Limit(OUTPUT_PART, first_parts=1, attempts=JOB_ATTEMPTS_MAX)
-        return _Limit(PART_COST, FIRST_PARTS, COST_A_LINE, JOB_ATTEMPTS_MAX)
+                return _LogLimit(OUTPUT_PART, first_parts=1, attempts=JOB_ATTEMPTS_MAX)
+        return _LogLimit(PART_COST, FIRST_PARTS, COST_A_LINE, JOB_ATTEMPTS_MAX)
 
-    def _position(self, node: str, attempt: int) -> _Position:
+    def _log_position_of(self, node: str, attempt: int) -> _LogWritePosition:
+        """Return how much of the attempt's log has been written."""
         if node not in self._positions:
-            self._positions[node] = self._stored_positions(node)
+            self._positions[node] = self._read_log_write_positions(node)
         known = self._positions[node]
         if attempt not in known:
             if len(known) > ATTEMPTS_MAX:
                 del known[min(known)]
-            known[attempt] = _Position()
+            known[attempt] = _LogWritePosition()
         return known[attempt]
 
-    def _stored_positions(self, node: str) -> dict[int, _Position]:
-        positions: dict[int, _Position] = {}
-        if not os.path.exists(folder := self._folder_of(node)):
+    def _read_log_write_positions(self, node: str) -> dict[int, _LogWritePosition]:
+        """Read from the node's log files how much of each attempt's output they hold."""
+        positions: dict[int, _LogWritePosition] = {}
+        if not os.path.exists(folder := self._log_folder_of(node)):
             return positions
-        size_of = self._limit(node, self._limit_of_jobs()).size_of
-        for part, _, kept in _latest_attempts(Path(folder)).pieces():
+        size_of = self._log_limit_for(node, self._job_log_limit()).size_of
+        for part, _, kept in _log_reader_of_last_attempts(Path(folder)).read_batches():
             last = kept[-1]
             before = positions.get(kept[-1].attempt)
             filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)
-            positions[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
+            positions[last.attempt] = _LogWritePosition(last.numbers, last.numbers, part, filled)
         return positions
 
-    def prune(self, nodes: Collection[str]) -> None:
+    def delete_removed_node_logs(self, nodes: Collection[str]) -> None:
         """Delete the logs of nodes that are no longer part of the run.
 
         `nodes` lists the nodes that still are.  Of the other logs, the newest `REMOVED_MAX` are
@@ -417,16 +445,18 @@ class Journal:
         """
         with self._writing, suppress(OSError):
             self._positions = {n: known for n, known in self._positions.items() if n in nodes}
-            # Compare names rather than paths for speed, because status requests wait for this.
+            # Subtract sets of names, which is faster than comparing `Path` objects.  Speed matters
+            # because status requests wait until this method returns.
             root = self._folder / "output"
-            others = [root / name for name in {*os.listdir(root)} - {*map(log_name, nodes)}]
+            others = [root / name for name in {*os.listdir(root)} - {*map(log_folder_name, nodes)}]
             for folder in sorted(others, key=lambda path: path.stat().st_mtime)[:-REMOVED_MAX]:
                 shutil.rmtree(folder)
 
 
-def _latest_attempts(folder: Path) -> Cursor[_OutputRecord]:
-    attempts = sorted({attempt for attempt, _ in parts(folder)})
-    return Cursor(folder, _OutputRecord, min(attempts[-ATTEMPTS_MAX:], default=0))
+def _log_reader_of_last_attempts(folder: Path) -> RotatedLogReader[_OutputRecord]:
+    """Return a reader of a node's log folder that skips all but the last few attempts."""
+    attempts = sorted({attempt for attempt, _ in list_rotated_log_files(folder)})
+    return RotatedLogReader(folder, _OutputRecord, min(attempts[-ATTEMPTS_MAX:], default=0))
 
 
 class Bookmark(Struct):
@@ -446,18 +476,19 @@ class OutputReader:
         self.folder, self._find = folder, find
         self.elsewhere: dict[str, Path] = {}
         """The folder of each node whose log is not in `folder`."""
-        self._cursors: dict[str, Cursor[_OutputRecord]] = {}
+        self._cursors: dict[str, RotatedLogReader[_OutputRecord]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
-        self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
+        self._restarts: dict[str, tuple[RotatedLogReader[_Restart], dict[int, list[_Restart]]]] = {}
 
-    def _folder_of(self, node: str) -> Path:
-        return self.elsewhere.get(node) or output_folder(self.folder, node)
+    def _log_folder_of(self, node: str) -> Path:
+        """Return the folder that holds the node's log files."""
+        return self.elsewhere.get(node) or node_log_folder(self.folder, node)
 
     def attempts(self, node: str) -> list[int]:
         """Return the node's attempts that have stored output, oldest first."""
-        return sorted({attempt for attempt, _ in parts(self._folder_of(node))})
+        return sorted({attempt for attempt, _ in list_rotated_log_files(self._log_folder_of(node))})
 
-    def starts(self, node: str) -> list[tuple[int, int]]:
+    def command_starts(self, node: str) -> list[tuple[int, int]]:
         """List every start of the node's command, oldest first, as (attempt id, restart number).
 
         The attempt id changes when the node gets a new machine.  The restart number is 0 for the
@@ -471,22 +502,23 @@ class OutputReader:
         ]
 
     def _restarts_of(self, node: str) -> dict[int, list[_Restart]]:
-        folder = self._folder_of(node) / _LIVES
+        """Return, for each attempt, when the node's command restarted on the same machine."""
+        folder = self._log_folder_of(node) / _LIVES
         if node not in self._restarts:
-            self._restarts[node] = Cursor(folder, _Restart), {}
+            self._restarts[node] = RotatedLogReader(folder, _Restart), {}
         cursor, known = self._restarts[node]
         cursor.folder = folder
         for restart in cursor.read():
             known.setdefault(restart.attempt, []).append(restart)
         return known
 
-    def begin_at(self, node: str, attempt: int) -> None:
+    def begin_at_attempt(self, node: str, attempt: int) -> None:
         """Read the node's output from this attempt onward, instead of only its latest three
         attempts.
 
         Call it before the first read.
         """
-        self._cursors[node] = Cursor(self._folder_of(node), _OutputRecord, attempt)
+        self._cursors[node] = RotatedLogReader(self._log_folder_of(node), _OutputRecord, attempt)
 
     def read(self, node: str) -> list[LogLine]:
         """Return the lines that the node has printed since the last read."""
@@ -494,40 +526,48 @@ class OutputReader:
 
     def stream(self, node: str) -> Iterator[LogLine]:
         """Iterate over the node's lines since the last read, holding only a few in memory."""
-        return _as_drawn_last(self._stored(node))
+        return _drop_overwritten_lines(self._read_stored_lines(node))
 
-    def after(self, node: str, bookmark: Bookmark, last_attempt: int) -> Iterator[LogLine]:
+    def stream_from_bookmark(
+        self, node: str, bookmark: Bookmark, last_attempt: int
+    ) -> Iterator[LogLine]:
         """Iterate over the lines after `bookmark`, and then move the bookmark to their end.
 
         Each stored state of a progress bar is included, and ends with `REDRAWN`.
         """
-        self.begin_at(node, 0)
+        self.begin_at_attempt(node, 0)
         cursor, self._read_to = self._cursors[node], bookmark.read_to
         cursor.offsets, cursor.last_series = bookmark.offsets, last_attempt
-        yield from self._stored(node)
+        yield from self._read_stored_lines(node)
         bookmark.offsets = cursor.offsets
 
-    def _stored(self, node: str) -> Iterator[LogLine]:
-        def find() -> Path:
-            self.folder = self._find() if self._find else self.folder
-            return self._folder_of(node)
+    def _read_stored_lines(self, node: str) -> Iterator[LogLine]:
+        """Yield the node's unread log lines, including the overwritten states of progress bars."""
 
-        folder = self._folder_of(node)
+        def find_folder() -> Path:
+            """Locate the node's log folder again, because the run may have been archived."""
+            self.folder = self._find() if self._find else self.folder
+            return self._log_folder_of(node)
+
+        folder = self._log_folder_of(node)
         if node not in self._cursors:
-            self._cursors[node] = _latest_attempts(folder)
+            self._cursors[node] = _log_reader_of_last_attempts(folder)
         self._cursors[node].folder = folder
-        for _, _, records in self._cursors[node].pieces(find):
+        for _, _, records in self._cursors[node].read_batches(find_folder):
             restarts = self._restarts_of(node)
             for record in records:
                 attempt_restarts = restarts.get(record.attempt, [])
                 before = bisect_right(attempt_restarts, record.at, key=lambda restart: restart.at)
-                yield from self._lines(
+                yield from self._lines_of_record(
                     node, record, attempt_restarts[before - 1].life if before else 0
                 )
 
-    def _lines(self, node: str, record: _OutputRecord, life: int) -> Iterator[LogLine]:
-        if record.count is None and is_stored_gap_note(record.text):
-            return  # The next record's line number reveals the same gap.
+    def _lines_of_record(self, node: str, record: _OutputRecord, life: int) -> Iterator[LogLine]:
+        """Yield the lines of a stored block, after a note on any lines that are missing."""
+        if record.count is None and is_old_dropped_lines_marker(record.text):
+            # Skip the "lines that were not kept" marker that version 0.2.0 stored.  The code below
+            # finds the same gap from the next record's line numbers.
+            return
         at, attempt, is_error = record.at, record.attempt, record.is_error
         count = 1 if record.count is None else record.count
         before = [*record.numbers]
@@ -543,7 +583,7 @@ class OutputReader:
             yield LogLine(at, node, attempt, _STREAMS[is_error], number, text, life)
 
 
-def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
+def _drop_overwritten_lines(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     """Yield the log `lines`, but drop those that a terminal would have overwritten, such as old
     states of a progress bar.
 
@@ -570,14 +610,14 @@ class EventReader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._cursor = Cursor(folder / "events", RunEvent)
+        self._cursor = RotatedLogReader(folder / "events", RunEvent)
         self._read_to = 0
         """The read position, in bytes since the run's first event."""
 
     def read(self) -> list[RunEvent]:
         """Return the events since the last call."""
         self._cursor.folder, new_events = self.folder / "events", []
-        for part, size, events in self._cursor.pieces():
+        for part, size, events in self._cursor.read_batches():
             if (missing := part * EVENTS_PART - self._read_to) > 0:
                 count = max(1, round(missing * len(events) / size))
                 kib = -(-missing // 1024)
@@ -588,6 +628,6 @@ class EventReader:
         return new_events
 
 
-def by_time(streams: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
+def merge_by_time(streams: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
     """Merge the lines of several nodes in time order."""
     return iter(heapq.merge(*streams, key=lambda line: line.at))

@@ -5,17 +5,17 @@ from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
 
-from cluster_reconciler.actors.logs.journal import output_folder
-from cluster_reconciler.actors.logs.scalars import read_printed
+from cluster_reconciler.actors.logs.journal import node_log_folder
+from cluster_reconciler.actors.logs.scalars import read_printed_metrics
 from cluster_reconciler.actors.records.recorder import Recorder
 
-LOOK_S = 1.0
-RUNNING_S = 30.0
+POLL_S = 1.0
+RUNNING_POLL_S = 30.0
 """How often the logs of running jobs are read.  Clients read the newer lines themselves."""
 
 
 class ScalarsFollower:
-    """Reads the numbers in a run's logs.  Any thread but the driver's may call it."""
+    """Reads the metrics in a run's logs.  Any thread but the driver's may call it."""
 
     def __init__(self, folder: Path, recorder: Recorder, flush_logs: Callable[[], None]) -> None:
         self._folder, self._recorder, self._flush_logs = folder, recorder, flush_logs
@@ -25,39 +25,48 @@ class ScalarsFollower:
 
     def run(self, closed: threading.Event) -> None:
         """Follow the logs until `closed` is set."""
-        due = monotonic() + RUNNING_S
-        while not closed.wait(LOOK_S):
+        due = monotonic() + RUNNING_POLL_S
+        while not closed.wait(POLL_S):
             is_due = monotonic() >= due
-            self._look(with_running=is_due)
+            self._scan_logs(with_running=is_due)
             if is_due:
-                due = monotonic() + RUNNING_S
+                due = monotonic() + RUNNING_POLL_S
 
-    def settle(self, *, is_last: bool = False) -> None:
+    def record_final_metrics(self, *, is_last: bool = False) -> None:
         """Write the printed numbers of all ended jobs to their records now.
 
         Pass `is_last` at the run's end, to also read lines that arrived after a job had ended.
         """
-        if self._recorder.scalars():
+        if self._recorder.scalar_patterns_by_group():
             self._recorder.flush()
-            self._look(again=is_last)
+            self._scan_logs(again=is_last)
             self._recorder.flush()
 
-    def _look(self, *, with_running: bool = False, again: bool = False) -> None:
-        if not (scalars := self._recorder.scalars()):
+    def _scan_logs(self, *, with_running: bool = False, again: bool = False) -> None:
+        """Extract metrics from the logs of changed jobs, and record those of ended jobs.
+
+        `with_running` also scans unchanged running jobs, and `again` unchanged ended jobs.
+        """
+        if not (scalars := self._recorder.scalar_patterns_by_group()):
             return
         with self._lock:
-            jobs, found = self._recorder.latest().values(), []
-            self._flush_logs()  # A job's last lines arrive before its end.
+            jobs, found = self._recorder.latest_job_records().values(), []
+            # Flush the logs after listing the jobs, so that each job that is listed as ended has
+            # its last lines on disk.
+            self._flush_logs()
             for job in (job for job in jobs if job.began_at and job.group in scalars):
                 patterns, is_over = scalars[job.group], job.outcome != "started"
-                # A cancelled job has its outcome before its command ends.
+                # Include `ended_at`, because a job can go on printing after its `outcome` has
+                # become "cancelled".
                 state = job.attempt, job.life, job.outcome, job.ended_at, job.fetch, patterns
                 first = self._recorder.first_scalars.get(job.node)
+                # Skip the log if the job is unchanged since the last scan, unless the caller asks
+                # for a rescan.
                 if self._read.get(job.id) == state and not (again if is_over else with_running):
                     continue
                 self._read[job.id] = state
-                log = output_folder(self._folder, job.node)
-                printed = read_printed(
+                log = node_log_folder(self._folder, job.node)
+                printed = read_printed_metrics(
                     log,
                     patterns,
                     job.attempt,
@@ -69,4 +78,4 @@ class ScalarsFollower:
                 if printed and is_over and printed.for_record() != job.printed:
                     found.append((job, printed.for_record()))
             if found:
-                self._recorder.add_printed(found)
+                self._recorder.add_printed_metrics(found)

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from cluster_reconciler.executors.providers.state_dir import private
+from cluster_reconciler.executors.providers.state_dir import private_opener
 
 T = TypeVar("T")
 PIECE_BYTES = 32 * 1024
@@ -23,7 +23,7 @@ to the end of that line.
 """
 
 
-def parts(folder: Path | str) -> list[tuple[int, int]]:
+def list_rotated_log_files(folder: Path | str) -> list[tuple[int, int]]:
     """List the folder's rotated log files, which are named `SERIES.PART`, as pairs of those two
     numbers, oldest first.
     """
@@ -34,13 +34,16 @@ def parts(folder: Path | str) -> list[tuple[int, int]]:
     return sorted((int(a), int(b)) for a, _, b in names if a.isdecimal() and b.isdecimal())
 
 
-def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
+def append_with_rotation(folder: Path, series: int, lines: list[bytes], size: int) -> None:
     """Append `lines` to a log that is split into the files `<series>.0`, `<series>.1`, and so on.
 
     A new file is started in `folder` whenever the latest file reaches `size` bytes.  Raises
     OSError.
     """
-    part = max((part for file_series, part in parts(folder) if file_series == series), default=0)
+    part = max(
+        (part for file_series, part in list_rotated_log_files(folder) if file_series == series),
+        default=0,
+    )
     free, left = size, lines[::-1]
     with suppress(FileNotFoundError):
         free -= (folder / f"{series}.{part}").stat().st_size
@@ -49,11 +52,11 @@ def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
         while left and free > 0:
             taken.append(left.pop())
             free -= len(taken[-1]) + 1
-        append_to_part(folder, series, part, taken)
+        append_to_rotated_log(folder, series, part, taken)
         part, free = part + 1, size
 
 
-def append_to_part(
+def append_to_rotated_log(
     folder: Path | str,
     series: int,
     part: int,
@@ -75,18 +78,21 @@ def append_to_part(
     except FileExistsError:
         is_first = False
     data = b"\n".join([*lines, b""])
-    file = private(f"{folder}/{series}.{part}", os.O_RDWR | os.O_CREAT | os.O_APPEND)
+    file = private_opener(f"{folder}/{series}.{part}", os.O_RDWR | os.O_CREAT | os.O_APPEND)
     try:
         written = 0 if is_first else os.fstat(file).st_size
         if written and os.pread(file, 1, written - 1) != b"\n":
-            data = b"\n" + data  # A kill or a full disk has cut the last line.
+            # Start a new line, because a kill or a full disk has truncated the last one.
+            data = b"\n" + data
         while data:
             data = data[os.write(file, data) :]
     finally:
         os.close(file)
-    if is_first or written:  # Only a new file can make another file surplus.
+    # Old log files need deleting only when a new file is added beside them.  That has not happened
+    # if the folder is new (`is_first`), or if the file already had data (`written`).
+    if is_first or written:
         return
-    files = parts(folder)
+    files = list_rotated_log_files(folder)
     kept = sorted({file_series for file_series, _ in files})[-series_max:]
     for file_series, file_part in files:
         if file_series not in kept or (
@@ -95,7 +101,7 @@ def append_to_part(
             os.unlink(f"{folder}/{file_series}.{file_part}")
 
 
-class Cursor(Generic[T]):
+class RotatedLogReader(Generic[T]):
     """Follows a folder of rotated JSON log files, returning each line once and skipping damaged
     lines.
 
@@ -111,9 +117,11 @@ class Cursor(Generic[T]):
 
     def read(self) -> list[T]:
         """Return the decoded lines that were added since the last call."""
-        return [line for _, _, lines in self.pieces() for line in lines]
+        return [line for _, _, lines in self.read_batches() for line in lines]
 
-    def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
+    def read_batches(
+        self, find: Callable[[], Path] | None = None
+    ) -> Iterator[tuple[int, int, list[T]]]:
         """Yield the log's unread lines in batches, as (file number, byte offset after the batch,
         lines).
 
@@ -123,19 +131,19 @@ class Cursor(Generic[T]):
         So that a fast writer cannot keep this going forever, it stops at the end of the file that
         was newest at the start.  If rotation has deleted that file, the next file takes its place.
         """
-        remaining = self._parts(find)
+        remaining = self._list_log_files(find)
         self.offsets = {key: self.offsets.get(key, 0) for key in remaining or self.offsets}
         last = max(remaining, default=(0, 0))
         while remaining:
             key, is_full = remaining[0], True
             try:
                 while is_full:
-                    lines, is_full = self._piece(key)
+                    lines, is_full = self._read_batch(key)
                     if lines:
                         yield key[1], self.offsets[key], lines
             except FileNotFoundError:
                 folder = self.folder
-                now = self._parts(find)
+                now = self._list_log_files(find)
                 remaining = [
                     other
                     for other in now
@@ -146,14 +154,18 @@ class Cursor(Generic[T]):
                 pass
             remaining = remaining[1:] if key < last else []
 
-    def _parts(self, find: Callable[[], Path] | None) -> list[tuple[int, int]]:
-        files = parts(self.folder)
+    def _list_log_files(self, find: Callable[[], Path] | None) -> list[tuple[int, int]]:
+        """List the log files to read, oldest first.  The file `3.0` is given as (3, 0).
+
+        If there are none, `find` is asked where the folder has moved.
+        """
+        files = list_rotated_log_files(self.folder)
         if not files and find is not None:
             self.folder = find()
-            files = parts(self.folder)
+            files = list_rotated_log_files(self.folder)
         return [key for key in files if self._first_series <= key[0] <= self.last_series]
 
-    def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
+    def _read_batch(self, key: tuple[int, int]) -> tuple[list[T], bool]:
         """Read and decode the next chunk of one log file.  Return (lines, whether to call again for
         more).
 

@@ -34,7 +34,7 @@ class MetricsAddress(Struct, frozen=True):
         return f"http://{self}/metrics"
 
     @property
-    def caution(self) -> str | None:
+    def exposure_warning(self) -> str | None:
         """Return a warning if other machines may reach this address, or None for loopback."""
         if ip_address(self.host).is_loopback:
             return None

@@ -6,34 +6,38 @@ from typing import TYPE_CHECKING, Protocol
 from cluster_reconciler.actors.metrics.samples import (
     METRICS,
     PREFIX,
-    CensusTaker,
+    NodeCounter,
     WhyStalled,
-    values_of,
+    metric_values,
 )
 from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.internals import ClusterInternals
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.extras import require_extra
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
 
-def refuse_without_library() -> None:
+def require_prometheus_client() -> None:
     """Raise ClusterError if prometheus-client is not installed."""
     try:
-        require("metrics", "prometheus_client")
+        require_extra("metrics", "prometheus_client")
     except ProviderError as missing:
         raise ClusterError(str(missing)) from None
 
 
 class _HasInternals(Protocol):
+    """A `Cluster`, as far as metrics need it: its `internals` give access to its state."""
+
     @property
     def internals(self) -> ClusterInternals: ...
 
 
 class _WrapsCluster(Protocol):
+    """An `AsyncCluster`, which exposes the underlying `Cluster` as `sync`."""
+
     @property
     def sync(self) -> _HasInternals: ...
 
@@ -46,7 +50,10 @@ def internals_of(cluster: AnyCluster) -> ClusterInternals:
     """Return the internals of a cluster of any kind.  Raises ValueError for another object."""
     internals = getattr(getattr(cluster, "sync", cluster), "internals", None)
     if not isinstance(internals, ClusterInternals):
-        raise ValueError(f"expected a Cluster or an AsyncCluster, found {type(cluster).__name__}")
+        raise ValueError(
+            "cannot collect metrics: expected a Cluster or an AsyncCluster, "
+            f"found {type(cluster).__name__}"
+        )
     return internals
 
 
@@ -67,9 +74,9 @@ class MetricsCollector:
         Raises ValueError if two of them have the same id, and ClusterError if prometheus-client
         (the `metrics` extra) is not installed.
         """
-        refuse_without_library()
+        require_prometheus_client()
         self._lock = threading.Lock()
-        self._runs: dict[str, tuple[Assembly, CensusTaker]] = {}
+        self._runs: dict[str, tuple[Assembly, NodeCounter]] = {}
         for cluster in clusters:
             self.add(cluster)
 
@@ -78,22 +85,31 @@ class MetricsCollector:
 
         Raises ValueError if an open cluster already has that name.
         """
-        self._add(cluster, name)
+        self._add_cluster(cluster, name)
 
-    def _add(
+    def _add_cluster(
         self, cluster: AnyCluster, name: str | None, why_stalled: WhyStalled | None = None
     ) -> None:
+        """Start collecting a cluster's metrics, under the `run` label `name` or its run id.
+
+        Raises ValueError if the name is invalid or taken.
+        """
         assembly = internals_of(cluster).assembly
         name = str(assembly.view.desired.shape.run_id) if name is None else name
         if not (isinstance(name, str) and name and name.isprintable()):
-            raise ValueError(f"name: expected a printable text, found {name!r}")
+            raise ValueError(
+                f"cannot add a run named {name!r} to the metrics collector; `name` must be a "
+                "non-empty string of printable characters"
+            )
         with self._lock:
-            self._forget_closed()
+            self._remove_closed_clusters()
             if name in self._runs:
-                raise ValueError(f"the collector has a run {name!r} already; give another name")
-            self._runs[name] = assembly, CensusTaker(assembly, why_stalled)
+                raise ValueError(
+                    f"the metrics collector already has a run named {name!r}; give another name"
+                )
+            self._runs[name] = assembly, NodeCounter(assembly, why_stalled)
 
-    def _forget_closed(self) -> None:
+    def _remove_closed_clusters(self) -> None:
         self._runs = {name: run for name, run in self._runs.items() if not run[0].host.news.closed}
 
     def describe(self) -> "list[Metric]":
@@ -107,11 +123,11 @@ class MetricsCollector:
         call.
         """
         with self._lock:
-            self._forget_closed()
+            self._remove_closed_clusters()
             runs = dict(self._runs)
         metrics = dict(zip(METRICS, self.describe(), strict=True))
         for run, (assembly, taker) in runs.items():
-            for name, labels, value, suffix in values_of(assembly, taker.latest()):
+            for name, labels, value, suffix in metric_values(assembly, taker.latest()):
                 labelled = {"run": run, **labels}
                 metrics[name].add_sample(PREFIX + name + suffix, labelled, float(value))
         return [metric for metric in metrics.values() if metric.samples]

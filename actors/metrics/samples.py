@@ -76,7 +76,7 @@ METRICS: dict[str, tuple[Literal["gauge", "counter", "histogram"], str]] = {
 }
 
 
-REST = 50
+CACHE_TIME_FACTOR = 50
 """How long the node counts for Prometheus are cached, as a multiple of the CPU time that computing
 them took.
 
@@ -86,7 +86,7 @@ This limits scrapes to 2 % of a core, while a small cluster's counts stay fresh.
 WhyStalled = Callable[[ClusterStatus], str | None]
 
 
-class GroupCensus(Struct):
+class GroupCountsAndUsage(Struct):
     """The node counts and resource usage of one group."""
 
     wanted: int = 0
@@ -97,18 +97,18 @@ class GroupCensus(Struct):
     """The resource usage of each node that has a measurement."""
 
 
-class Census(Struct, frozen=True):
+class NodeMetricsSnapshot(Struct, frozen=True):
     """A snapshot of the metrics that are costly to compute because every node must be examined,
     such as the number of nodes in each state.
     """
 
-    groups: dict[NodeGroupId, GroupCensus]
+    groups: dict[NodeGroupId, GroupCountsAndUsage]
     converged: bool
     stalled: bool
     spend: Spend | None
 
 
-class CensusTaker:
+class NodeCounter:
     """Counts a cluster's nodes by group and state, for the Prometheus metrics.
 
     The counts are cached briefly, so that frequent requests stay cheap.  This class is thread-safe.
@@ -122,30 +122,31 @@ class CensusTaker:
         """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()
-        self._latest: Census | None = None
+        self._latest: NodeMetricsSnapshot | None = None
         self._good_until = 0.0
 
-    def latest(self) -> Census:
+    def latest(self) -> NodeMetricsSnapshot:
         """Return the cached node counts, recomputing them if they have expired."""
         with self._lock:
             if self._latest is None or monotonic() >= self._good_until:
                 began = thread_time()
-                self._latest = self._take()
-                self._good_until = monotonic() + REST * (thread_time() - began)
+                self._latest = self._count_nodes()
+                self._good_until = monotonic() + CACHE_TIME_FACTOR * (thread_time() - began)
             return self._latest
 
-    def _take(self) -> Census:
+    def _count_nodes(self) -> NodeMetricsSnapshot:
+        """Count each group's nodes by state, and gather their resource usage and the spend."""
         assembly, view = self._assembly, self._assembly.view
         while True:
             desired, state = view.desired, view.state()
             if desired is view.desired:
                 break
         status = cluster_status(state, desired, assembly.clock.now(), restarts=view.restarts())
-        status = assembly.usage.added_to(assembly.notices.added_to(status))
-        groups = {group.group_id: GroupCensus() for group in desired.shape.groups}
+        status = assembly.usage.with_usage(assembly.notices.with_wait_reasons(status))
+        groups = {group.group_id: GroupCountsAndUsage() for group in desired.shape.groups}
         for node in status.nodes:
             if (group := groups.get(node.group)) is None:
-                group = groups[node.group] = GroupCensus()
+                group = groups[node.group] = GroupCountsAndUsage()
             group.wanted += node.desired
             group.states[state_word(node)] += 1
             if node.usage is not None:
@@ -155,7 +156,7 @@ class CensusTaker:
                 group.idle_per_hour += node.price or 0.0
         is_heard = not any(node.unreachable for node in status.nodes)
         is_stalled = bool(status.stalled or (self._why_stalled and self._why_stalled(status)))
-        return Census(groups, status.converged and is_heard, is_stalled, status.spend)
+        return NodeMetricsSnapshot(groups, status.converged and is_heard, is_stalled, status.spend)
 
 
 class MetricValue(NamedTuple):
@@ -169,19 +170,19 @@ class MetricValue(NamedTuple):
     suffix: str = ""
 
 
-def values_of(assembly: Assembly, census: Census) -> Iterator[MetricValue]:
+def metric_values(assembly: Assembly, census: NodeMetricsSnapshot) -> Iterator[MetricValue]:
     """Yield all metric samples of one cluster.
 
     Counters that are still zero are included, because Prometheus would otherwise miss their first
     increase.
     """
-    totals = assembly.view.totals()
+    totals = assembly.view.event_counts_by_group()
     for name in sorted({*census.groups, *(name for name, _ in totals)}):
-        group, labels = census.groups.get(name) or GroupCensus(), {"group": str(name)}
+        group, labels = census.groups.get(name) or GroupCountsAndUsage(), {"group": str(name)}
         for state in STATES:
             yield MetricValue("nodes", labels | {"state": state}, group.states[state])
         yield MetricValue("nodes_wanted", labels, group.wanted)
-        yield from _of_usage(group, labels)
+        yield from _resource_usage_samples(group, labels)
         for metric, more, kind in (
             ("node_restarts", {}, EventKind.RESTARTED),
             ("node_failures", {}, EventKind.FAILED),
@@ -192,14 +193,16 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[MetricValue]:
     yield MetricValue("converged", {}, census.converged)
     yield MetricValue("stalled", {}, census.stalled)
     yield MetricValue("mailbox_messages", {}, assembly.actor.depth)
-    yield MetricValue("unknown_machines", {}, len(assembly.unknown_leases()))
-    yield from _of_spend(census.spend or Spend(0.0, 0.0, 0))
+    yield MetricValue("unknown_machines", {}, len(assembly.leaked_machines()))
+    yield from _spend_samples(census.spend or Spend(0.0, 0.0, 0))
     for provider, counts in assembly.call_counts.items():
         for operation, calls in counts.read().items():
-            yield from _of_calls(calls, {"provider": provider, "operation": operation})
+            yield from _provider_call_samples(calls, {"provider": provider, "operation": operation})
 
 
-def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[MetricValue]:
+def _resource_usage_samples(
+    group: GroupCountsAndUsage, labels: dict[str, str]
+) -> Iterator[MetricValue]:
     """Yield the Prometheus samples for a group's CPU, memory and GPU usage, and for its idle nodes.
 
     Unmeasured values are omitted, because zero would look idle.
@@ -216,7 +219,8 @@ def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[MetricValu
         yield MetricValue("gpu_memory_usage_bytes", labels, sum(memory))
 
 
-def _of_calls(calls: CallStatistics, labels: dict[str, str]) -> Iterator[MetricValue]:
+def _provider_call_samples(calls: CallStatistics, labels: dict[str, str]) -> Iterator[MetricValue]:
+    """Yield Prometheus samples for provider calls: their durations, errors and number running."""
     duration = "provider_call_duration_seconds"
     for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), accumulate(calls.ended), strict=True):
         yield MetricValue(duration, labels | {"le": bound}, count, "_bucket")
@@ -226,7 +230,8 @@ def _of_calls(calls: CallStatistics, labels: dict[str, str]) -> Iterator[MetricV
     yield MetricValue("provider_calls_in_progress", labels, calls.running)
 
 
-def _of_spend(spend: Spend) -> Iterator[MetricValue]:
+def _spend_samples(spend: Spend) -> Iterator[MetricValue]:
+    """Yield the Prometheus samples for a run's rented machines, spend and budget."""
     yield MetricValue("rented_machines", {}, spend.machines + spend.unpriced)
     yield MetricValue("unpriced_machines", {}, spend.unpriced)
     yield MetricValue("spend_dollars", {}, spend.total)

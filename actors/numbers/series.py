@@ -6,6 +6,8 @@ from math import isfinite, isnan, nan
 
 from msgspec import Struct
 
+from cluster_reconciler.messages.lifecycle import STEP_TOLERANCE
+
 POINTS_MAX = 500
 """The most points that a series keeps.  A longer series is thinned evenly."""
 NAMES_MAX = 2000
@@ -24,8 +26,11 @@ class Series(Struct, frozen=True, gc=False):
     max: float
 
 
-class _Growing(Struct):
-    """A series that still takes points.  It keeps every `stride`-th point, and the latest."""
+class _GrowingSeries(Struct):
+    """A metric's curve to which (step, value) points are still being added.
+
+    To bound its memory, it keeps only every `stride`-th point, and the latest.
+    """
 
     steps: list[float] = []
     values: list[float] = []
@@ -34,9 +39,13 @@ class _Growing(Struct):
     stride: int = 1
     skipped: int = 0
     frozen: Series | None = None
-    first_rung: int = 0
+    first_rung: int | float = 0
 
     def add(self, step: float | None, value: float) -> None:
+        """Append a point to the curve, replacing any points at the same or a later step.
+
+        Without a `step`, the point follows the previous one.  A long curve is thinned out.
+        """
         steps, values = self.steps, self.values
         if step is None or not isfinite(step):
             step = steps[-1] + 1 if steps else 0
@@ -57,15 +66,24 @@ class _Growing(Struct):
             del steps[1:-1:2], values[1:-1:2]
             self.skipped += self.stride * bool(self.skipped)
             self.stride *= 2
-        self.widen(value, value)
+        self.update_min_max(value, value)
 
     def _thin_between_rungs(self) -> None:
-        """Keep the latest point, and the first, lowest and highest one from each rung on."""
+        """Thin the series, keeping the points that matter at the steps where trials are pruned.
+
+        Those steps are the rungs.  From each rung to the next, the first, lowest and highest points
+        stay.  So does the latest point.
+        """
         steps = self.steps
         values = self.values
 
         def rungs_reached(index: int) -> int:
-            return int(max(0, steps[index]) // self.first_rung).bit_length()
+            """Count how many rungs the curve has reached at its point `index`.
+
+            A rung is a step at which `prune` compares trials: `first_rung`, twice that, four times
+            that, and so on.
+            """
+            return int(max(0, steps[index] + STEP_TOLERANCE) // self.first_rung).bit_length()
 
         kept = {len(steps) - 1}
         for _, group in groupby(range(len(steps)), rungs_reached):
@@ -75,7 +93,8 @@ class _Growing(Struct):
         self.steps = [steps[index] for index in sorted(kept)]
         self.values = [values[index] for index in sorted(kept)]
 
-    def widen(self, low: float, high: float) -> None:
+    def update_min_max(self, low: float, high: float) -> None:
+        """Widen the metric's recorded range to include `low` and `high`."""
         if low < self.min or isnan(self.min):
             self.min = low
         if high > self.max or isnan(self.max):
@@ -83,17 +102,18 @@ class _Growing(Struct):
         self.frozen = None
 
     def series(self) -> Series:
+        """Return an immutable copy of the curve, which is cached until the curve changes."""
         if self.frozen is None:
             points = tuple(self.steps), tuple(self.values)
             self.frozen = Series(*points, self.values[-1], self.min, self.max)
         return self.frozen
 
 
-class Collector(Struct):
-    """Builds a job's series from its points.  It can be serialized.  Calls must not overlap."""
+class SeriesCollector(Struct):
+    """Builds a curve for each metric of a job.  It can be serialized, and is not thread-safe."""
 
-    _growing: dict[str, _Growing] = {}
-    first_rung: int = 0
+    _growing: dict[str, _GrowingSeries] = {}
+    first_rung: int | float = 0
     """The `after` of `prune`, if thinning must keep the points that decide at its rungs."""
 
     def __contains__(self, name: str) -> bool:
@@ -110,7 +130,7 @@ class Collector(Struct):
         if growing is None:
             if len(self._growing) >= NAMES_MAX:
                 return
-            growing = self._growing[name] = _Growing(first_rung=self.first_rung)
+            growing = self._growing[name] = _GrowingSeries(first_rung=self.first_rung)
         growing.add(step, value)
 
     def series(self) -> dict[str, Series]:

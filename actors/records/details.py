@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import SAMPLED, with_contents
-from cluster_reconciler.actors.records.homes import absolute, relative
+from cluster_reconciler.actors.records.contents import SAMPLED, with_file_listing
+from cluster_reconciler.actors.records.homes import absolute_path, relative_if_inside
 from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.actors.records.summary import Mask, Summary, SummaryReader, with_summary
 from cluster_reconciler.executors import origins
@@ -14,7 +14,10 @@ TEXTS_HIDDEN = "the job's secrets were unknown when it was recorded, so its text
 
 
 def with_origin(job: JobRecord, origin: origins.Origin, project: str) -> JobRecord:
-    """Copy the command and settings from `origin`, which has no secrets, to a job's record."""
+    """Return the job's record with the command, settings and Git commit from `origin`.
+
+    An `Origin` describes what produced a folder of outputs, and contains no secrets.
+    """
     return replace(
         job,
         began_at=origin.began_at,
@@ -24,16 +27,16 @@ def with_origin(job: JobRecord, origin: origins.Origin, project: str) -> JobReco
         command=origin.command,
         args=origin.args,
         env=origin.env,
-        env_file=tuple(relative(path, project) for path in origin.env_file),
-        inputs={name: relative(path, project) for name, path in origin.inputs.items()},
+        env_file=tuple(relative_if_inside(path, project) for path in origin.env_file),
+        inputs={name: relative_if_inside(path, project) for name, path in origin.inputs.items()},
         count=origin.count,
-        source=relative(origin.source, project),
+        source=relative_if_inside(origin.source, project),
         commit=origin.commit.id if origin.commit else "",
         is_dirty=bool(origin.commit and origin.commit.is_dirty),
     )
 
 
-def with_folder(
+def with_outputs_and_metrics(
     job: JobRecord, folder: str | None, summary: str, *, in_workdir: bool, mask: Mask = str
 ) -> JobRecord:
     """Return the job's record with a hash of its outputs, and the metrics that the job reported.
@@ -46,9 +49,9 @@ def with_folder(
         job = replace(job, files="", listed=(), file_count=0)
         return with_summary(replace(job, fetched_at=None, result_id=""), Summary(fault=fault))
     origin = origins.read(folder)
-    job = with_contents(job, folder, mask)
-    # Samples prove nothing, but a fetch reads large outputs whole.  If it has taken no digest, it
-    # has compared them with the folder that was there, and kept the earlier ids if nothing differs.
+    job = with_file_listing(job, folder, mask)
+    # For a large result, `job.files` hashes only samples of the data, so it is not a reliable id.
+    # Use the full digest instead or, if there is none, the id of the files' first download.
     as_fetched = (origin.digest or origin.ids[-1]) if origin else ""
     job = replace(
         job,
@@ -57,7 +60,7 @@ def with_folder(
     )
     if not summary:
         return job
-    # From a folder that outlasts the job, the file of an earlier run is fetched too.
+    # Reject a summary older than the job, because a `workdir` may hold an earlier run's file.
     not_before = job.began_at if in_workdir else None
     is_cut = job.outcome != "succeeded"
     retried_at = job.began_at if job.is_retry_in_place or job.made_from.checkpoint else None
@@ -68,18 +71,19 @@ def with_folder(
         mask,
         is_growing=is_cut,
         retried_at=retried_at,
-        was_absent=summary == job.absent_summary or bool(origin and origin.was_absent(summary)),
+        was_absent=summary == job.absent_summary
+        or bool(origin and origin.was_absent_at_start(summary)),
     )
     return with_summary(replace(job, summary=summary if found.series else ""), found)
 
 
-def without_texts(job: JobRecord) -> JobRecord:
+def mask_text_values(job: JobRecord) -> JobRecord:
     """Hide every text value of the record's summary, for a job whose secrets are unknown."""
     texts = {name: MASK for name, cell in job.numbers.items() if isinstance(cell, str)}
     return replace(job, numbers=job.numbers | texts, summary_fault=TEXTS_HIDDEN) if texts else job
 
 
-def origin_of(job: JobRecord, start: RecordedStart) -> origins.Origin:
+def rebuild_outputs_origin(job: JobRecord, start: RecordedStart) -> origins.Origin:
     """Rebuild the metadata that says which job an outputs folder came from, using the job's record.
 
     It is stored in an extended attribute, which `cp -r` does not copy.
@@ -100,10 +104,10 @@ def origin_of(job: JobRecord, start: RecordedStart) -> origins.Origin:
         command=job.command,
         args=job.args,
         env=job.env,
-        env_file=tuple(absolute(path, start.project) for path in job.env_file),
-        inputs={name: absolute(path, start.project) for name, path in job.inputs.items()},
+        env_file=tuple(absolute_path(path, start.project) for path in job.env_file),
+        inputs={name: absolute_path(path, start.project) for name, path in job.inputs.items()},
         count=job.count,
-        source=absolute(job.source, start.project),
+        source=absolute_path(job.source, start.project),
         code=job.made_from.code or "",
         commit=origins.Commit(job.commit, job.is_dirty) if job.commit else None,
         values=job.values,

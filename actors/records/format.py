@@ -18,19 +18,20 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.origins import as_text
+from cluster_reconciler.executors.origins import escape_non_utf8
+from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles, Row
 from cluster_reconciler.messages.records import OWN_FILES, JobRecord
 from cluster_reconciler.messages.row_files import RowFiles
 
-VERSION = 3
+VERSION = 4
 """The latest format version.  A line gets the lowest that can express it."""
 SUFFIX = ".jsonl"
 LINE_START = b'{"version":'
 _ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
-class EntryRecord(Struct, frozen=True, omit_defaults=True):
+class ProviderRecord(Struct, frozen=True, omit_defaults=True):
     """Records a job's command digest and environment on one of the providers that it lists."""
 
     command: str
@@ -72,16 +73,17 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     arguments: tuple[str, ...] = ()
     """The other files and folders that it names, as far as they existed at the start."""
     row_files: RowFiles | None = None
-    entries: dict[str, EntryRecord] = {}
+    entries: dict[str, ProviderRecord] = {}
     """The settings on each present provider, if the job has or has had a list of them."""
     providers_so_far: dict[str, bool] = {}
     """The present and former providers of such a job, each with its entry's `has_own_keys`."""
     providers: tuple[str, ...] = ()
     """The names in the job's list of providers, if it has one."""
+    prune: Prune | None = None
 
     @property
     def has_had_list(self) -> bool:
-        """Return whether the job lists providers, or has done so."""
+        """Return whether the group has a list of providers, or had one earlier."""
         return bool(self.providers or self.entries)
 
 
@@ -126,12 +128,12 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return {group.name: group.outputs_to for group in self.groups}
 
     @property
-    def sorts_at(self) -> datetime:
-        """Return the time by which starts are ordered.
+    def sort_time(self) -> datetime:
+        """Return the time by which this `up` is sorted among the recorded ones.
 
-        That is `began_at`, unless the id is dated later in order to follow another start.
+        That is `began_at`, unless the id was dated later so that it follows a previous `up`.
         """
-        return max(self.began_at, _time_in(self.id) or self.began_at)
+        return max(self.began_at, _parse_start_time(self.id) or self.began_at)
 
 
 class BadRecordLine(Exception):
@@ -142,52 +144,61 @@ class NewerLine(BadRecordLine):
     """A line in a file of job records has a newer format than this release can read."""
 
 
-class _Versioned(Struct, gc=False):
+class _RecordVersion(Struct, gc=False):
+    """The format version of a line of job records, which is readable even in a newer format."""
+
     version: int
 
 
-class _Line(_Versioned, omit_defaults=True, gc=False):
+class _RecordLine(_RecordVersion, omit_defaults=True, gc=False):
+    """One line of a records file: a checksum, and the undecoded record of a run or a job."""
+
     checksum: int
     start: msgspec.Raw = msgspec.Raw()
     job: msgspec.Raw = msgspec.Raw()
 
 
-_LINE = msgspec.json.Decoder(_Line)
+_LINE = msgspec.json.Decoder(_RecordLine)
 _JOB = msgspec.json.Decoder(JobRecord)
 
 
-def start_name(at: datetime, unique: str, earlier: Iterable[str] = ()) -> str:
+def new_start_id(at: datetime, unique: str, earlier: Iterable[str] = ()) -> str:
     """Return an id for a run that was started at this time.  Such ids sort by time.
 
     The id follows the ids or file names in `earlier`, even if a clock has dated them in the future.
     """
-    last = max(filter(None, map(_time_in, earlier)), default=at)
+    last = max(filter(None, map(_parse_start_time, earlier)), default=at)
     if last > at:
         at = last + timedelta(seconds=1)
     return f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{unique}"
 
 
-def _time_in(name: str) -> datetime | None:
+def _parse_start_time(name: str) -> datetime | None:
+    """Return the time at the start of a run record's id, such as `20260314T091502Z`, or None."""
     with suppress(ValueError):
         if stamp := re.match(r"(?!9999)\d{8}T\d{6}Z", name):
             return datetime.fromisoformat(stamp[0])
     return None
 
 
-def shortened(start: StartRecord, previous: StartRecord) -> StartRecord:
+def delta_encode_start(start: StartRecord, previous: StartRecord) -> StartRecord:
     """Return the run's description `start` without the leading tasks that `previous` has too.
 
     Otherwise each edit of a running sweep would append all its tasks to the file again.
     """
 
-    def shared(old: Iterable[object], new: Iterable[object]) -> int:
+    def common_prefix_length(old: Iterable[object], new: Iterable[object]) -> int:
         return sum(takewhile(bool, map(eq, old, new)))
 
-    def short(group: GroupRecord) -> GroupRecord:
-        old = _group_in(previous, group.name)
-        tasks = shared(old.tasks.items(), group.tasks.items())
-        rows = shared(old.rows, group.rows)
-        left_out = shared(old.left_out, group.left_out)
+    def omit_repeated_entries(group: GroupRecord) -> GroupRecord:
+        """Drop the group's leading tasks, rows and excluded paths that `previous` has too.
+
+        The field `repeats` says how many of each were dropped.
+        """
+        old = _find_group_or_empty(previous, group.name)
+        tasks = common_prefix_length(old.tasks.items(), group.tasks.items())
+        rows = common_prefix_length(old.rows, group.rows)
+        left_out = common_prefix_length(old.left_out, group.left_out)
         return replace(
             group,
             tasks=dict(islice(group.tasks.items(), tasks, None)),
@@ -196,36 +207,38 @@ def shortened(start: StartRecord, previous: StartRecord) -> StartRecord:
             repeats=(tasks, rows, left_out),
         )
 
-    return replace(start, groups=tuple(map(short, start.groups)))
+    return replace(start, groups=tuple(map(omit_repeated_entries, start.groups)))
 
 
-def completed(start: StartRecord, previous: StartRecord | None) -> StartRecord:
+def delta_decode_start(start: StartRecord, previous: StartRecord | None) -> StartRecord:
     """Fill in the tasks that a run's stored description omits, from its `previous` version."""
 
-    def whole(group: GroupRecord) -> GroupRecord:
+    def restore_repeated_entries(group: GroupRecord) -> GroupRecord:
+        """Put back the group's leading tasks, rows and excluded paths from `previous`."""
         if group.repeats is None:
             return group
-        old = _group_in(previous, group.name)
+        old = _find_group_or_empty(previous, group.name)
         (tasks, rows, left_out) = group.repeats
         kept = old.tasks if tasks >= len(old.tasks) else dict([*old.tasks.items()][:tasks])
         return replace(
             group,
             tasks=kept | group.tasks,
-            # After a lost line, the new rows would get the numbers of other nodes.
+            # A damaged line in the file can leave `old.rows` too short.  Drop the new rows in that
+            # case: they would land at the wrong indexes, and so go to the wrong nodes.
             rows=old.rows[:rows] + group.rows if rows <= len(old.rows) else old.rows,
             left_out=old.left_out[:left_out] + group.left_out,
             repeats=None,
         )
 
-    return replace(start, groups=tuple(map(whole, start.groups)))
+    return replace(start, groups=tuple(map(restore_repeated_entries, start.groups)))
 
 
-def _group_in(start: StartRecord | None, name: str) -> GroupRecord:
+def _find_group_or_empty(start: StartRecord | None, name: str) -> GroupRecord:
     groups = start.groups if start else ()
     return next((group for group in groups if group.name == name), GroupRecord(name=name))
 
 
-def encoded(record: StartRecord | JobRecord) -> bytes:
+def encode_record(record: StartRecord | JobRecord) -> bytes:
     """Return the record as one line, with its line break."""
     if isinstance(record, JobRecord):
         floats = ((name, n) for name, n in record.numbers.items() if isinstance(n, float))
@@ -234,47 +247,53 @@ def encoded(record: StartRecord | JobRecord) -> bytes:
     try:
         body = msgspec.json.encode(record)
     except UnicodeError:  # A path has bytes that are not UTF-8.
-        body = msgspec.json.encode(as_text(msgspec.to_builtins(record)))
+        body = msgspec.json.encode(escape_non_utf8(msgspec.to_builtins(record)))
     kind = b"job" if isinstance(record, JobRecord) else b"start"
-    version = _version_of(record)
+    version = _required_format_version(record)
     return b'%b%d,"checksum":%d,"%b":%b}\n' % (LINE_START, version, crc32(body), kind, body)
 
 
-def _version_of(record: StartRecord | JobRecord) -> int:
-    """Return the first version whose readers notice a change in the own files of these tasks."""
+def _required_format_version(record: StartRecord | JobRecord) -> int:
+    """Return the first version whose readers understand all that matters in the record."""
     if isinstance(record, JobRecord):
+        has_fraction = record.rungs and any(rung % 1 for rung in record.rungs.values)
+        if has_fraction or (record.pruned and record.pruned.step % 1):
+            return 4
         return 2 if OWN_FILES in (record.made_from.inputs or ()) else 1
     if any(group.row_files for group in record.groups):
         return 3
     return 2 if any(group.matrix_files for group in record.groups) else 1
 
 
-def decoded(content: bytes) -> StartRecord | JobRecord:
+def decode_record(content: bytes) -> StartRecord | JobRecord:
     """Parse and validate one line of an untrusted file of records.  Raises BadRecordLine."""
     try:
         try:
             line = _LINE.decode(content)
-        except msgspec.ValidationError:  # A newer format may have nothing but the version.
-            line = _Line(msgspec.json.decode(content, type=_Versioned).version, -1)
+        except msgspec.ValidationError:
+            # A newer release might have written this line with different fields.  Decode just the
+            # version, so that the check below can detect that case.
+            line = _RecordLine(msgspec.json.decode(content, type=_RecordVersion).version, -1)
         if line.version > VERSION:
             raise NewerLine
         if crc32(line.job or line.start) != line.checksum:
             raise BadRecordLine
         if line.job:
-            return _checked_job(_JOB.decode(line.job))
-        return _checked_start(msgspec.json.decode(line.start, type=StartRecord))
+            return _validated_job_record(_JOB.decode(line.job))
+        return _validated_start_record(msgspec.json.decode(line.start, type=StartRecord))
     except (ValueError, msgspec.DecodeError, RecursionError):
         raise BadRecordLine from None
 
 
-def _checked_job(job: JobRecord) -> JobRecord:
+def _validated_job_record(job: JobRecord) -> JobRecord:
+    """Validate a job record from an untrusted file, and restore its NaN and infinite metrics."""
     _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
     paths = job.outputs, job.checkpoint, job.patch, job.untracked or "", job.untracked_patch
-    if not all(map(is_inside, filter(None, paths))):
+    if not all(map(is_safe_relative_path, filter(None, paths))):
         raise BadRecordLine
     for copy in job.copies:
         _check_times(copy.at)
-        if not is_inside(copy.folder):
+        if not is_safe_relative_path(copy.folder):
             raise BadRecordLine
     if (job.start and not _ID.fullmatch(job.start)) or "\0" in job.node:
         raise BadRecordLine
@@ -286,16 +305,21 @@ def _checked_job(job: JobRecord) -> JobRecord:
     return job
 
 
-def _checked_start(start: StartRecord) -> StartRecord:
+def _validated_start_record(start: StartRecord) -> StartRecord:
+    """Return the run's record, or raise BadRecordLine if it has an unsafe path, id or time."""
     _check_times(start.began_at, start.stopping_at, start.ended_at)
     paths = [start.project, start.file]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
         if named := group.row_files:
-            paths += named.folder, *named.cells_in(group.tasks.values())
+            paths += named.folder, *named.paths_in_rows(group.tasks.values())
         if files := group.matrix_files:
             paths.append(files.folder)
-            if not (files.pattern and is_inside(files.pattern) and 0 <= files.shards <= SHARDS_MAX):
+            if not (
+                files.pattern
+                and is_safe_relative_path(files.pattern)
+                and 0 <= files.shards <= SHARDS_MAX
+            ):
                 raise BadRecordLine
         summary_path = PurePosixPath(group.summary)
         if summary_path.is_absolute() or ".." in summary_path.parts:
@@ -314,6 +338,6 @@ def _check_times(*times: datetime | None) -> None:
             raise BadRecordLine
 
 
-def is_inside(path: str) -> bool:
+def is_safe_relative_path(path: str) -> bool:
     """Return whether the path is empty, or is a plain relative path without "." or ".."."""
     return not path or ("\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")))

@@ -5,17 +5,17 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import asdict, replace
 
-from cluster_reconciler.actors.records.format import EntryRecord, GroupRecord
-from cluster_reconciler.actors.records.homes import relative
-from cluster_reconciler.executors.made_from import Sources, sources_of, without_paths
+from cluster_reconciler.actors.records.format import GroupRecord, ProviderRecord
+from cluster_reconciler.actors.records.homes import relative_if_inside
+from cluster_reconciler.executors.made_from import Sources, sources_of, without_input_and_env_paths
 from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
-from cluster_reconciler.messages.former_providers import entries_of
+from cluster_reconciler.messages.former_providers import entries_by_provider
 from cluster_reconciler.messages.records import command_digest
 
 
-def portable_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:
+def portable_command_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:
     """Return a digest of the command that stays the same when the project's folder moves."""
-    return command_digest(without_paths(spec.boot), spec.shape.image)
+    return command_digest(without_input_and_env_paths(spec.boot), spec.shape.image)
 
 
 def group_record(
@@ -27,12 +27,12 @@ def group_record(
     """
     lifecycle = group.boot.lifecycle or Lifecycle()
     sources = sources_of(group, None, left_out).relative_to(project)
-    # The other words of the command stay out of this record, since they may be secrets.
+    # Record only the command's arguments that are existing paths.  The others may be secrets.
     workdir = os.path.join(project, sources.workdir)
     scripts = (path for path in sources.scripts if os.path.isfile(os.path.join(workdir, path)))
     arguments = (path for path in sources.arguments if os.path.exists(os.path.join(workdir, path)))
     has_list = shape.has_had_list(group)
-    so_far = entries_of(group) | shape.former_entries(group.group_id) if has_list else {}
+    so_far = entries_by_provider(group) | shape.former_entries(group.group_id) if has_list else {}
     return GroupRecord(
         name=group.group_id,
         provider=group.provider,
@@ -42,12 +42,13 @@ def group_record(
         after=tuple(group.after),
         together=lifecycle.together,
         outputs=lifecycle.outputs,
-        outputs_to=relative(lifecycle.outputs_to, project) if lifecycle.outputs else "",
+        outputs_to=relative_if_inside(lifecycle.outputs_to, project) if lifecycle.outputs else "",
         summary=lifecycle.summary,
         scalars=lifecycle.scalars,
-        command=portable_digest(group),
+        prune=lifecycle.prune,
+        command=portable_command_digest(group),
         copy=sources.copy,
-        workdir=relative(group.shape.options.get("workdir", ""), project),
+        workdir=relative_if_inside(group.shape.options.get("workdir", ""), project),
         scripts=tuple(scripts),
         arguments=tuple(arguments),
         left_out=sources.left_out,
@@ -57,23 +58,30 @@ def group_record(
         inputs=sources.inputs,
         matrix_files=sources.matrix_files,
         row_files=sources.row_files,
-        entries=_entries(group, project) if has_list else {},
+        entries=_provider_records(group, project) if has_list else {},
         providers_so_far={name: entry.has_own_keys for name, entry in so_far.items()},
     )
 
 
-def _entries(group: RunNodeGroupSpec, project: str) -> dict[str, EntryRecord]:
-    entries: dict[str, EntryRecord] = {}
+def _provider_records(group: RunNodeGroupSpec, project: str) -> dict[str, ProviderRecord]:
+    """Return the group's command hash and environment settings on each of its providers."""
+    entries: dict[str, ProviderRecord] = {}
     for alone in group.on_each_provider():
         own = sources_of(alone, None).relative_to(project)
-        entries[alone.provider] = EntryRecord(portable_digest(alone), own.env_file, own.env_names)
+        entries[alone.provider] = ProviderRecord(
+            portable_command_digest(alone), own.env_file, own.env_names
+        )
     return entries
 
 
 def recorded_providers(
     shape: ClusterShape, recorded: Iterable[GroupRecord]
 ) -> dict[str, dict[str, bool]]:
-    """Return `providers_so_far` in the last record of each job that has or has had a list."""
+    """Return the providers that earlier runs recorded for each group with a provider list.
+
+    Groups that no longer have a list are included.  `recorded` is ordered oldest first, and a
+    group's last record counts.
+    """
     listing = {group.group_id for group in shape.groups if group.providers}
     last = {group.name: group for group in recorded}
     return {
@@ -84,9 +92,10 @@ def recorded_providers(
 
 
 def with_former_rows(shape: ClusterShape, recorded: Iterable[GroupRecord]) -> ClusterShape:
-    """Return the shape with the rows that its groups with `row_files` had in their last record.
+    """Return the shape with the recorded matrix rows of each group whose rows name input files.
 
-    A run leaves the files of a removed row out of its code, so a comparison must do the same.
+    A run excludes those files from its code snapshot, even after their row is removed.  A check for
+    stale results must exclude the same files.
     """
     rows = {group.name: group.rows for group in recorded}
     names = [group.group_id for group in shape.groups if group.boot.row_files]
@@ -95,7 +104,7 @@ def with_former_rows(shape: ClusterShape, recorded: Iterable[GroupRecord]) -> Cl
     return shape.with_rows({name: rows.get(name, ()) for name in names})
 
 
-def sources_in(group: GroupRecord, project: str) -> Sources:
+def recorded_sources(group: GroupRecord, project: str) -> Sources:
     """Return the locations of a recorded group's code and data, for checking whether they have
     changed.  `project` is the project's present folder.
     """
@@ -104,7 +113,8 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         copy=group.copy,
         left_out=group.left_out,
         left_out_paths=group.left_out_paths,
-        # A group that was taken in has no digest, and its code is as unknown as a `workdir`.
+        # A record without a `command` says nothing about the group's code.  Set this flag for it
+        # too, so that the code counts as unknown rather than as absent.
         has_workdir=bool(group.workdir) or not group.command,
         workdir=os.path.expanduser(group.workdir),
         scripts=group.scripts,
@@ -117,7 +127,7 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         outputs_to=group.outputs_to,
     )
     elsewhere = {
-        name: replace(first, **asdict(entry)).under(project)
+        name: replace(first, **asdict(entry)).with_absolute_paths(project)
         for name, entry in group.entries.items()
     }
-    return replace(first.under(project), elsewhere=elsewhere)
+    return replace(first.with_absolute_paths(project), elsewhere=elsewhere)

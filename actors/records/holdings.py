@@ -9,13 +9,13 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.records.contents import ContentChecker
+from cluster_reconciler.actors.records.contents import OutputFilesChecker
 from cluster_reconciler.messages.records import Condition, JobRecord
 
 _BEST_FIRST = "intact", "unchecked", "partial", "edited", "gone"
 
 
-class Holding(Struct, frozen=True, gc=False):
+class FolderMatch(Struct, frozen=True, gc=False):
     """Says that `folder` holds the outputs of `job`, or what is left of them."""
 
     folder: str
@@ -26,18 +26,18 @@ class Holding(Struct, frozen=True, gc=False):
 
     @property
     def is_mislabelled(self) -> bool:
-        """Return whether the folder's label names a job with other files."""
+        """Return whether the folder's metadata names one job, but its files come from another."""
         return self.labelled_as is not None and self.labelled_as is not self.job
 
 
-def holding_of(
+def match_folder_to_job(
     folder: str,
     presumed: JobRecord | None,
     jobs: Sequence[JobRecord],
-    checker: ContentChecker,
+    checker: OutputFilesChecker,
     *,
     is_labelled: bool,
-) -> Holding | None:
+) -> FolderMatch | None:
     """Return whose outputs the folder holds, or None if that is unknown.
 
     `jobs` has all records that were fetched under the folder's name, the likeliest last.
@@ -46,42 +46,48 @@ def holding_of(
     named = presumed if is_labelled else None
     own = None
     if presumed:
-        own = Holding(folder, presumed, checker.condition(folder, presumed), named)
+        own = FolderMatch(folder, presumed, checker.check_output_files(folder, presumed), named)
     if own and own.condition in {"intact", "unchecked"}:
         return own
-    # Files that both jobs produced are no sign that the folder was overwritten.
+    # Check whether the folder holds the outputs of a job other than `presumed`.
     shared = {(file.path, file.hash) for file in presumed.listed} if presumed else set()
-    edited = _present(folder, own.job) if own and own.condition == "edited" else set()
+    edited = _existing_paths(folder, own.job) if own and own.condition == "edited" else set()
     for job in sorted(jobs, key=lambda job: len(job.listed))[::-1]:
+        # Skip `job` if `presumed` wrote the same files too, since finding them would prove nothing.
         if all((file.path, file.hash) in shared for file in job.listed):
             continue
-        present = _present(folder, job)
-        # A part of a job's files counts only if it leaves no file to the presumed job.
+        present = _existing_paths(folder, job)
+        # Skip `job` if some of its files are missing from the folder.  The exception is
+        # `replaces_all`: every file that remains of `presumed` has a name that `job` also uses, so
+        # `job` might have overwritten them all.
         replaces_all = bool(edited) and edited <= present
         if len(present) < len(job.listed) and not replaces_all:
             continue
-        condition = checker.condition(folder, job)
+        condition = checker.check_output_files(folder, job)
         if condition == "unchecked" and not (own or is_labelled):
-            own = Holding(folder, job, condition)
+            own = FolderMatch(folder, job, condition)
         matches = condition == "intact" or (condition == "partial" and replaces_all)
-        # The digest of a large folder is only a sample, which different results can share.
+        # Reject the match if a job with a different result has the same hash (`files`).  That can
+        # happen because only a sample of a large result is hashed.
         if matches and not any(
             other.files == job.files and other.result_id != job.result_id for other in jobs
         ):
-            return Holding(folder, job, condition, named)
+            return FolderMatch(folder, job, condition, named)
     return own
 
 
-def _present(folder: str, job: JobRecord) -> set[str]:
+def _existing_paths(folder: str, job: JobRecord) -> set[str]:
     """Return the paths of the job's files that exist in the folder, with whatever content."""
     return {file.path for file in job.listed if os.path.exists(f"{folder}/{file.path}")}
 
 
-def best_for(job: JobRecord, holdings: Sequence[Holding]) -> Holding | None:
-    """Return the job's labelled folder, or else the best-preserved copy of its outputs."""
+def best_folder_match(job: JobRecord, holdings: Sequence[FolderMatch]) -> FolderMatch | None:
+    """Return the folder downloaded from this job, or else the most intact copy of its outputs."""
     own = [held for held in holdings if held.job.id == job.id]
     for held in own:
-        if held.labelled_as is held.job:  # A run passes this folder on to later steps.
+        # Prefer the folder whose metadata names this job, because that is the folder which later
+        # pipeline steps receive as their input.
+        if held.labelled_as is held.job:
             return held
     same = (held for held in holdings if job.files and held.job.files == job.files)
     alike = (held for held in same if held.job.result_id == job.result_id)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.messages import ClusterShape
 
 
-def state_home(project: str) -> str:
+def record_folder_in_state_dir(project: str) -> str:
     """Return the folder in the state directory that keeps a project's job records if its jobs have
     no outputs.  Raises ProviderError.
     """
@@ -23,36 +23,39 @@ def state_home(project: str) -> str:
 
 
 def results_folders(homes: Iterable[str]) -> list[str]:
-    """Return the `.results/` of each of these homes."""
+    """Return the `.results/` subfolder, which holds job records, of each of these folders."""
     return [f"{home}/{RESULTS}" for home in homes]
 
 
-def homes_of(shape: "ClusterShape", project: str) -> dict[str, str]:
+def record_folders_of_shape(shape: "ClusterShape", project: str) -> dict[str, str]:
     """Map each group of jobs to the folder that keeps its records.  Raises ProviderError."""
     outputs_to: dict[str, str] = {
         group.group_id: lifecycle.outputs_to if lifecycle.outputs else ""
         for group in shape.groups
         if (lifecycle := group.boot.lifecycle) and lifecycle.is_job
     }
-    return homes_for(outputs_to, project)
+    return record_folders_by_group(outputs_to, project)
 
 
-def recorded_names(shape: "ClusterShape", project: str) -> list[str]:
-    """Return the file names in each `.results/` that may hold earlier starts of this shape."""
+def record_file_names(shape: "ClusterShape", project: str) -> list[str]:
+    """List the file names in every `.results/` folder that may record earlier runs of the shape."""
     homes = {f"{project}/outputs", f"{project}/{PROJECT_COPY}"}
     with suppress(ProviderError):
-        homes |= {*homes_of(shape, project).values(), state_home(project)}
+        homes |= {
+            *record_folders_of_shape(shape, project).values(),
+            record_folder_in_state_dir(project),
+        }
     return [name for folder in results_folders(homes) for name in names_in(folder)]
 
 
-def homes_for(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:
+def record_folders_by_group(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:
     """Map each group to the folder that keeps its job records.  Raises ProviderError.
 
     That is normally the group's `outputs_to`.  A group without outputs uses the folder of another
     group, so that its records are copied with the project too.
     """
-    own = {group: absolute(path, project) for group, path in outputs_to.items() if path}
-    shared = own[min(own)] if own else state_home(project)
+    own = {group: absolute_path(path, project) for group, path in outputs_to.items() if path}
+    shared = own[min(own)] if own else record_folder_in_state_dir(project)
     return {group: own.get(group, shared) for group in outputs_to}
 
 
@@ -64,13 +67,13 @@ def logs_folder(home: str, start: str) -> str:
     return f"{home}/{RESULTS}/logs/{start}"
 
 
-def relative(path: str, folder: str) -> str:
+def relative_if_inside(path: str, folder: str) -> str:
     """Return the path relative to the folder if it is inside, and otherwise unchanged."""
     if not folder:
         return path
     return "." if path == folder else path.removeprefix(f"{folder}/")
 
 
-def absolute(path: str, folder: str) -> str:
+def absolute_path(path: str, folder: str) -> str:
     """Return the absolute form of a path relative to `folder`.  An empty path stays empty."""
     return path and os.path.normpath(os.path.join(folder, path))

@@ -1,7 +1,7 @@
 """Says where the live files are: the copies of the `summary` files of running jobs.
 
     OUTPUTS_TO/.live/NODE.TAG/       the files, under the paths that they have on the node
-    OUTPUTS_TO/.live/NODE.TAG.json   the `Label` of that folder
+    OUTPUTS_TO/.live/NODE.TAG.json   the `LiveCopyLabel` of that folder
 
 Each attempt has its own random tag, because runs may share `outputs_to`, and because TensorBoard
 would join the curves of two jobs that used the same path.
@@ -18,10 +18,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster_reconciler.actors.records.homes import state_home
+from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
 from cluster_reconciler.executors.origins import LIVE, Listing, names_in
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.lifecycle import output_folder_name
 
 LABEL = ".json"
 """The suffix of a folder's label."""
@@ -30,8 +30,8 @@ PART = ".part"
 _Time = Annotated[datetime, Meta(tz=True)]
 
 
-class Label(Struct, frozen=True):
-    """Says which attempt a folder of live files belongs to, and how old its data is."""
+class LiveCopyLabel(Struct, frozen=True):
+    """Metadata for the local copy of a running job's summary files: its attempt and its age."""
 
     run_id: int
     attempt: int
@@ -45,11 +45,12 @@ class Label(Struct, frozen=True):
     controller: str = ""
     """The id of the controller from which this folder was copied, if any."""
 
-    def is_of(self, attempt: int | None, started_at: datetime | None) -> bool:
-        """Return whether the folder belongs to the attempt that began at `started_at`."""
+    def matches_attempt(self, attempt: int | None, started_at: datetime | None) -> bool:
+        """Return whether the copied files come from this `attempt`, which began at `started_at`."""
         if self.attempt != attempt or started_at is None:
             return False
-        return started_at <= self.made_at <= datetime.now(UTC)  # A copied label may have any date.
+        # Also reject a `made_at` in the future, which can come from another computer's clock.
+        return started_at <= self.made_at <= datetime.now(UTC)
 
 
 class LiveFiles(Struct, frozen=True):
@@ -63,7 +64,7 @@ class LiveFiles(Struct, frozen=True):
     """Why the copy is not up to date, as a note for the user."""
 
 
-def live_files(
+def find_live_summary_files(
     outputs_to: str,
     run_id: int | None,
     node: str,
@@ -71,56 +72,73 @@ def live_files(
     started_at: datetime | None,
     listed: Listing = names_in,
 ) -> LiveFiles | None:
-    """Find the live files of the attempt that began at `started_at`.  This needs no reconciler."""
-    for folder, label in labelled_folders(outputs_to, run_id, node, listed):
-        if label.is_of(attempt, started_at):
+    """Find the local copy of the summary files of the attempt that began at `started_at`.
+
+    This needs no reconciler.
+    """
+    for folder, label in live_summary_copies(outputs_to, run_id, node, listed):
+        if label.matches_attempt(attempt, started_at):
             return LiveFiles(folder, label.written_at, label.fault)
     return None
 
 
-def labelled_folders(
+def live_summary_copies(
     outputs_to: str, run_id: int | None, node: str, listed: Listing = names_in
-) -> Iterator[tuple[str, Label]]:
-    """Yield the folders of all attempts of a job, including those of earlier runs of its file."""
-    own = folder_name(node)
-    for root in live_roots(outputs_to):
+) -> Iterator[tuple[str, LiveCopyLabel]]:
+    """Yield (folder, metadata) for each local copy of a running job's summary files.
+
+    The folders of earlier runs of the same shape file are included.
+    """
+    own = output_folder_name(node)
+    for root in live_summary_roots(outputs_to):
         for name in listed(root):
             if name.endswith(LABEL) and name.rsplit(".", 2)[0] == own:
                 folder = f"{root}/{name.removesuffix(LABEL)}"
-                label = read_label(folder)
+                label = read_live_copy_label(folder)
                 if label and label.run_id == run_id:
                     yield folder, label
 
 
-def live_roots(outputs_to: str) -> Iterator[str]:
-    """Yield the usual folder for live files, and then its substitute in the state directory.
+def live_summary_roots(outputs_to: str) -> Iterator[str]:
+    """Yield the two folders that may hold copies of running jobs' summary files.
 
-    The substitute is for an `outputs_to` inside a `workdir`, where new files may disturb a job.
+    The first is in `outputs_to`.  The second, in the state directory, is used if `outputs_to` lies
+    inside a `workdir`, where new files may disturb a job.
     """
     yield f"{outputs_to}/{LIVE}"
     with suppress(ProviderError):
-        yield f"{state_home(outputs_to)}/{LIVE}"
+        yield f"{record_folder_in_state_dir(outputs_to)}/{LIVE}"
 
 
-def read_label(folder: str) -> Label | None:
-    """Return the folder's label, or None if that is missing, damaged or unsafe."""
-    # Outputs get shared, and the files in a labelled folder may be deleted.
+def read_live_copy_label(folder: str) -> LiveCopyLabel | None:
+    """Read the metadata of a running job's copied summary files, from the file beside `folder`.
+
+    It says which run and attempt they come from.  Return None if it is unreadable or unsafe.
+    """
+    # Refuse symbolic links and names such as "..".  Callers delete files in the folder, so a link
+    # planted by another user could make them delete files elsewhere.
     if os.path.islink(folder) or not os.path.basename(folder).strip("."):
         return None
     with suppress(OSError, ValueError):
-        return msgspec.json.decode(Path(folder + LABEL).read_bytes(), type=Label)
+        return msgspec.json.decode(Path(folder + LABEL).read_bytes(), type=LiveCopyLabel)
     return None
 
 
-def write_label(folder: str, label: Label) -> None:
-    """Replace the folder's label in one step.  Raises OSError."""
+def write_live_copy_label(folder: str, label: LiveCopyLabel) -> None:
+    """Save beside `folder` which run and attempt its copied summary files come from.
+
+    The write is atomic.  Raises OSError.
+    """
     os.makedirs(os.path.dirname(folder), exist_ok=True)
     Path(f"{folder}{LABEL}.new").write_bytes(msgspec.json.encode(label))
     os.replace(f"{folder}{LABEL}.new", folder + LABEL)
 
 
-def remove_live(folder: str) -> None:
-    """Remove a folder of live files with its label, and `.live/` if that is then empty."""
+def remove_live_summary_copy(folder: str) -> None:
+    """Delete the local copy of a running job's summary files, and its metadata file.
+
+    The parent folder is deleted too if that leaves it empty.
+    """
     for suffix in LABEL, f"{LABEL}.new", PART:
         with suppress(OSError):
             os.unlink(folder + suffix)

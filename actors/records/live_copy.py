@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from tempfile import SpooledTemporaryFile
 from typing import IO
 
-from cluster_reconciler.actors.records.format import is_inside
-from cluster_reconciler.actors.records.live import PART, Label, write_label
+from cluster_reconciler.actors.records.format import is_safe_relative_path
+from cluster_reconciler.actors.records.live import PART, LiveCopyLabel, write_live_copy_label
 from cluster_reconciler.executors.live import LiveSource, SourceFile, SourceListing, Span
 from cluster_reconciler.executors.node.live import FILES_MAX
 
@@ -46,8 +46,8 @@ def files_below(folder: str) -> Iterator[str]:
         yield from (path[len(folder) + 1 :] for path in paths if not os.path.islink(path))
 
 
-class LiveCopy:
-    """Writes one folder of live files.  Only one thread at a time may use it.
+class SummaryFilesMirror:
+    """Keeps a local copy of a running job's summary files up to date.  It is not thread-safe.
 
     `writing` is held while the folder changes, and never while the source is asked.  A thread that
     sets `cancelled` and then takes that lock knows that no write follows.  `pace` is called with
@@ -70,13 +70,13 @@ class LiveCopy:
         self._copied: dict[str, SourceFile] = {}
         self._settled: set[SourceFile] = set()
 
-    def label(self, label: Label) -> None:
-        """Write the folder's label.  Raises OSError or Interrupted."""
-        with self._unless_cancelled():
-            write_label(self.folder, label)
+    def save_label(self, label: LiveCopyLabel) -> None:
+        """Save which run and attempt the copied files come from.  Raises OSError or Interrupted."""
+        with self._lock_unless_cancelled():
+            write_live_copy_label(self.folder, label)
 
     def update(self, source: LiveSource, listing: SourceListing) -> bool:
-        """Make the labelled folder equal to the listed files, and return whether any was read.
+        """Update the local copy to match `listing`, and return whether any file was downloaded.
 
         Raises OSError, Interrupted and the source's errors.
         """
@@ -84,39 +84,46 @@ class LiveCopy:
         files = {file.path: file for file in listing.files}
         if len(listing.files) > FILES_MAX or sum(file.size for file in files.values()) > BYTES_MAX:
             limits = f"{FILES_MAX} files or {BYTES_MAX // 10**6} MB"
-            raise OSError(f"it has more than {limits}; narrow `summary`")
-        if not all(path and is_inside(path) for path in files):
-            raise OSError("its machine names a file outside the working folder")
+            raise OSError(
+                f"the job's summary has more than {limits}; narrow `summary` to fewer files"
+            )
+        if not all(path and is_safe_relative_path(path) for path in files):
+            raise OSError(
+                "refusing to download the job's metrics: the node listed a summary file outside "
+                "the working folder"
+            )
         if any(path.count("/") > DEPTH_MAX for path in files):
-            raise OSError(f"a file is more than {DEPTH_MAX} folders deep; narrow `summary`")
+            raise OSError(f"a summary file is more than {DEPTH_MAX} folders deep; narrow `summary`")
         present = set(files_below(self.folder))
-        for path in present - files.keys():  # First, so that failed updates cannot pile files up.
-            with self._unless_cancelled():
+        # Delete obsolete files first, so that failed updates cannot pile files up.
+        for path in present - files.keys():
+            with self._lock_unless_cancelled():
                 os.unlink(f"{self.folder}/{path}")
         changed = [
             file for path, file in files.items() if path not in present or file not in self._settled
         ]
         for file in changed:
-            self._bring(source, file)
+            self._download_file(source, file)
             self._copied[file.path] = file
         self._copied = files
         self._settled = {file for file in files.values() if listing.now - file.mtime > SETTLED_S}
         return bool(changed)
 
-    def _bring(self, source: LiveSource, file: SourceFile) -> None:
+    def _download_file(self, source: LiveSource, file: SourceFile) -> None:
+        """Update the local copy of one summary file, downloading only its new end if possible."""
         path = f"{self.folder}/{file.path}"
         root = os.path.dirname(self.folder)
         if shutil.disk_usage(root).free < FREE_BYTES_MIN + 2 * file.size:
-            raise OSError(f"the disk of {root} is nearly full; make room there (`gc --disk`)")
+            raise OSError(f"the disk of {root} is nearly full; free some space (`gc --disk`)")
         with SpooledTemporaryFile(_BLOCK_BYTES, dir=root) as new:
-            start, first_piece = self._continuation(source, file)
+            start, first_piece = self._find_resume_offset(source, file)
             new.write(first_piece)
             for offset in range(start + len(first_piece), file.size, source.piece_bytes):
                 size = min(source.piece_bytes, file.size - offset)
-                new.write(self._read(source, file, [(offset, size)]))
+                new.write(self._read_byte_ranges(source, file, [(offset, size)]))
             new.seek(0)
-            with self._unless_cancelled():
-                if start or _skip_known(path, new):
+            with self._lock_unless_cancelled():
+                if start or _skip_known_prefix(path, new):
                     with open(path, "r+b") as copy:
                         copy.seek(start + new.tell())
                         shutil.copyfileobj(new, copy)
@@ -128,7 +135,7 @@ class LiveCopy:
                     os.replace(self.folder + PART, path)
                 os.utime(path, (file.mtime, file.mtime))
 
-    def _continuation(self, source: LiveSource, file: SourceFile) -> tuple[int, bytes]:
+    def _find_resume_offset(self, source: LiveSource, file: SourceFile) -> tuple[int, bytes]:
         """Return the offset up to which the copy is still right, and the first bytes after it."""
         try:
             with open(f"{self.folder}/{file.path}", "rb", buffering=0) as copy:
@@ -143,13 +150,19 @@ class LiveCopy:
         may_continue = file.inode == before.inode and (file.size > known or is_untouched)
         if known > SMALL_BYTES and may_continue:
             size = min(source.piece_bytes, file.size - known)
-            theirs = self._read(source, file, [*ends, (known, size)])
+            theirs = self._read_byte_ranges(source, file, [*ends, (known, size)])
             if theirs.startswith(ours):
                 return known, theirs[len(ours) :]
         self.reread_bytes += min(known, file.size)
         return 0, b""
 
-    def _read(self, source: LiveSource, file: SourceFile, spans: Sequence[Span]) -> bytes:
+    def _read_byte_ranges(
+        self, source: LiveSource, file: SourceFile, spans: Sequence[Span]
+    ) -> bytes:
+        """Read the (offset, size) `spans` of a remote file, and return them joined.
+
+        Raises Interrupted if the copying was cancelled, or if the file has shrunk.
+        """
         expected = sum(size for _, size in spans)
         self._pace(expected)
         data = b"" if self._cancelled.is_set() else source.read(file.path, spans)
@@ -158,14 +171,15 @@ class LiveCopy:
         return data
 
     @contextmanager
-    def _unless_cancelled(self) -> Iterator[None]:
+    def _lock_unless_cancelled(self) -> Iterator[None]:
+        """Hold the lock for changing the copy.  Raises Interrupted if the copying was cancelled."""
         with self._writing:
             if self._cancelled.is_set():
                 raise Interrupted
             yield
 
 
-def _skip_known(path: str, new: IO[bytes]) -> bool:
+def _skip_known_prefix(path: str, new: IO[bytes]) -> bool:
     """Return whether `new` begins with the content of the file, and if so read past that."""
     with suppress(FileNotFoundError), open(path, "rb") as copy:
         blocks = iter(lambda: copy.read(_BLOCK_BYTES), b"")

@@ -8,7 +8,7 @@ from cluster_reconciler.messages.lives import Software
 _CONDA = "conda:"
 
 
-def pinned_lines(software: Software) -> Iterator[str]:
+def pinned_requirement_lines(software: Software) -> Iterator[str]:
     """Yield the lines of a `requirements.txt`, or of an `environment.yml` if conda was used."""
     of_pip = []
     of_conda = []
@@ -18,7 +18,9 @@ def pinned_lines(software: Software) -> Iterator[str]:
         if name.startswith(_CONDA):
             channel, separator, build = version.rpartition("::")
             of_conda.append(f"{channel}{separator}{name.removeprefix(_CONDA)}={build}")
-        elif " " in version:  # It came from no index, where its name may be a stranger's.
+        elif " " in version:
+            # A space in `version` marks a package that did not come from an index such as PyPI.
+            # Comment it out, because installing it by name could fetch someone else's package.
             yield f"# {name} {version}"
         else:
             of_pip.append(f"{name} @ {version}" if "://" in version else f"{name}=={version}")

@@ -14,8 +14,8 @@ from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.records import JobRecord
 
 
-class _CommonFields:
-    """Shares some fields between consecutive structs, for as long as all of those are equal."""
+class _FieldInterner:
+    """Saves memory by letting consecutive structs share the objects of their equal fields."""
 
     def __init__(self, *names: str) -> None:
         self._names = names
@@ -23,8 +23,11 @@ class _CommonFields:
         self._values: tuple[object, ...] = ()
         self._fields: dict[str, object] = {}
 
-    def of(self, struct: Struct) -> dict[str, object]:
-        """Return the struct's fields by name, as the previous struct's objects if possible."""
+    def shared_fields(self, struct: Struct) -> dict[str, object]:
+        """Return the struct's selected fields as a dict.
+
+        If they equal those of the previous struct, return the previous objects, to save memory.
+        """
         values = self._values_of(struct)
         if values != self._values:
             self._values = values
@@ -32,49 +35,55 @@ class _CommonFields:
         return self._fields
 
 
-class Sharing:
-    """Replaces the parts of each record with the equal ones of earlier records."""
+class RecordInterner:
+    """Saves memory by making records share their equal values, as `sys.intern` does for strings."""
 
     def __init__(self) -> None:
         self._rows: dict[str, Row] = {}
         self._empty: dict[str, object] = {}
-        self._of_job = _CommonFields(
+        self._of_job = _FieldInterner(
             "run", "start", "group", "provider", "command", "env", "inputs", "count", "not_finite"
         )
-        self._of_origin = _CommonFields("code", "command", "settings", "provider", "after")
+        self._of_origin = _FieldInterner("code", "command", "settings", "provider", "after")
 
-    def compact(self, record: StartRecord | JobRecord) -> StartRecord | JobRecord:
+    def intern_record(self, record: StartRecord | JobRecord) -> StartRecord | JobRecord:
         """Return an equal record that needs less memory."""
         if isinstance(record, StartRecord):
-            return replace(record, groups=tuple(map(self._group, record.groups)))
+            return replace(record, groups=tuple(map(self._intern_group_record, record.groups)))
         if record.outcome == "succeeded" and record.node in self._rows:
-            return self._task(record)
+            return self._intern_job_record(record)
         return record
 
-    def _task(self, job: JobRecord) -> JobRecord:
+    def _intern_job_record(self, job: JobRecord) -> JobRecord:
+        """Return an equal job record that saves memory by sharing values with other records."""
         return replace(
             job,
             node=intern(job.node),
             outputs=intern(job.outputs),
             software=intern(job.software),
             result_id=job.files if job.result_id == job.files else job.result_id,
-            values=self._row(job.node, job.values),
+            values=self._intern_row(job.node, job.values),
             numbers=job.numbers or self._empty,
             extremes=job.extremes or self._empty,
-            made_from=replace(job.made_from, **self._of_origin.of(job.made_from)),
-            **self._of_job.of(job),
+            made_from=replace(job.made_from, **self._of_origin.shared_fields(job.made_from)),
+            **self._of_job.shared_fields(job),
         )
 
-    def _group(self, group: GroupRecord) -> GroupRecord:
+    def _intern_group_record(self, group: GroupRecord) -> GroupRecord:
+        """Return an equal group record that saves memory by sharing equal names, rows and paths."""
         if not group.row_files:
             return group
-        tasks = {intern(node): self._row(node, row) for node, row in group.tasks.items()}
-        rows = (self._row(f"{group.name}-{number}", row) for number, row in enumerate(group.rows))
-        same_cell = {cell: cell for cell in group.row_files.cells_in(tasks.values())}
+        tasks = {intern(node): self._intern_row(node, row) for node, row in group.tasks.items()}
+        rows = (
+            self._intern_row(f"{group.name}-{number}", row) for number, row in enumerate(group.rows)
+        )
+        same_cell = {cell: cell for cell in group.row_files.paths_in_rows(tasks.values())}
         left_out = tuple(same_cell.get(path, path) for path in group.left_out)
         return replace(group, tasks=tasks, rows=tuple(rows), left_out=left_out)
 
-    def _row(self, node: str, row: Row) -> Row:
+    def _intern_row(self, node: str, row: Row) -> Row:
+        """Return the node's cached matrix row if it equals `row`, to save memory, or else `row`."""
         known = self._rows.setdefault(node, row)
-        is_same = known == row and [*known] == [*row]  # Tables show the names in this order.
+        # Compare the order of the keys too, because tables show their columns in that order.
+        is_same = known == row and [*known] == [*row]
         return known if is_same else row

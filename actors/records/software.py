@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.executors.origins import SOFTWARE
-from cluster_reconciler.executors.synced import write_whole
+from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.messages.lives import Software
 
 BYTES_MAX = 2**20
 
 
-def read_software(homes: Iterable[str], digest: str) -> Software | None:
-    """Return the software with this digest, or None if no home has an intact list of it."""
+def read_package_versions(homes: Iterable[str], digest: str) -> Software | None:
+    """Read the package versions with this hash from any of the folders, or return None."""
     if not digest.isalnum():
         return None
     for home in homes:
@@ -27,9 +27,9 @@ def read_software(homes: Iterable[str], digest: str) -> Software | None:
     return None
 
 
-def keep_software(home: str, software: Software) -> None:
-    """Write the list to this home, unless it is there and intact.  Raises OSError."""
+def save_package_versions(home: str, software: Software) -> None:
+    """Save a job's package versions in `home`, unless they are there intact.  Raises OSError."""
     digest = software.digest
-    if read_software([home], digest) is None:
+    if read_package_versions([home], digest) is None:
         content = msgspec.json.encode(software, order="deterministic")
-        write_whole(Path(home, SOFTWARE, f"{digest}.json"), content + b"\n")
+        write_atomically(Path(home, SOFTWARE, f"{digest}.json"), content + b"\n")

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.homes import homes_for
-from cluster_reconciler.actors.records.reader import RecordedStart, read
+from cluster_reconciler.actors.records.homes import record_folders_by_group
+from cluster_reconciler.actors.records.reader import RecordedStart, read_records
 from cluster_reconciler.executors.provider import ProviderError
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.store.file import Stored
 
 
-def spent_in(starts: Sequence[RecordedStart]) -> float:
+def recorded_spend(starts: Sequence[RecordedStart]) -> float:
     """Return the US dollars that a run has spent so far.
 
     `starts` has the records of each `up` command, oldest first.  The total of an `up` that
@@ -33,8 +33,8 @@ def spent_in(starts: Sequence[RecordedStart]) -> float:
     return total
 
 
-def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
-    """Return each provider's part of `spent_in`, as far as the starts have saved it."""
+def recorded_spend_by_provider(starts: Sequence[RecordedStart]) -> dict[str, float]:
+    """Return the US dollars that a run has spent on each provider, according to its records."""
     for start in reversed(starts):
         record = start.record
         if record.spent_by_provider or record.ended_at or not record.is_continuation:
@@ -42,8 +42,8 @@ def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
     return {}
 
 
-def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
-    """Return the `budget.total` that has stopped the last start or its rentals, or else 0."""
+def exhausted_budget_total(starts: Sequence[RecordedStart]) -> float:
+    """Return the `budget.total` of the latest `up` if that budget ran out, or else 0."""
     last = starts[-1].record
     if last.is_spent or last.rentals_ended:
         return last.budget_total or 0.0
@@ -51,16 +51,17 @@ def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
 
 
 def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
-    """Return what is left of a damaged state file, with at least the spend that the records show.
+    """Return the data recovered from a damaged state file, with at least the recorded spend.
 
-    `start` is the run's `noted_start`.
+    `start` describes the run's current `up`, as `read_start_record` returns it.
     """
-    starts = _starts_up_to(start)
-    # Records have the cost of a task that ran on a machine whose bill the state still has open.
+    starts = _read_run_history(start)
+    # Subtract the cost of machines that are still being billed, or it would count twice: in their
+    # bills, and in the records of their tasks.
     still_open = sum(attempt.bill.before for attempt in stored.attempts if attempt.bill)
-    spent = round(spent_in(starts) - still_open, 6)
+    spent = round(recorded_spend(starts) - still_open, 6)
     if spent > stored.spent:
-        stored = replace(stored, spent=spent, spent_by_provider=spent_by_provider_in(starts))
+        stored = replace(stored, spent=spent, spent_by_provider=recorded_spend_by_provider(starts))
     total = start.budget_total or 0.0
     if start.is_spent:
         stored = replace(stored, used_up=total)
@@ -69,14 +70,17 @@ def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
     return stored
 
 
-def _starts_up_to(start: StartRecord) -> list[RecordedStart]:
-    """Read the starts of a run, oldest first.  `start` is the last, even if its file is gone."""
+def _read_run_history(start: StartRecord) -> list[RecordedStart]:
+    """Read the records of each `up` command of a run, oldest first.
+
+    The list ends with `start`, even if its record file has been deleted.
+    """
     homes: list[str] = []
     with suppress(ProviderError):
-        homes += homes_for(start.outputs_to, start.project).values()
+        homes += record_folders_by_group(start.outputs_to, start.project).values()
     earlier = []
     jobs = {}
-    for past in read(homes).starts:
+    for past in read_records(homes).starts:
         if past.record.id == start.id:
             jobs = past.jobs
             break

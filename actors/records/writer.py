@@ -6,16 +6,21 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.format import SUFFIX, StartRecord, encoded, shortened
-from cluster_reconciler.actors.records.reader import read_file
+from cluster_reconciler.actors.records.format import (
+    SUFFIX,
+    StartRecord,
+    delta_encode_start,
+    encode_record,
+)
+from cluster_reconciler.actors.records.reader import read_records_file
 from cluster_reconciler.executors.origins import RESULTS
-from cluster_reconciler.executors.synced import sync_files, sync_folder, write_synced
+from cluster_reconciler.executors.support.synced import sync_files, sync_folder, write_synced
 from cluster_reconciler.messages.records import JobRecord
 
 START = ".start"
 """The suffix of the file beside a run's store that has its start's line."""
 KEPT = ".kept"
-"""The suffix of the file beside a run's store that `hand_over` writes."""
+"""The suffix of the file beside a run's store that `save_kept_records` writes."""
 
 
 class RecordFile:
@@ -37,7 +42,8 @@ class RecordFile:
         """
         if isinstance(record, StartRecord):
             record = replace(record, project=os.path.relpath(record.project, self.home))
-        # The order of the lines says which record of a task is the latest.
+        # Move the record to the end.  If a task has several records in the file, readers use the
+        # last one.
         self._lines.pop(record.id, None)
         self._lines[record.id] = record
         if not is_written:
@@ -62,12 +68,14 @@ class RecordFile:
             self._is_new |= not size
             lines = self._lines if size < max(self._size, 1) else self._unwritten
             start = next((line for line in lines.values() if isinstance(line, StartRecord)), None)
-            # The last line is whole, so that an ended start does not depend on any other line.
+            # To save space, write only the changes to the `StartRecord`.  Its final version
+            # (`ended_at`) is written in full, so that it can be read without the earlier lines.
             if start and self._written_start and size == self._size and not start.ended_at:
-                lines = lines | {start.id: shortened(start, self._written_start)}
-            data = b"".join(map(encoded, lines.values()))
+                lines = lines | {start.id: delta_encode_start(start, self._written_start)}
+            data = b"".join(map(encode_record, lines.values()))
             if size not in {0, self._size} and os.pread(descriptor, 1, size - 1) != b"\n":
-                data = b"\n" + data  # A crash has torn the last line.
+                # Start a new line, because a crash has truncated the last one.
+                data = b"\n" + data
             _append_whole(descriptor, size, data)
         finally:
             os.close(descriptor)
@@ -85,7 +93,8 @@ class RecordFile:
                 for folder in Path(self.path).parents[:2] if self._is_new else ():
                     sync_folder(folder, is_optional=True)
             except OSError:
-                self._unwritten = dict(self._lines)  # The system may have dropped any of them.
+                # Queue all records again, because a failed sync may have lost any of them.
+                self._unwritten = dict(self._lines)
                 self._written_start = None
                 raise
             self._is_new = self._is_unsynced = False
@@ -101,35 +110,36 @@ def _append_whole(descriptor: int, size: int, data: bytes) -> None:
         raise
 
 
-def hand_over(store: Path, records: Iterable[JobRecord]) -> None:
+def save_kept_records(store: Path, records: Iterable[JobRecord]) -> None:
     """Save the job records that `--resume` keeps beside the new run's state file `store`, where its
     reconciler picks them up.  Raises OSError.
     """
-    _replace(f"{store}{KEPT}", records)
+    _write_atomically(f"{store}{KEPT}", records)
 
 
-def note_start(store: Path, start: StartRecord) -> None:
+def save_start_record(store: Path, start: StartRecord) -> None:
     """Save the run's description beside its state file `store`.  Raises OSError.
 
     After a crash, this tells the next reconciler which file of records to append to.
     """
-    _replace(f"{store}{START}", [start])
+    _write_atomically(f"{store}{START}", [start])
 
 
-def noted_start(store: Path) -> StartRecord | None:
+def read_start_record(store: Path) -> StartRecord | None:
     """Return the run's description that was saved beside its state file `store`, or None."""
-    return read_file(f"{store}{START}").start
+    return read_records_file(f"{store}{START}").start
 
 
-def start_id(store: Path) -> str:
+def read_start_record_id(store: Path) -> str:
     """Return the id of the `StartRecord` saved beside the state file `store`, or "" if there is
     none.
     """
-    start = noted_start(store)
+    start = read_start_record(store)
     return start.id if start else ""
 
 
-def _replace(path: str, records: Iterable[StartRecord | JobRecord]) -> None:
-    write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, b"".join(map(encoded, records)))
+def _write_atomically(path: str, records: Iterable[StartRecord | JobRecord]) -> None:
+    """Replace the file at `path` in one step with these run and job records, synced to disk."""
+    write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, b"".join(map(encode_record, records)))
     os.replace(f"{path}.new", path)
     sync_folder(os.path.dirname(path), is_optional=True)

@@ -9,8 +9,8 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.reports.life_events import lost_outputs
-from cluster_reconciler.actors.reports.reasons import cause_of
+from cluster_reconciler.actors.reports.life_events import lost_outputs_text
+from cluster_reconciler.actors.reports.reasons import short_failure_cause
 from cluster_reconciler.decider import ExpandedShape, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.results import Result, result_of, results_of
 from cluster_reconciler.decider.state import lifecycle_of
@@ -25,20 +25,21 @@ _OUTCOMES: dict[JobResult, Outcome] = {
 }
 
 
-def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
-    """Return the account of a node's command, which has this result or has none yet."""
+def summarize_job_outcome(node: ManagedNode, result: Result | None) -> JobAccount:
+    """Summarize the node's command: its outcome, exit code, times and files."""
     life = node.life or Life()
     outcome = _OUTCOMES[result.outcome] if result else "started"
     if outcome == "cancelled" and life.result is JobResult.SUCCEEDED:
-        life = Life()  # It was to run again, so its old outputs are out of date.
+        # The job was cancelled while it waited to run again, so its old outputs are out of date.
+        life = Life()
     missing = life.fetch.missing if type(life.fetch) is Fetched else ()
     unwritten: tuple[str, ...] = ()
-    # In a gang, it is normal that only one member writes.
+    # Do not report unwritten outputs for a gang, in which often only one member writes.
     if outcome == "succeeded" and type(life.fetch) is Fetched and not lifecycle_of(node).together:
         unwritten = life.fetch.unwritten or ()
     return JobAccount(
         outcome=outcome,
-        cause=_cause_text(result),
+        cause=_result_cause_text(result),
         attempt=node.attempt,
         provider=node.record.desired.provider,
         exit_code=life.exit_code,
@@ -55,10 +56,10 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
     )
 
 
-def accounts_of(
+def job_accounts_at_shutdown(
     nodes: Collection[ManagedNode], desired: ExpandedShape, until: datetime
 ) -> dict[LogicalNodeId, JobAccount]:
-    """Return the account of each node, as it stands if the run ends now.
+    """Return each job's outcome, times and files, as they stand if the run ends now.
 
     `nodes` must have all members of each gang.  Failures after `until` are blamed on the shutdown.
     """
@@ -68,35 +69,38 @@ def accounts_of(
         name = node.record.logical_node_id
         result = results.get(name)
         if not (name in desired.nodes or name in desired.stopped):
-            result = result or _result_of_removed(node)
-        accounts[name] = account_of(node if result else without_success(node), result)
+            result = result or _removed_job_result(node)
+        accounts[name] = summarize_job_outcome(
+            node if result else without_earlier_success(node), result
+        )
     return accounts
 
 
-def without_success(node: ManagedNode) -> ManagedNode:
-    """Return a job that must run again, without the files of its earlier success, if it had one."""
-    return replace(node, life=Life()) if _has_finished_well(node) else node
+def without_earlier_success(node: ManagedNode) -> ManagedNode:
+    """Return the node with any earlier success and its outputs cleared, as if it had not run."""
+    return replace(node, life=Life()) if _has_final_success(node) else node
 
 
-def _result_of_removed(node: ManagedNode) -> Result | None:
-    """Return the result of a job that has left the shape.  Removing a row undoes nothing."""
+def _removed_job_result(node: ManagedNode) -> Result | None:
+    """Return the result of a job that was removed from the shape, or None if it had not ended."""
     life = node.life
-    if life and lifecycle_of(node).is_job and (life.result or _has_finished_well(node)):
+    if life and lifecycle_of(node).is_job and (life.result or _has_final_success(node)):
         return result_of(life)
     return None
 
 
-def _has_finished_well(node: ManagedNode) -> bool:
-    """Return whether the command has exited with 0, and no member of its gang is still awaited."""
+def _has_final_success(node: ManagedNode) -> bool:
+    """Return whether the command has succeeded and, in a gang, the joint result is decided too."""
     life = node.life or Life()
     return life.has_succeeded and (life.result is not None or not lifecycle_of(node).together)
 
 
-def _cause_text(result: Result | None) -> str:
+def _result_cause_text(result: Result | None) -> str:
+    """Describe why a job failed or was pruned, or return "" if the result has no cause."""
     if result and result.pruned:
         return result.pruned.text
     if result is None or result.cause is None:
         return ""
     if isinstance(result.cause, NotFetched):
-        return lost_outputs(result.cause.reason)
-    return cause_of(result.cause)
+        return lost_outputs_text(result.cause.reason)
+    return short_failure_cause(result.cause)

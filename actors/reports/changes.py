@@ -5,8 +5,8 @@ from datetime import datetime
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.reports.reasons import cause_of
-from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.actors.reports.reasons import short_failure_cause
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider import (
     BeginDelete,
     ClusterState,
@@ -15,25 +15,29 @@ from cluster_reconciler.decider import (
     IncrementalReconciler,
     ReconcilePlan,
 )
-from cluster_reconciler.decider.addresses import awaited
+from cluster_reconciler.decider.addresses import nodes_awaited_for_address
 from cluster_reconciler.decider.changes import (
     has_crashed_early,
-    healthy_at,
-    is_outdated,
-    is_spared,
-    trial_end,
-    unavailable,
+    may_await_update,
+    min_healthy_time_end,
+    must_node_restart,
+    ready_long_enough_at,
+    unavailable_nodes_by_group,
 )
 from cluster_reconciler.decider.steps import holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.provider_lists import (
+    count_nodes_over_limits,
+    nodes_over_limits_warning,
+)
 
-TRIES = 3
+STALL_FAILURES = 3
 """The number of consecutive failed provider calls for a node after which its group's rolling update
 is reported as stalled.
 """
 
 
-class Stall(Struct, frozen=True, gc=False):
+class StuckRollout(Struct, frozen=True, gc=False):
     """A rolling update or restart of a group that cannot continue until `node` runs."""
 
     group: NodeGroupId
@@ -41,8 +45,12 @@ class Stall(Struct, frozen=True, gc=False):
     cause: str
     is_stopped: bool = False
     """Whether the blocking node was stopped by the user, rather than failing."""
+    is_beyond_limits: bool = False
+    """Whether the limits in the group's list of providers leave no place for the blocking node."""
 
     def __str__(self) -> str:
+        if self.is_beyond_limits:
+            return f"the change of {self.group} is stalled until {self.node} runs: {self.cause}"
         advice = "start it" if self.is_stopped else "correct the cause or undo the change"
         return (
             f"the change of {self.group} is stalled by {self.node}: {self.cause}; the nodes that "
@@ -50,39 +58,43 @@ class Stall(Struct, frozen=True, gc=False):
         )
 
 
-class Changes:
+class RolloutProgress:
     """The progress of a cluster's rolling updates and restarts at one moment."""
 
     def __init__(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> None:
         self.spared = {
             node_id: group
             for node_id, group in desired.paced.items()
-            if node_id in state.nodes and is_spared(state.nodes[node_id], state, desired)
+            if node_id in state.nodes and may_await_update(state.nodes[node_id], state, desired)
         }
         self.waits: dict[NodeGroupId, str] = {}
         """For each group in a rolling update, a text that says what its old nodes must wait for
         before they are replaced.
         """
-        self.stalled: tuple[Stall, ...] = ()
-        down = unavailable(state, desired, now) if self.spared else {}
+        self.stalled: tuple[StuckRollout, ...] = ()
+        down = unavailable_nodes_by_group(state, desired, now) if self.spared else {}
         for group in dict.fromkeys(self.spared.values()):
             self.waits[group] = "its turn to be replaced"
             if others := down.get(group):
-                tried = all(trial_end(state.nodes.get(n), state, desired, now) for n in others)
-                self.waits[group] += (
-                    f": {listed(others)} must {'keep running' if tried else 'run first'}"
+                tried = all(
+                    min_healthy_time_end(state.nodes.get(n), state, desired, now) for n in others
                 )
-                if stall := _stall(group, others, state, desired):
+                self.waits[group] += (
+                    f": {short_name_list(others)} must {'keep running' if tried else 'run first'}"
+                )
+                if stall := _why_rollout_is_stuck(group, others, state, desired):
                     self.stalled += (stall,)
-        self.warnings = (*map(str, self.stalled), *stopped_but_named(desired))
+        explained = {stall.group for stall in self.stalled if stall.is_beyond_limits}
+        limited = provider_limit_warnings(desired.provider_lists.keys() - explained, desired)
+        self.warnings = (*map(str, self.stalled), *limited, *stopped_dependency_warnings(desired))
 
 
-def on_trial(
+def healthy_time_deadlines(
     state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[LogicalNodeId, datetime]:
     """Return when each node that has just become ready reaches its group's `min_healthy_time`.
 
-    Only a written time counts, so that `apply` returns as soon as ever for other groups.
+    Only groups that set the key count, so that `apply` does not wait longer for the others.
     """
     groups = desired.min_healthy_time.items()
     times = {node_id: time for group, time in groups for node_id in desired.members[group]}
@@ -91,38 +103,59 @@ def on_trial(
         node, spec = state.nodes.get(node_id), desired.nodes.get(node_id)
         if node is None or spec is None:
             continue
-        if end := healthy_at(node, time, state, desired, now):
+        if end := ready_long_enough_at(node, time, state, desired, now):
             ends[node_id] = end
     return ends
 
 
-def stopped_but_named(desired: ExpandedShape) -> Iterator[str]:
+def stopped_dependency_warnings(desired: ExpandedShape) -> Iterator[str]:
     """Yield a warning for each stopped node whose address other nodes need."""
     for named in sorted(desired.named_by.keys() & desired.stopped.keys()):
-        others = listed(list(dict.fromkeys(desired.named_by[named])))
+        others = short_name_list(list(dict.fromkeys(desired.named_by[named])))
         yield f"{named} is stopped, so {others} cannot start or restart until you start {named}"
 
 
-def _stall(
+def provider_limit_warnings(groups: Collection[str], desired: ExpandedShape) -> Iterator[str]:
+    """Yield a warning for each of these groups that wants more nodes than its providers allow."""
+    for group in desired.provider_lists:
+        if group in groups and _count_nodes_over_limits(group, desired):
+            yield f"{group}: {nodes_over_limits_warning(desired.lives[group])}"
+
+
+def _count_nodes_over_limits(group: NodeGroupId, desired: ExpandedShape) -> int:
+    """Count the nodes, other than stopped ones, that exceed the limits of the group's providers."""
+    spec = desired.lives.get(group)
+    if spec is None or not (excess := count_nodes_over_limits(spec)):
+        return 0
+    return max(0, excess - sum(node in desired.stopped for node in desired.members[group]))
+
+
+def _why_rollout_is_stuck(
     group: NodeGroupId, down: Collection[LogicalNodeId], state: ClusterState, desired: ExpandedShape
-) -> Stall | None:
+) -> StuckRollout | None:
     """Return the reason why the group's rolling update is stuck, or None if it can continue.
 
     `down` lists the unavailable nodes.  The update is stuck if their number has reached
     `max_unavailable` and each of them is failing or blocked.
     """
-    if len(down) < desired.max_unavailable.get(group, 1):
+    limit = desired.max_unavailable.get(group, 1)
+    if len(down) < limit:
         return None
+    if group in desired.max_unavailable and _count_nodes_over_limits(group, desired) >= limit:
+        last = max(down, key=lambda name: (len(name), name))
+        return StuckRollout(
+            group, last, nodes_over_limits_warning(desired.lives[group]), is_beyond_limits=True
+        )
     troubles = []
     for node_id in down:
-        if (trouble := _trouble(node_id, state, desired)) is None:
+        if (trouble := _find_root_cause(node_id, state, desired)) is None:
             return None
         troubles.append(trouble)
     node_id, cause = min(troubles)
-    return Stall(group, node_id, cause, is_stopped=node_id in desired.stopped)
+    return StuckRollout(group, node_id, cause, is_stopped=node_id in desired.stopped)
 
 
-def _trouble(
+def _find_root_cause(
     first: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 ) -> tuple[LogicalNodeId, str] | None:
     """Find the root cause of why the node `first` is not running.
@@ -136,14 +169,15 @@ def _trouble(
         if node_id in desired.stopped:
             return node_id, "it is stopped, and its address is needed"
         if node_id in state.nodes and node_id in desired.nodes:
-            if named := awaited(state.nodes[node_id], state, desired):
+            if named := nodes_awaited_for_address(state.nodes[node_id], state, desired):
                 way += [other for other in named if other not in way]
-            elif cause := _failure(node_id, state, desired):
+            elif cause := _failure_cause(node_id, state, desired):
                 return node_id, cause
     return None
 
 
-def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape) -> str:
+def _failure_cause(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape) -> str:
+    """Return why the node keeps failing, or "" if it does not yet count as stuck."""
     node = state.nodes[node_id]
     record, retry = node.record, node.retry
     if record.ready:
@@ -151,12 +185,18 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
         return "it ended soon after its last start" if crashed else ""
     ended = retry.last_error == record.failed_reason or retry.last_error_attempt != node.attempt
     ended = ended or (node.life is not None and node.life.tries > 0)
-    if is_outdated(node, state, desired) and (ended or holds_nothing(node)):
-        return ""  # The outdated node's replacement may succeed.
-    return cause_of(retry.last_error or "") if ended or retry.consecutive_failures >= TRIES else ""
+    if must_node_restart(node, state, desired) and (ended or holds_nothing(node)):
+        # Report no failure yet, because this node has outdated settings and its replacement may
+        # succeed.
+        return ""
+    return (
+        short_failure_cause(retry.last_error or "")
+        if ended or retry.consecutive_failures >= STALL_FAILURES
+        else ""
+    )
 
 
-class ChangeWarnings:
+class StuckRolloutWarner:
     """Produces warnings about stuck rolling updates, without repeating them in every planning
     cycle.
 
@@ -168,7 +208,7 @@ class ChangeWarnings:
         self._stalled: set[NodeGroupId] = set()
         self._stopped: list[str] = []
 
-    def after(
+    def warnings_after_cycle(
         self,
         plan: ReconcilePlan,
         planning: IncrementalReconciler,
@@ -181,7 +221,7 @@ class ChangeWarnings:
         """
         news = []
         if desired is not self._desired:
-            known, self._stopped = self._stopped, list(stopped_but_named(desired))
+            known, self._stopped = self._stopped, list(stopped_dependency_warnings(desired))
             news = [text for text in self._stopped if text not in known]
             self._desired, self._stalled = desired, set()
         if not desired.paced:
@@ -192,8 +232,10 @@ class ChangeWarnings:
             if (type(action) is BeginDelete or type(action) is EndLife) and action.in_turn
         }
         self._stalled -= moved
-        for group, down in sorted(planning.changes_that_wait().items()):
-            if group not in self._stalled and (stall := _stall(group, down, state, desired)):
+        for group, down in sorted(planning.blocked_updates().items()):
+            if group not in self._stalled and (
+                stall := _why_rollout_is_stuck(group, down, state, desired)
+            ):
                 self._stalled.add(group)
                 news.append(str(stall))
         return news

@@ -49,7 +49,7 @@ class EventKind(StrEnum):
     """A job has ended for good: its result is stored, and its outputs are in their folder."""
 
 
-class News(NamedTuple):
+class EventDraft(NamedTuple):
     """A draft of an event, such as "all jobs have ended".  The time and the node are added later to
     make a `ClusterEvent`.
     """

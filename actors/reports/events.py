@@ -11,26 +11,26 @@ from typing import final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.reports.changes import ChangeWarnings
+from cluster_reconciler.actors.reports.changes import StuckRolloutWarner
+from cluster_reconciler.actors.reports.event_kinds import EventDraft
 from cluster_reconciler.actors.reports.event_kinds import EventKind as EventKind  # noqa: PLC0414
-from cluster_reconciler.actors.reports.event_kinds import News
 from cluster_reconciler.actors.reports.life_events import (
-    begins_again,
-    given_up_text,
-    leaves_unused,
-    life_events,
+    final_failure_text,
+    is_leaving_before_start,
     removal_text,
+    restarts_in_place,
+    work_progress_events,
 )
 from cluster_reconciler.actors.reports.location import host_name
-from cluster_reconciler.actors.reports.money import why_blocked
-from cluster_reconciler.actors.reports.provider_lists import EntryError
-from cluster_reconciler.actors.reports.reasons import cause_of as cause_of  # noqa: PLC0414
+from cluster_reconciler.actors.reports.money import blocked_event
+from cluster_reconciler.actors.reports.provider_lists import ListedProviderError
 from cluster_reconciler.actors.reports.reasons import (
-    failure_news,
+    failure_event,
     in_known_words,
-    retry_news,
+    retry_event,
     with_lease_id,
 )
+from cluster_reconciler.actors.reports.reasons import short_failure_cause as short_failure_cause  # noqa: PLC0414
 from cluster_reconciler.actors.reports.status import FailureNote, NodeStatus
 from cluster_reconciler.actors.system.describe import STAGES
 from cluster_reconciler.actors.system.text import counted
@@ -48,10 +48,10 @@ from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
     FAILED,
-    is_unread,
     life_of,
+    may_have_finished_unseen,
 )
-from cluster_reconciler.decider.tries import is_exhausted
+from cluster_reconciler.decider.tries import has_no_tries_left
 from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapStage,
@@ -70,15 +70,15 @@ from cluster_reconciler.messages import (
     Step,
     WaitKind,
 )
-from cluster_reconciler.messages.observations import shell_code
-from cluster_reconciler.messages.pools import is_pool, served_by
+from cluster_reconciler.messages.observations import shell_exit_code
+from cluster_reconciler.messages.pools import group_of_pool, is_pool_machine_holder
 from cluster_reconciler.messages.uncoded import (
     is_end_after_success,
-    without_operation,
+    without_operation_id,
 )
 
-# Reading a member of an enumeration costs ten times as much as reading a module's name, and these
-# are compared for every change of every node.
+# Alias these enum members for speed.  They are compared for every change of every node, and reading
+# a member costs ten times as much as reading a global.
 _FAILED, _RETRY = EventKind.FAILED, EventKind.RETRY
 _INSERTED, _STAGE, _READY = EventKind.INSERTED, EventKind.STAGE, EventKind.READY
 _STEPS = {
@@ -89,12 +89,14 @@ _STEPS = {
     BootstrapStage.SWACTOR_STARTING: Step.COMMAND_RUNS,
     BootstrapStage.WAITING_FOR_SWACTOR_JOIN: Step.COMMAND_RUNS,
 }
-_OF_STAGE = {stage: (_STAGE, text, _STEPS.get(stage, Step.OTHER)) for stage, text in STAGES.items()}
-_OF_STAGE[DESTROYED] = EventKind.DESTROYED, "nothing of it is left", Step.OTHER
+_STAGE_EVENTS = {
+    stage: (_STAGE, text, _STEPS.get(stage, Step.OTHER)) for stage, text in STAGES.items()
+}
+_STAGE_EVENTS[DESTROYED] = EventKind.DESTROYED, "nothing of it is left", Step.OTHER
 _ENDS = frozenset({_FAILED, EventKind.SUCCEEDED, EventKind.GIVEN_UP})
 """The event kinds that carry an exit code, and that are counted for each group."""
 
-NOTED = frozenset({_FAILED, _RETRY})
+FAILURE_KINDS = frozenset({_FAILED, _RETRY})
 """The event kinds that the status shows as a node's latest failure."""
 
 
@@ -135,6 +137,8 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     """The folder of the job's fetched outputs, in a RESULT event."""
     restarts: int | None = None
     """The node's number of restarts so far, in a READY event."""
+    provider: str | None = None
+    """The provider of the node's attempt, if it is known."""
 
     @property
     def summary(self) -> str:
@@ -142,13 +146,28 @@ class ClusterEvent(Struct, frozen=True, gc=False):
         return self.text[: len(self.text) - len(self.details)]
 
 
-def _event(
-    news: News, node: ManagedNode, at: datetime, code: int | None = None, host: str | None = None
+def _event_from_draft(
+    news: EventDraft,
+    node: ManagedNode,
+    at: datetime,
+    code: int | None = None,
+    host: str | None = None,
 ) -> ClusterEvent:
+    """Build a node's event from the draft `news`, adding the time, exit code and host."""
     kind, text, step, cause, details = news
     node_id = node.record.logical_node_id
     return ClusterEvent(
-        at, kind, node_id, node.attempt, text, code, host, step=step, cause=cause, details=details
+        at,
+        kind,
+        node_id,
+        node.attempt,
+        text,
+        code,
+        host,
+        step=step,
+        cause=cause,
+        details=details,
+        provider=node.record.desired.provider,
     )
 
 
@@ -166,66 +185,83 @@ def node_events(
     """
     if new is None:
         assert old is not None, f"{node_id}: nothing became nothing"
-        return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, removal_text(old))]
+        return [_event_from_draft(EventDraft(EventKind.REAPED, removal_text(old)), old, at)]
     if old is None:
-        return [ClusterEvent(at, _INSERTED, node_id, new.attempt, "starting")]
+        return [_event_from_draft(EventDraft(_INSERTED, "starting"), new, at)]
     if old.attempt != new.attempt:
-        return [_event(_next_attempt(old, new, restarts), new, at)]
-    was, record, attempt = old.record, new.record, new.attempt
+        return [_event_from_draft(_new_attempt_event(old, new, restarts), new, at)]
+    was, record = old.record, new.record
     if new.missing is not old.missing and record is was:
         text = (
             "its machine is there"
             if new.missing is None
             else _missing_machine_text(new.missing.reason)
         )
-        return [ClusterEvent(at, EventKind.WARNING, node_id, attempt, text)]
+        return [_event_from_draft(EventDraft(EventKind.WARNING, text), new, at)]
     events = []
     if new.intent is not old.intent:
-        events.append(ClusterEvent(at, EventKind.DELETING, node_id, attempt, "stopping"))
-    if new.retry is not old.retry and (failure := _failure(old, new, at, restarts)):
-        code = shell_code(_exit_code(old, new, cause)) if failure.kind is _FAILED else None
+        events.append(_event_from_draft(EventDraft(EventKind.DELETING, "stopping"), new, at))
+    if new.retry is not old.retry and (failure := _failure_event(old, new, at, restarts)):
+        code = (
+            shell_exit_code(_failure_exit_code(old, new, cause))
+            if failure.kind is _FAILED
+            else None
+        )
         host = host_name(record) or host_name(was)
-        if failure.kind is _FAILED and (unseen := _unseen_machine(was)):
-            # `cause` stays without the id, because repeated failures are recognised by it.
+        if failure.kind is _FAILED and (unseen := _lease_id_if_no_address(was)):
+            # Add the machine's id to the event's `text`, but not to its `cause`.  Repeated failures
+            # are recognised by equal causes, and each machine has another id.
             failure = failure._replace(
                 text=failure.text.replace(failure.cause, with_lease_id(failure.cause, unseen), 1)
             )
-        events.append(_event(failure, new, at, code, host))
-    if new.retry is not old.retry and (why := why_blocked(old, new, cause)):
-        events.append(_event(why, new, at))
+        events.append(_event_from_draft(failure, new, at, code, host))
+    if new.retry is not old.retry and (why := blocked_event(old, new, cause)):
+        events.append(_event_from_draft(why, new, at))
     if new.life is not old.life and old.life is not None and new.life is not None:
         end, host = new.life.end, host_name(record) or host_name(was)
-        for news in life_events(new, old.life, new.life, at, restarts):
+        for news in work_progress_events(new, old.life, new.life, at, restarts):
             code = end.exit_code if end and news.kind in _ENDS else None
-            events.append(_event(news, new, at, code, host))
+            events.append(_event_from_draft(news, new, at, code, host))
         if old.life.runs and not new.life.runs:
-            return events  # Its stage goes back, which is no news.
+            # The command has just ended, which resets the node to an earlier startup stage.  Return
+            # now, so that this reset causes no event.
+            return events
     if record is not was:
-        events += _steps(new, was, at, restarts)
+        events += _stage_events(new, was, at, restarts)
     return events
 
 
-def _next_attempt(old: ManagedNode, new: ManagedNode, restarts: int) -> News:
-    if _has_moved(old, new):
-        return News(_INSERTED, f"starting on {new.record.desired.provider}")
+def _new_attempt_event(old: ManagedNode, new: ManagedNode, restarts: int) -> EventDraft:
+    """Return the "starting" or "restarting" event for a node that is to get another machine."""
+    if _changed_provider_while_waiting(old, new):
+        return EventDraft(_INSERTED, f"starting on {new.record.desired.provider}")
     text = f"restarting (restart {restarts})" if restarts else "starting"
     if new.record.desired.provider != old.record.desired.provider:
         text += f" on {new.record.desired.provider}"
-    return News(EventKind.RESTARTED, text)
+    return EventDraft(EventKind.RESTARTED, text)
 
 
-def _has_moved(old: ManagedNode, new: ManagedNode) -> bool:
+def _changed_provider_while_waiting(old: ManagedNode, new: ManagedNode) -> bool:
     """Return whether a task that had only been waiting has got an attempt at another provider."""
-    return old.record.desired.provider != new.record.desired.provider and leaves_unused(old)
+    return old.record.desired.provider != new.record.desired.provider and is_leaving_before_start(
+        old
+    )
 
 
-def _unseen_machine(record: NodeRecord) -> str | None:
-    """Return the id of the node's machine if that never had an address, or else None."""
+def _lease_id_if_no_address(record: NodeRecord) -> str | None:
+    """Return the id of the node's machine if the machine has no address, or else None."""
     return record.lease.lease_id if record.lease and record.connection is None else None
 
 
-def _steps(new: ManagedNode, was: NodeRecord, at: datetime, restarts: int) -> list[ClusterEvent]:
+def _stage_events(
+    new: ManagedNode, was: NodeRecord, at: datetime, restarts: int
+) -> list[ClusterEvent]:
+    """Return the events for a node's progress in starting or stopping, such as "running".
+
+    `was` is the node's previous record.
+    """
     record, node_id, attempt = new.record, new.record.logical_node_id, new.attempt
+    provider = record.desired.provider
     events, stage_news = [], None
     if record.ready and not was.ready:
         at_host = record.connection
@@ -233,20 +269,31 @@ def _steps(new: ManagedNode, was: NodeRecord, at: datetime, restarts: int) -> li
         text += f" (restart {restarts})" if restarts else ""
         return [
             ClusterEvent(
-                at, _READY, node_id, attempt, text, None, host_name(record), restarts=restarts
+                at,
+                _READY,
+                node_id,
+                attempt,
+                text,
+                None,
+                host_name(record),
+                restarts=restarts,
+                provider=provider,
             )
         ]
     if record.stage is not was.stage and record.stage is not FAILED:
-        kind, text, step = stage_news = _OF_STAGE[record.stage]
-        events.append(ClusterEvent(at, kind, node_id, attempt, text, step=step))
+        kind, text, step = stage_news = _STAGE_EVENTS[record.stage]
+        events.append(ClusterEvent(at, kind, node_id, attempt, text, step=step, provider=provider))
     session, before = record.bootstrap, was.bootstrap
     if session is not None and (before is None or before.last_stage is not session.last_stage):
-        kind, text, step = session_news = _OF_STAGE[session.last_stage]
-        if session_news != stage_news:  # Both stages may say that the start begins.
-            events.append(ClusterEvent(at, kind, node_id, attempt, text, step=step))
+        kind, text, step = session_news = _STAGE_EVENTS[session.last_stage]
+        # Skip this event if the change of `record.stage` above has already produced the same one.
+        if session_news != stage_news:
+            events.append(
+                ClusterEvent(at, kind, node_id, attempt, text, step=step, provider=provider)
+            )
     if record.lease is None and was.lease is not None:
         text = f"its machine is gone: {was.lease.lease_id}"
-        events.append(ClusterEvent(at, _STAGE, node_id, attempt, text))
+        events.append(ClusterEvent(at, _STAGE, node_id, attempt, text, provider=provider))
     return events
 
 
@@ -258,7 +305,7 @@ class NodeHistory:
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
-        self.provider_errors: dict[tuple[NodeGroupId, str], EntryError] = {}
+        self.provider_errors: dict[tuple[NodeGroupId, str], ListedProviderError] = {}
         """The latest failure by group and provider, which stays when its task moves on."""
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
@@ -273,8 +320,10 @@ class NodeHistory:
         self._held: list[tuple[ClusterEvent, ManagedNode]] = []
         """The GIVEN_UP events of tasks in lists, until a cycle has let those fail over."""
 
-    def final_failures(self, state: ClusterState, desired: ExpandedShape) -> list[ClusterEvent]:
-        """Return the GIVEN_UP events of the tasks that have failed, and have not failed over.
+    def final_failure_events(
+        self, state: ClusterState, desired: ExpandedShape
+    ) -> list[ClusterEvent]:
+        """Return the events for failed tasks that will not be retried on another provider.
 
         Call this at the end of each cycle.
         """
@@ -284,20 +333,20 @@ class NodeHistory:
             present = state.nodes.get(task.record.logical_node_id, task)
             if life_of(present).returned > life.returned:
                 continue
-            text = given_up_text(task, life, failover_status(task, state, desired))
+            text = final_failure_text(task, life, failover_status(task, state, desired))
             events.append(replace(event, text=text))
             self.totals[task.record.group_id, event.kind] += 1
         self._held.clear()
         return events
 
-    def keep_totals_of(self, groups: Collection[NodeGroupId]) -> None:
+    def discard_other_groups_counts(self, groups: Collection[NodeGroupId]) -> None:
         """Discard the restart, failure and result counts of all groups except `groups`, so that
         memory use stays bounded.
         """
         for key in [key for key in self.totals if key[0] not in groups]:
             del self.totals[key]
 
-    def forget_repaired(self, edited: Collection[str]) -> None:
+    def clear_provider_errors(self, edited: Collection[str]) -> None:
         """Drop the providers' errors that a new shape may have repaired.
 
         Those are all failures to get a machine, and any error at one of the `edited` providers.
@@ -311,7 +360,7 @@ class NodeHistory:
         if cost is not None:
             self.costs[node_id] = round(self.costs.get(node_id, 0.0) + cost, 6)
 
-    def events(
+    def record_and_describe_change(
         self,
         node_id: LogicalNodeId,
         old: ManagedNode | None,
@@ -322,15 +371,16 @@ class NodeHistory:
     ) -> list[ClusterEvent]:
         """Record a node's change, and return the events that describe it.
 
-        `lists` names the jobs that list providers.  For their tasks, also see `final_failures`.
+        `lists` names the groups that have a list of providers.  The final failures of their tasks
+        are reported later, by `final_failure_events`.
         """
         if new is None:
-            self._forget(node_id)
+            self._forget_node(node_id)
         if old is None or new is None:
             return node_events(node_id, old, new, at)
-        if self.provider_errors and _is_sound_answer(old, new, cause):
-            self.provider_errors.pop(_entry_of(new), None)
-        # Most changes only take a node one step further, which leaves nothing to record.
+        if self.provider_errors and _clears_provider_error(old, new, cause):
+            self.provider_errors.pop(_group_and_provider(new), None)
+        # Take a fast path if the node has only advanced a stage, which leaves nothing to record.
         is_plain_step = (
             new.life is old.life
             and new.retry is old.retry
@@ -343,9 +393,10 @@ class NodeHistory:
             return self._record_change(old, new, at, cause, lists)
         if new.record is old.record:
             return []
-        return _steps(new, old.record, at, self.restarts.get(node_id, 0))
+        return _stage_events(new, old.record, at, self.restarts.get(node_id, 0))
 
-    def _forget(self, node_id: LogicalNodeId) -> None:
+    def _forget_node(self, node_id: LogicalNodeId) -> None:
+        """Drop the cost, last failure, exit code and restart count of a removed node."""
         self.costs.pop(node_id, None)
         self.failures.pop(node_id, None)
         self.exit_codes.pop(node_id, None)
@@ -359,12 +410,16 @@ class NodeHistory:
         cause: NodeObservation | None,
         lists: Collection[NodeGroupId],
     ) -> list[ClusterEvent]:
-        """Record a change's cost, restart, failure or result, and return its events."""
+        """Update a node's cost and counters for its change from `old` to `new`; return its events.
+
+        `lists` has the groups with a list of providers.  Their tasks' final failures are held back,
+        because another provider may still get the task.
+        """
         node_id = new.record.logical_node_id
         group = new.record.group_id
         if old.bill and old.bill.is_certain and new.bill is None:
             self.add_cost(node_id, old.bill.cost(at))
-        if self._is_restart(old, new) or begins_again(old, new):
+        if self._is_restart(old, new) or restarts_in_place(old, new):
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
             self.totals[group, EventKind.RESTARTED] += 1
         events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
@@ -374,7 +429,7 @@ class NodeHistory:
         for event in events:
             if event.kind in _ENDS:
                 self.totals[group, event.kind] += 1
-            if event.kind in NOTED:
+            if event.kind in FAILURE_KINDS:
                 self._note_failure(event, old, new, cause)
         return events
 
@@ -387,12 +442,12 @@ class NodeHistory:
         provider = record.desired.provider
         reason = new.retry.last_error or event.text
         needs_user = type(cause) is OperationFailed and cause.error.needs_user
-        self.provider_errors[_entry_of(new)] = EntryError(
-            cause_of(reason),
+        self.provider_errors[_group_and_provider(new)] = ListedProviderError(
+            short_failure_cause(reason),
             had_machine=new.life is None or not lacks_machine(new),
             needs_user=needs_user and record.connection is None,
         )
-        unseen = _unseen_machine(old.record) if event.kind is _FAILED else None
+        unseen = _lease_id_if_no_address(old.record) if event.kind is _FAILED else None
         self.failures[node_id] = FailureNote(
             event.at, new.attempt, reason, event.exit_code, event.host, unseen, provider
         )
@@ -405,27 +460,36 @@ class NodeHistory:
 
         A node that had only been waiting in a queue does not count as restarted.
         """
-        if old.attempt == new.attempt or _has_moved(old, new):
+        if old.attempt == new.attempt or _changed_provider_while_waiting(old, new):
             return False
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt
         return has_failed or life is None or life.has_run or life.end is not None
 
 
-def _entry_of(node: ManagedNode) -> tuple[NodeGroupId, str]:
-    """Return the node's group and provider.  A pool's node asks the provider for its job."""
+def _group_and_provider(node: ManagedNode) -> tuple[NodeGroupId, str]:
+    """Return the node's group and provider.  A pool's machine counts for the job that uses it."""
     spec = node.record.desired
-    return served_by(spec.group_id) if is_pool(spec) else spec.group_id, spec.provider
+    return group_of_pool(spec.group_id) if is_pool_machine_holder(
+        spec
+    ) else spec.group_id, spec.provider
 
 
-def _is_sound_answer(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> bool:
-    """Return whether the node's provider has just accepted its order, or said that it is full."""
+def _clears_provider_error(
+    old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
+) -> bool:
+    """Return whether this change of a node makes its provider's last error obsolete.
+
+    It does if the provider has just created the node's machine, or has answered that it is full.
+    """
     if type(cause) is OperationSucceeded and type(cause.outcome) is CreateDeferred:
         return cause.outcome.is_full
     return old.record.lease is None and new.record.lease is not None
 
 
-def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
+def _failure_exit_code(
+    old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
+) -> int | None:
     """Return the exit code with which a node's command has just failed, or None if the node failed
     in another way.
 
@@ -441,7 +505,8 @@ def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
 
 
 def _missing_machine_text(reason: str) -> str:
-    return f"{cause_of(reason)}; the node goes on while the machine is looked for directly"
+    """Return the warning that a node's machine seems to be gone, and is being checked."""
+    return f"{short_failure_cause(reason)}; the node is kept while its machine is checked directly"
 
 
 def state_word(node: NodeStatus) -> str:
@@ -458,13 +523,14 @@ def state_word(node: NodeStatus) -> str:
     if (node.ready or node.unreachable) and node.intent is ACTIVE:
         return "unreachable" if node.unreachable else "running"
     if node.wait_kind is WaitKind.ATTEMPT_ID:
-        return "failed"  # It will not continue by itself.
+        # The run has used up its attempt ids, so this node can never start.
+        return "failed"
     is_replaced = node.intent is DELETING or node.stage is FAILED
     return "restarting" if node.restarts or is_replaced else "starting"
 
 
 def shown_state(node: NodeStatus) -> str:
-    """Return the `state_word` for people, which for a pruned trial is "pruned"."""
+    """Return the node's state as one word for display, such as "running" or "pruned"."""
     return "pruned" if node.pruned else state_word(node)
 
 
@@ -473,27 +539,32 @@ def waits_for(node: NodeStatus) -> str:
 
     Internal ids such as `op(3,1)` are removed from the text.
     """
-    return in_known_words(without_operation(node.waits_for or ""))
+    return in_known_words(without_operation_id(node.waits_for or ""))
 
 
-def _failure(old: ManagedNode, new: ManagedNode, at: datetime, restarts: int) -> News | None:
+def _failure_event(
+    old: ManagedNode, new: ManagedNode, at: datetime, restarts: int
+) -> EventDraft | None:
+    """Return an event if the node or one of its provider calls has just failed, or else None."""
     if new.record.failed_at is not None and old.record.failed_at is None:
         reason = new.record.failed_reason or ""
         if is_end_after_success(reason):
-            return News(EventKind.PROGRESS, reason)
-        if is_unread(new):
-            return News(EventKind.PROGRESS, f"{cause_of(reason)}; asking for its result")
+            return EventDraft(EventKind.PROGRESS, reason)
+        if may_have_finished_unseen(new):
+            return EventDraft(
+                EventKind.PROGRESS, f"{short_failure_cause(reason)}; asking for its result"
+            )
         life = new.life
-        is_last = life is not None and (life.has_succeeded or is_exhausted(new, life))
+        is_last = life is not None and (life.has_succeeded or has_no_tries_left(new, life))
         due = None if is_last else new.retry.restart_at
-        return failure_news(reason, due, at, restarts)
+        return failure_event(reason, due, at, restarts)
     has_ended = new.life is not None and old.life is not None and new.life.end != old.life.end
     if new.retry.consecutive_failures > old.retry.consecutive_failures and not has_ended:
-        return retry_news(new.retry.last_error or "", new.retry.next_effect_at, at)
+        return retry_event(new.retry.last_error or "", new.retry.next_effect_at, at)
     return None
 
 
-def late_report(reason: str | None) -> str:
+def late_report_text(reason: str | None) -> str:
     """Return the text of an event which says that a report about a node was ignored as outdated.
 
     A `reason` of None means that the node no longer exists.  Keep the words `refused, ` in the
@@ -509,12 +580,13 @@ def queued_text(what: str) -> str:
     return f"queued: it waits for {what}"
 
 
-def wanted_nodes(shape: ClusterShape) -> str:
+def wanted_nodes_text(shape: ClusterShape) -> str:
     """Return the event text that announces a new shape and its number of nodes."""
-    return f"{_nodes_are(shape)} wanted now (generation {shape.generation})"
+    return f"{_node_count_phrase(shape)} wanted now (generation {shape.generation})"
 
 
-def _nodes_are(shape: ClusterShape) -> str:
+def _node_count_phrase(shape: ClusterShape) -> str:
+    """Return the number of wanted nodes with a verb, such as "1 node is" or "3 nodes are"."""
     number = sum(group.count for group in shape.groups) - len(shape.stopped)
     return f"{counted(number, 'node')} {'is' if number == 1 else 'are'}"
 
@@ -532,17 +604,17 @@ class ClusterChanges:
     def __init__(self) -> None:
         self._converged = False
         self._exhausted = self._finished = False
-        self._warnings = ChangeWarnings()
+        self._warnings = StuckRolloutWarner()
         self._waiting: set[NodeGroupId] = set()
 
-    def after(
+    def events_after_cycle(
         self,
         plan: ReconcilePlan,
         planning: IncrementalReconciler,
         state: ClusterState,
         desired: ExpandedShape,
         converged: bool,
-    ) -> list[News]:
+    ) -> list[EventDraft]:
         """Return events for what has changed in the cluster as a whole since the previous call,
         such as "all jobs have ended".
 
@@ -551,26 +623,31 @@ class ClusterChanges:
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
         before, self._converged = self._converged, converged
         shape, news = desired.shape, []
-        for text in self._warnings.after(plan, planning, state, desired):
-            news.append(News(EventKind.WARNING, text))  # noqa: PERF401 - mostly empty, so faster
+        for text in self._warnings.warnings_after_cycle(plan, planning, state, desired):
+            news.append(EventDraft(EventKind.WARNING, text))  # noqa: PERF401 - mostly empty, so faster
         if plan.allocator_exhausted and not exhausted:
             text = "no node of this run can start any more: its attempt ids are used up"
-            news.append(News(EventKind.WARNING, text))
+            news.append(EventDraft(EventKind.WARNING, text))
         if planning.waiting or self._waiting:
-            known, self._waiting = self._waiting, planning.groups_that_wait()
+            known, self._waiting = self._waiting, planning.groups_awaiting_repair()
             for group in sorted(self._waiting - known):
-                text = f"many nodes of {group} were lost: some restart later, by its repair_share"
-                news.append(News(EventKind.WARNING, text))
+                text = (
+                    f"many nodes of {group} were lost: some restart later, "
+                    "as limited by the group's repair_share"
+                )
+                news.append(EventDraft(EventKind.WARNING, text))
         if converged and not before:
-            text, step = f"{_nodes_are(shape)} running", Step.OTHER
+            text, step = f"{_node_count_phrase(shape)} running", Step.OTHER
             if _has_jobs(desired):
                 text, step = f"{text}, queued or done", Step.CONVERGED_WITH_JOBS
-            news.append(News(EventKind.CONVERGED, f"{text} (generation {shape.generation})", step))
+            news.append(
+                EventDraft(EventKind.CONVERGED, f"{text} (generation {shape.generation})", step)
+            )
         if desired.lives or self._finished:
             finished, self._finished = self._finished, planning.have_finished(state, desired)
             if self._finished and not finished:
-                news.append(News(EventKind.FINISHED, "all jobs have ended"))
+                news.append(EventDraft(EventKind.FINISHED, "all jobs have ended"))
         if before and not converged:
             text = "checking, starting or stopping nodes"
-            news.append(News(EventKind.DIVERGED, f"{text} (generation {shape.generation})"))
+            news.append(EventDraft(EventKind.DIVERGED, f"{text} (generation {shape.generation})"))
         return news

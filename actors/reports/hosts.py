@@ -3,53 +3,58 @@
 import shlex
 from collections.abc import Collection, Iterable, Mapping
 
-from cluster_reconciler.actors.reports.event_kinds import EventKind, News
-from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.actors.reports.event_kinds import EventDraft, EventKind
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider import Life
-from cluster_reconciler.decider.lives.hosts import Standing
+from cluster_reconciler.decider.lives.hosts import HostAvoidanceReason
 from cluster_reconciler.decider.notices import HostAvoided
 
 
-def why_avoided(verdict: HostAvoided) -> News:
-    """Return the news that a group stops using a host, because jobs have failed there.
+def host_avoided_event(verdict: HostAvoided) -> EventDraft:
+    """Return the event that a group stops using a host, because jobs have failed there.
 
-    If the same jobs have succeeded elsewhere, that is a warning.  A mere suspicion is progress.
+    Its kind is WARNING if the same jobs have succeeded on another host, and PROGRESS if the host is
+    only suspected.
     """
     host = verdict.host
-    names = _names(verdict.jobs)
-    if verdict.standing is Standing.BAD:
+    names = _format_job_names(verdict.jobs)
+    if verdict.standing is HostAvoidanceReason.BAD:
         why = f"{names} failed there and succeeded on another host"
         text = f"host {host} gets no more jobs of {verdict.group}: {why}"
-        return News(EventKind.WARNING, f"{text}; {_way_back(host)}")
+        return EventDraft(EventKind.WARNING, f"{text}; {_host_resume_advice(host)}")
     why = f"{names} failed there in a row, and another host does better"
     text = f"host {host} gets no jobs of {verdict.group} for now: {why}"
-    return News(EventKind.PROGRESS, f"{text}; {_way_back(host)}")
+    return EventDraft(EventKind.PROGRESS, f"{text}; {_host_resume_advice(host)}")
 
 
-def host_warnings(
+def avoided_host_warnings(
     verdicts: Iterable[HostAvoided], waiting: Mapping[str, Collection[str]]
 ) -> tuple[str, ...]:
     """Return the status's warnings about the hosts that groups or single jobs avoid."""
-    avoided = (why_avoided(verdict).text for verdict in verdicts)
-    return (*avoided, *(why_waiting(host, waiting[host]) for host in sorted(waiting)))
+    avoided = (host_avoided_event(verdict).text for verdict in verdicts)
+    return (*avoided, *(other_host_wait_text(host, waiting[host]) for host in sorted(waiting)))
 
 
-def why_waiting(host: str, jobs: Collection[str]) -> str:
+def other_host_wait_text(host: str, jobs: Collection[str]) -> str:
     """Return a warning that `jobs` will not be retried on `host`, and are waiting for a different
     host.
     """
-    return f"the next try of {_names(jobs)} waits for another host than {host}; {_way_back(host)}"
+    return (
+        f"the next try of {_format_job_names(jobs)} waits for a host other than {host}; "
+        f"{_host_resume_advice(host)}"
+    )
 
 
-def _names(jobs: Collection[str]) -> str:
-    return listed(sorted(jobs, key=lambda job: (len(job), job)))
+def _format_job_names(jobs: Collection[str]) -> str:
+    return short_name_list(sorted(jobs, key=lambda job: (len(job), job)))
 
 
-def _way_back(host: str) -> str:
-    return f"`hosts resume {shlex.quote(host)}` lets it back in"
+def _host_resume_advice(host: str) -> str:
+    """Return the hint that `hosts resume` lets jobs run on an avoided host again."""
+    return f"`hosts resume {shlex.quote(host)}` puts it back into use"
 
 
-def why_leaving(was: Life, now: Life, host: str) -> str:
+def moved_off_host_text(was: Life, now: Life, host: str) -> str:
     """Return a message that tells the user why a job is moved off `host`.
 
     Either the job failed there and gets extra tries on another host, or `host` was ruled out before
@@ -57,7 +62,7 @@ def why_leaving(was: Life, now: Life, host: str) -> str:
     (`now`) the decision to move it.
     """
     if not (more := now.returned - was.returned):
-        return f"gives its machine back unused, because host {host} is avoided"
+        return f"releases its machine unused, because host {host} is avoided"
     tries = "another try" if more == 1 else f"{more} more tries"
-    hosts = listed([setback.host for setback in now.setbacks])
+    hosts = short_name_list([setback.host for setback in now.setbacks])
     return f"gets {tries} on another host, because it has failed on {hosts} and others do better"

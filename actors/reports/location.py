@@ -3,7 +3,7 @@
 from cluster_reconciler.decider.addresses import host_of
 from cluster_reconciler.messages import HostEndpoint, LocalEndpoint, NodeRecord
 from cluster_reconciler.messages.addresses import LOCALHOST
-from cluster_reconciler.messages.boot import ready_of
+from cluster_reconciler.messages.boot import ready_check_for_node
 
 
 def host_name(record: NodeRecord) -> str | None:
@@ -33,5 +33,5 @@ def ports(record: NodeRecord) -> tuple[str, ...]:
     if endpoint is None:
         return ()
     published = endpoint.ports if type(endpoint) is HostEndpoint else ()
-    port = ready and ready_of(ready, record.logical_node_id).port
+    port = ready and ready_check_for_node(ready, record.logical_node_id).port
     return (str(port), *published) if port else published

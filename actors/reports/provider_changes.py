@@ -2,7 +2,7 @@
 
 import shlex
 
-from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider import Life
 from cluster_reconciler.decider.notices import CalledBack, FailedOver, ProviderSetAside
 from cluster_reconciler.decider.state import Availability
@@ -10,50 +10,53 @@ from cluster_reconciler.messages.money import RENTALS_MAX
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 
 
-def why_moved(provider: str, availability: Availability) -> str:
+def task_leaves_provider_text(provider: str, availability: Availability) -> str:
     """Return why a waiting task leaves its provider."""
     if availability is Availability.RESTING:
         return f"{provider} has no machine for it, so it tries another provider"
     if availability is Availability.CLOSED:
-        return f"the wait of {provider} is not over, so it waits for another provider"
+        return f"the `wait` of {provider} has not passed, so it waits for another provider"
     return f"{provider} gets no tasks now, so it waits for another provider"
 
 
-def why_refunded(was: Life, now: Life) -> str:
-    """Return why a task that had no try left runs again."""
+def extra_tries_text(was: Life, now: Life) -> str:
+    """Say that a failed task gets more tries, because another provider does better."""
     more = now.returned - was.returned
     tries = "another try" if more == 1 else f"{more} more tries"
-    names = listed([setback.host for setback in now.provider_setbacks])
+    names = short_name_list([setback.host for setback in now.provider_setbacks])
     return f"gets {tries}, because it has failed on {names} and another provider does better"
 
 
-def why_failed_over(notice: FailedOver) -> str:
+def failover_event_text(notice: FailedOver) -> str:
     """Return why a task that had no try left runs again, and where."""
     targets = " or ".join(notice.goes_to)
-    return f"has failed on {listed(notice.failed_on)}, so it gets new tries on {targets}"
+    return f"has failed on {short_name_list(notice.failed_on)}, so it gets new tries on {targets}"
 
 
-def why_called_back(notice: CalledBack) -> str:
-    """Return why a task stops waiting for the providers of its failover."""
-    return f"can get no machine on {listed(notice.awaited)} now, so it gets a last try on any entry"
+def failover_abandoned_text(notice: CalledBack) -> str:
+    """Say that a failed task found no machine at its fallback providers, and may now use any."""
+    return (
+        f"can get no machine on {short_name_list(notice.awaited)} now, "
+        "so it gets a last try on any provider"
+    )
 
 
-def why_set_aside(notice: ProviderSetAside) -> str:
+def provider_suspended_text(notice: ProviderSetAside) -> str:
     """Return why a provider gets no more tasks of a job, and how to undo that."""
     if notice.is_setup:
         why = "its machines could not be set up"
     elif notice.tasks:
-        why = f"{listed(sorted(notice.tasks))} failed there"
+        why = f"{short_name_list(sorted(notice.tasks))} failed there"
     else:
         why = f"{RENTALS_MAX} machines in a row were unusable"
-    way = f"`hosts resume {shlex.quote(notice.provider)}` lets it back in"
+    way = f"`hosts resume {shlex.quote(notice.provider)}` puts it back into use"
     gets = "gets no more tasks"
     if notice.is_pause:
         gets = "pauses, and then gets a single task"
     return f"{notice.provider} {gets} of {notice.group}: {why}; {way}"
 
 
-def why_given_up(failover: FailoverStatus | None) -> str:
+def no_more_tries_text(failover: FailoverStatus | None) -> str:
     """Say that a failed task is not tried again, and what could change that."""
     text = "is not tried again"
     if failover and failover.revives_on:

@@ -3,17 +3,22 @@
 from datetime import datetime
 from functools import lru_cache
 
-from cluster_reconciler.actors.reports.event_kinds import EventKind, News
+from cluster_reconciler.actors.reports.event_kinds import EventDraft, EventKind
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
-from cluster_reconciler.messages.uncoded import is_end_of_command, split_reason, step_of, translator
+from cluster_reconciler.messages.uncoded import (
+    event_code_from_text,
+    is_end_of_command,
+    make_user_text_translator,
+    split_reason,
+)
 
-in_known_words = lru_cache(maxsize=1024)(translator(STAGES, OPERATIONS))
+in_known_words = lru_cache(maxsize=1024)(make_user_text_translator(STAGES, OPERATIONS))
 """Replaces internal names of stages and operations in a text by plain words.  It is cached, because
 failures and waits repeat.
 """
 
 
-def cause_of(reason: str) -> str:
+def short_failure_cause(reason: str) -> str:
     """Shorten the failure message `reason` to its cause, worded for the user.
 
     A full message may also quote the command that failed and its output.  Those parts are dropped.
@@ -37,7 +42,9 @@ def cause_and_details(reason: str) -> tuple[str, str]:
     return in_known_words(cause), details
 
 
-def failure_news(reason: str, restart_at: datetime | None, at: datetime, restarts: int) -> News:
+def failure_event(
+    reason: str, restart_at: datetime | None, at: datetime, restarts: int
+) -> EventDraft:
     """Return the event which reports that a node failed for `reason` at the time `at`.
 
     `restarts` is the number of restarts so far.  `restart_at` is the time of the next restart, or
@@ -46,23 +53,29 @@ def failure_news(reason: str, restart_at: datetime | None, at: datetime, restart
     cause, details = cause_and_details(reason)
     if not is_end_of_command(cause):
         cause = f"failed: {cause}"
-    after = "" if restart_at is None else f" (restart {restarts + 1} in {span(restart_at, at)})"
+    after = (
+        "" if restart_at is None else f" (restart {restarts + 1} in {format_delay(restart_at, at)})"
+    )
     kind = EventKind.FAILED
-    return News(kind, cause + after + details, step_of(kind, cause), cause, details)
+    return EventDraft(
+        kind, cause + after + details, event_code_from_text(kind, cause), cause, details
+    )
 
 
-def retry_news(reason: str, due: datetime | None, at: datetime) -> News:
+def retry_event(reason: str, due: datetime | None, at: datetime) -> EventDraft:
     """Return the event which reports that an operation failed for `reason` and will be retried.
 
     `at` is the time of the event.  `due` is the time of the retry, if known.
     """
     cause, details = cause_and_details(reason)
-    after = "" if due is None else f", next try in {span(due, at)}"
+    after = "" if due is None else f", next try in {format_delay(due, at)}"
     kind = EventKind.RETRY
-    return News(kind, cause + after + details, step_of(kind, cause), cause, details)
+    return EventDraft(
+        kind, cause + after + details, event_code_from_text(kind, cause), cause, details
+    )
 
 
-def span(due: datetime, at: datetime) -> str:
+def format_delay(due: datetime, at: datetime) -> str:
     """Format the time from `at` until `due` in seconds, such as "2.5 s"."""
     seconds = (due - at).total_seconds()
     return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"

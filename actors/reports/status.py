@@ -14,36 +14,40 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports import location
-from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
-from cluster_reconciler.actors.reports.life_status import LifeStatuses
-from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
+from cluster_reconciler.actors.reports.changes import (
+    RolloutProgress,
+    StuckRollout,
+    healthy_time_deadlines,
+)
+from cluster_reconciler.actors.reports.life_status import JobStatusBuilder
+from cluster_reconciler.actors.reports.money import budget_wait_text, spend_of
 from cluster_reconciler.actors.reports.provider_lists import (
-    EntryError,
     EntryStatus,
-    entry_statuses,
-    failure_warnings,
+    ListedProviderError,
+    listed_provider_statuses,
+    no_success_yet_warnings,
 )
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
     ShownWait,
-    end_of_stop_time,
-    wait_for_named,
-    wait_to_restart,
-    wait_to_start,
+    dependency_wait,
+    next_stop_deadline,
+    restart_wait,
+    startup_wait,
 )
-from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider import (
     ClusterState,
     ExpandedShape,
     ManagedNode,
     ProgressWait,
 )
-from cluster_reconciler.decider.addresses import awaited
-from cluster_reconciler.decider.allowances import IN_QUEUE, start_allowance
+from cluster_reconciler.decider.addresses import nodes_awaited_for_address
+from cluster_reconciler.decider.allowances import QUEUE_ALLOWANCE, extra_startup_timeout
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.life import Life
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import needs_repair
@@ -63,9 +67,9 @@ from cluster_reconciler.messages import (
     Spend,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import natural_order
+from cluster_reconciler.messages.addresses import natural_sort_key
 from cluster_reconciler.messages.lifecycle import Pruned
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 
 
@@ -213,7 +217,7 @@ class NodeStatus(Struct, frozen=True, gc=False):
     needs_user: bool = False
     """Whether the node's wait in a scheduler's queue may last until the user acts."""
     failover: FailoverStatus | None = None
-    """Where a task of a list has used up its tries, and what may follow.  A success clears it."""
+    """Where a node of a list keeps failing, and what may follow.  A success clears it."""
     pruned: Pruned | None = None
     """Why `prune` has stopped the trial, whose `result` is then "cancelled"."""
 
@@ -269,7 +273,7 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """How long the nodes keep running if the reconciler goes away, or None if that is unknown.
     With several providers, it is the shortest of their times.
     """
-    stalled: tuple[Stall, ...] = ()
+    stalled: tuple[StuckRollout, ...] = ()
     """The rolling updates and restarts that a failing node blocks.  Each is also a warning."""
     finished: bool = False
     """Whether the cluster has jobs and all of them have a result."""
@@ -296,7 +300,7 @@ _OPERATIONS = {
     OperationKind.FETCH_OUTPUTS: "the fetch of its outputs",
 }
 _POLLS = frozenset({OperationKind.CREATE_LEASE, OperationKind.LOOKUP_ENDPOINT})
-_LOOK_FOR_MISSING = "a direct look at its machine, which may be gone"
+_MISSING_MACHINE_CHECK = "a direct check of its machine, which may be gone"
 
 
 def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
@@ -310,114 +314,127 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     restarts: Mapping[LogicalNodeId, int] = {},
     exit_codes: Mapping[LogicalNodeId, int] = {},
     costs: Mapping[LogicalNodeId, float] | None = None,
-    groups: Groups | None = None,
+    groups: GroupCounts | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
     unlisted: Unlisted = NONE_UNLISTED,
-    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError] = {},
+    provider_errors: Mapping[tuple[NodeGroupId, str], ListedProviderError] = {},
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
     `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The five mappings give the
     run's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
     """
-    listed_state, wanted, has_hidden = _without(unlisted, groups, state, desired)
-    shown = _shown(listed_state, wanted, desired, now)
+    listed_state, wanted, has_hidden = _without_hidden_tasks(unlisted, groups, state, desired)
+    shown = _visible_node_ids(listed_state, wanted, desired, now)
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
     only = {*shown, *listed_state.nodes} if has_hidden else None
-    lives = LifeStatuses(state, desired, now, costs or {}, groups, only)
-    changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
+    lives = JobStatusBuilder(state, desired, now, costs or {}, groups, only)
+    changes, order = RolloutProgress(state, desired, now), StopOrder.of(listed_state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
+        """Build one node's status, including what the node is waiting for."""
         node, spec = state.nodes.get(node_id), desired.nodes.get(node_id)
         if node is None:
-            return _unobserved(node_id, desired, failures.get(node_id), now, exhausted=exhausted)
+            return _absent_node_status(
+                node_id, desired, failures.get(node_id), now, exhausted=exhausted
+            )
         if node_id in changes.spared:
             spec = node.record.desired
         if node_id in held_back and needs_repair(node):
-            wait = _wait_for_repair(repairs[node.record.group_id], requeue_at)
-        elif order.until and node.pending is None and order.holds(node):
-            wait = _wait_to_stop(order, node)
-        elif desired.references and (named := awaited(node, state, desired)):
-            wait = wait_for_named(named, desired)
+            wait = _restart_turn_wait(repairs[node.record.group_id], requeue_at)
+        elif order.until and node.pending is None and order.must_wait(node):
+            wait = _stop_order_wait(order, node)
+        elif desired.references and (named := nodes_awaited_for_address(node, state, desired)):
+            wait = dependency_wait(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = ShownWait(changes.waits[node.record.group_id], None, WaitKind.TURN)
         elif node_id in held_back and node.record.stage is not NodeStage.DESTROYED:
-            wait = _wait_for_limit(wait_for_budget(node, state.account, desired.shape), requeue_at)
+            wait = _budget_or_provider_limit_wait(
+                budget_wait_text(node, state.account, desired.shape), requeue_at
+            )
         else:
-            wait = _wait(node, spec, now, exhausted, retry)
+            wait = _current_wait(node, spec, now, exhausted, retry)
         note, count, code = failures.get(node_id), restarts.get(node_id, 0), exit_codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    trials, nodes = on_trial(state, desired, now), tuple(map(status_of, shown))
-    nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
+    trials, nodes = healthy_time_deadlines(state, desired, now), tuple(map(status_of, shown))
+    nodes = _with_healthy_time_waits(_with_progress_and_stop_details(nodes, lives, desired), trials)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
         generation=desired.shape.generation,
         observed_generation=state.observed_generation,
         converged=is_converged(state, desired, lives.groups),
-        counts=_counts(nodes, unlisted),
+        counts=_count_nodes_by_state(nodes, unlisted),
         nodes=nodes,
         requeue_at=requeue_at,
-        warnings=warnings + _warnings(changes, listed_state, desired, provider_errors),
+        warnings=warnings
+        + _rollout_and_failure_warnings(changes, listed_state, desired, provider_errors),
         stalled=changes.stalled,
-        finished=lives.groups.have_finished(desired),
-        failure=lives.first_failure(),
+        finished=lives.groups.have_all_jobs_finished(desired),
+        failure=lives.describe_first_failure(),
         spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
-        entries=tuple(entry_statuses(listed_state, desired, provider_errors, now)),
+        entries=tuple(listed_provider_statuses(listed_state, desired, provider_errors, now)),
     )
 
 
-def _warnings(
-    changes: Changes,
+def _rollout_and_failure_warnings(
+    changes: RolloutProgress,
     state: ClusterState,
     desired: ExpandedShape,
-    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError],
+    provider_errors: Mapping[tuple[NodeGroupId, str], ListedProviderError],
 ) -> tuple[str, ...]:
-    return (*changes.warnings, *failure_warnings(state, desired, provider_errors))
+    """Return warnings about stuck updates, nodes that cannot start, and jobs that only fail."""
+    return (*changes.warnings, *no_success_yet_warnings(state, desired, provider_errors))
 
 
-def _with_trials(
+def _with_healthy_time_waits(
     nodes: tuple[NodeStatus, ...], trials: Mapping[LogicalNodeId, datetime]
 ) -> tuple[NodeStatus, ...]:
-    """Show a group's own `min_healthy_time` as a wait."""
+    """Show each newly ready node as waiting until it has run for its `min_healthy_time`."""
 
-    def with_trial(node: NodeStatus) -> NodeStatus:
+    def with_healthy_time_wait(node: NodeStatus) -> NodeStatus:
+        """Show the node as waiting until its `min_healthy_time` ends, if it has no other wait."""
         if node.waits_for or node.node not in trials:
             return node
         text = "the end of its min_healthy_time"
         return replace(node, waits_for=text, until=trials[node.node], wait_kind=WaitKind.TRIAL)
 
-    return tuple(map(with_trial, nodes)) if trials else nodes
+    return tuple(map(with_healthy_time_wait, nodes)) if trials else nodes
 
 
 def job_status(
     name: LogicalNodeId,
     state: ClusterState,
     desired: ExpandedShape,
-    lives: LifeStatuses,
+    lives: JobStatusBuilder,
     now: datetime,
     retry: RetryPolicy,
 ) -> NodeStatus:
-    """Return the status of one job of the shape, without its history or a look at other nodes."""
+    """Return the status of one job of the shape, ignoring its history and all other nodes."""
     node, spec = state.nodes.get(name), desired.nodes.get(name)
     if node is not None:
-        wait = _wait(node, spec, now, False, retry)
+        wait = _current_wait(node, spec, now, False, retry)
         status = _node_status(name, node, spec, wait, None, restarts=0, exit_code=None)
     else:
-        status = _missing(spec, None, now, False) if spec else _stopped(name, desired, None, now)
-    return _with_lives_and_stops((status,), lives, desired)[0]
+        status = (
+            _not_created_status(spec, None, now, False)
+            if spec
+            else _stopped_node_status(name, desired, None, now)
+        )
+    return _with_progress_and_stop_details((status,), lives, desired)[0]
 
 
-def _without(
-    unlisted: Unlisted, groups: Groups | None, state: ClusterState, desired: ExpandedShape
+def _without_hidden_tasks(
+    unlisted: Unlisted, groups: GroupCounts | None, state: ClusterState, desired: ExpandedShape
 ) -> tuple[ClusterState, list[LogicalNodeId], bool]:
-    """Return the state and the desired nodes without the unlisted and the retired tasks.
+    """Filter out the tasks that the status does not list individually.
 
-    Those have no machine to repair, stop or bill.  The last item says whether there are any.
+    Return the filtered state, the remaining desired nodes, and whether any task was hidden.  Hidden
+    tasks have no machine to repair, stop or bill.
     """
     retired = groups.retired if groups else set()
     hidden = retired.union(*unlisted.values())
@@ -426,7 +443,7 @@ def _without(
     return replace(state, nodes=nodes), [*filterfalse(is_hidden, desired.nodes)], bool(hidden)
 
 
-def _unobserved(
+def _absent_node_status(
     node_id: LogicalNodeId,
     desired: ExpandedShape,
     note: FailureNote | None,
@@ -434,13 +451,13 @@ def _unobserved(
     *,
     exhausted: bool,
 ) -> NodeStatus:
-    """Return the status of a node that is in the shape, but not in the state."""
+    """Return the status of a declared node that does not exist: stopped, or not yet created."""
     if node_id in desired.stopped:
-        return _stopped(node_id, desired, note, now)
-    return _missing(desired.nodes[node_id], note, now, exhausted)
+        return _stopped_node_status(node_id, desired, note, now)
+    return _not_created_status(desired.nodes[node_id], note, now, exhausted)
 
 
-def _shown(
+def _visible_node_ids(
     state: ClusterState, wanted: list[LogicalNodeId], desired: ExpandedShape, now: datetime
 ) -> list[LogicalNodeId]:
     """Return the ids of the present, `wanted` and stopped nodes to show in the status, sorted.
@@ -456,12 +473,14 @@ def _shown(
     shown = (state.nodes.keys() - gone).union(wanted, desired.stopped)
     pools = (name for job in desired.pools for name in desired.machines_of(job))
     spare = {
-        name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
+        name
+        for name in pools
+        if name in desired.nodes and _is_unused_pool_node(state.nodes.get(name), now)
     }
-    return sorted(shown - spare, key=natural_order)
+    return sorted(shown - spare, key=natural_sort_key)
 
 
-def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
+def _is_unused_pool_node(node: ManagedNode | None, now: datetime) -> bool:
     """Return whether this node of a machine pool is unused, and can be hidden from the status.
 
     Each node of a pool provides one machine for tasks to share.  It is unused if it has no machine
@@ -473,22 +492,27 @@ def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
     return life.result is None and due(node.retry.restart_at, now) and due(life.next_at, now)
 
 
-def _with_lives_and_stops(
-    nodes: tuple[NodeStatus, ...], lives: LifeStatuses, desired: ExpandedShape
+def _with_progress_and_stop_details(
+    nodes: tuple[NodeStatus, ...], lives: JobStatusBuilder, desired: ExpandedShape
 ) -> tuple[NodeStatus, ...]:
+    """Add job progress, stops by the user, provider changes and budget waits to the statuses."""
     if lives.groups:
-        nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
+        nodes = tuple(
+            _with_command_progress(n, lives) if n.node in lives.groups else n for n in nodes
+        )
     if desired.stopped:
         nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
     if desired.provider_lists:
-        nodes = tuple(_as_listing(n) if n.group in desired.provider_lists else n for n in nodes)
+        nodes = tuple(
+            _without_former_provider(n) if n.group in desired.provider_lists else n for n in nodes
+        )
     if desired.unfunded:
-        nodes = tuple(_as_unfunded(n) if n.group in desired.unfunded else n for n in nodes)
+        nodes = tuple(_with_budget_wait(n) if n.group in desired.unfunded else n for n in nodes)
     return nodes
 
 
-def _as_unfunded(node: NodeStatus) -> NodeStatus:
-    """Return a node whose group needs a paid provider, with its wait for a higher budget."""
+def _with_budget_wait(node: NodeStatus) -> NodeStatus:
+    """Mark an unfinished node that has no machine as waiting for a higher `budget.total`."""
     has_attempt = node.attempt is not None and node.stage is not NodeStage.DESTROYED
     if has_attempt or node.result is not None:
         return node
@@ -501,45 +525,57 @@ def _as_unfunded(node: NodeStatus) -> NodeStatus:
     )
 
 
-def _as_listing(task: NodeStatus) -> NodeStatus:
-    """Return a task that lists providers, without what belongs to one that it is not at."""
+def _without_former_provider(task: NodeStatus) -> NodeStatus:
+    """Return a task's status without the name or errors of a provider that the task has left."""
     is_unfinished = task.desired and task.result in {None, "skipped"}
     if task.attempt is None or (is_unfinished and task.stage is NodeStage.DESTROYED):
         return replace(task, provider=ProviderKind(""))
     failure = task.last_failure
     if failure and failure.provider != task.provider and not task.restarts:
-        # It was only refused a machine.  The entry of that provider shows the error.
+        # The task got no machine from its previous provider, and has moved on.  Hide that
+        # provider's error here, because the status shows it in the provider's own row.
         return replace(task, last_failure=None, last_error=None, last_error_attempt=None)
     return task
 
 
-def _with_life(node: NodeStatus, lives: LifeStatuses) -> NodeStatus:
-    node = replace(node, **lives.fields(node.node, node.group))
+def _with_command_progress(node: NodeStatus, lives: JobStatusBuilder) -> NodeStatus:
+    """Add to a node's status its command's phase, result and outputs, and what it waits for."""
+    node = replace(node, **lives.progress_fields(node.node, node.group))
     wait = lives.wait(node.node, node.group)
     if wait is None or (wait is NO_WAIT and node.wait_kind is WaitKind.NAMED_NODES):
         return node
     return replace(node, waits_for=wait.what, until=wait.until, wait_kind=wait.kind)
 
 
-def _wait_for_repair(repairs: int, requeue_at: datetime | None) -> ShownWait:
-    return ShownWait(_turn_for_repair(repairs), requeue_at, WaitKind.TURN)
+def _restart_turn_wait(repairs: int, requeue_at: datetime | None) -> ShownWait:
+    """Describe a lost node's wait for its restart, while `repairs` others are restarting."""
+    return ShownWait(_restart_turn_text(repairs), requeue_at, WaitKind.TURN)
 
 
-def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> ShownWait:
+def _budget_or_provider_limit_wait(money: str | None, requeue_at: datetime | None) -> ShownWait:
+    """Describe the wait of a node that the budget or its provider's limit holds back.
+
+    `money` says how the budget holds it back, or is None if it does not.
+    """
     if money:
         return ShownWait(money, None, WaitKind.BUDGET)
     return ShownWait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
 
 
-def _wait_to_stop(order: StopOrder, node: ManagedNode) -> ShownWait:
-    awaited = sorted(order.awaited(node), key=natural_order)
+def _stop_order_wait(order: StopOrder, node: ManagedNode) -> ShownWait:
+    """Describe a stopping node's wait for the nodes that depend on it, which must stop first."""
+    awaited = sorted(order.nodes_to_stop_first(node), key=natural_sort_key)
     until = max(order.until[node_id] for node_id in awaited)
-    return ShownWait(f"{listed(awaited)} to stop first", until if until < END_OF_TIME else None)
+    return ShownWait(
+        f"{short_name_list(awaited)} to stop first", until if until < END_OF_TIME else None
+    )
 
 
-def _turn_for_repair(others: int) -> str:
+def _restart_turn_text(others: int) -> str:
+    """Say what a lost node waits for, while `others` nodes of its group are being restarted."""
     if not others:
-        return "the next pass"  # A slot has just become free.
+        # No other node is being repaired any more, so this node is next.
+        return "the next pass"
     return f"its turn: {others} of its group {'is' if others == 1 else 'are'} being restarted"
 
 
@@ -548,11 +584,12 @@ _NO_ATTEMPT_ID = ShownWait(
 )
 
 
-def _stopped(
+def _stopped_node_status(
     node_id: LogicalNodeId, desired: ExpandedShape, note: FailureNote | None, now: datetime
 ) -> NodeStatus:
+    """Return the status of a node that was stopped, cancelled or pruned, and has no machine."""
     spec = desired.stopped[node_id]
-    absent, lifecycle = _missing(spec, note, now, False), spec.boot.lifecycle
+    absent, lifecycle = _not_created_status(spec, note, now, False), spec.boot.lifecycle
     pruned = desired.shape.pruned.get(node_id)
     return replace(
         absent,
@@ -561,15 +598,15 @@ def _stopped(
         waits_for=None,
         until=None,
         wait_kind=None,
-        is_job=lifecycle is not None and lifecycle.is_job and not is_pool(spec),
-        is_pool=is_pool(spec),
+        is_job=lifecycle is not None and lifecycle.is_job and not is_pool_machine_holder(spec),
+        is_pool=is_pool_machine_holder(spec),
         result="cancelled" if desired.is_cancelled(node_id) else None,
         verdict=pruned.text if pruned else None,
         pruned=pruned,
     )
 
 
-def _missing(
+def _not_created_status(
     spec: LogicalNodeSpec, failure: FailureNote | None, now: datetime, exhausted: bool
 ) -> NodeStatus:
     """Return the status of a node that is in the desired shape, but that the driver has not begun
@@ -610,6 +647,7 @@ def _node_status(
     restarts: int,
     exit_code: int | None,
 ) -> NodeStatus:
+    """Build an existing node's status.  `spec` is None if the shape no longer wants the node."""
     record = node.record
     return NodeStatus(
         node=node_id,
@@ -640,23 +678,27 @@ def _node_status(
     )
 
 
-def _stop_of(node: ManagedNode) -> str:
+def _stop_wait_text(node: ManagedNode) -> str:
+    """Describe what a stopping node waits for: any `before_stop` hook, and its command's exit."""
     has_hook = node.record.desired.boot.before_stop and not (node.life and node.life.is_setup)
     end = _OPERATIONS[OperationKind.CANCEL_BOOTSTRAP]
     return f"its before_stop and {end}" if has_hook else end
 
 
-def _wait(
+def _current_wait(
     node: ManagedNode,
     spec: LogicalNodeSpec | None,
     now: datetime,
     exhausted: bool,
     retry: RetryPolicy,
 ) -> ShownWait:
+    """Return what the node is waiting for, such as a provider call or a restart, and until when."""
     if spec is not None and is_steady(node, spec):
-        return NO_WAIT  # The table below says the same, but takes longer.
+        # This is a fast path: the decision table (`row_of`) below gives the same answer.
+        return NO_WAIT
     if node.life is not None and node.record.stage is not NodeStage.DESTROYED:
-        # The lifecycle rules handle a changed spec, so hide the change from the table.
+        # `row_of` would replace a node whose spec was edited, but that rule does not apply to a
+        # node with a `life`.  So pass the spec that the node already has, `record.desired`.
         spec = spec and node.record.desired
     record, row = node.record, row_of(node, spec, now)
     until = row.decide(node, spec, now).requeue_at
@@ -666,24 +708,26 @@ def _wait(
             text = _OPERATIONS[node.pending.kind]
             kind = WaitKind.POLL if node.pending.kind in _POLLS else WaitKind.OTHER
             if node.missing is not None and node.pending.kind is OperationKind.LOOKUP_ENDPOINT:
-                text, kind = _LOOK_FOR_MISSING, WaitKind.OTHER
-            if killed_at := end_of_stop_time(node, now, retry):
-                text, until = _stop_of(node), killed_at
+                text, kind = _MISSING_MACHINE_CHECK, WaitKind.OTHER
+            if killed_at := next_stop_deadline(node, now, retry):
+                text, until = _stop_wait_text(node), killed_at
             only = " (adopt only)" if node.pending.adopt_only else ""
             return ShownWait(f"{text}, {node.pending.id}{only}", until, kind)
         case "restart" if exhausted:
             return _NO_ATTEMPT_ID
         case "await restart":
-            return wait_to_restart(until)
+            return restart_wait(until)
         case "cleanup backoff":
             return ShownWait("the next try of its cleanup", until, WaitKind.POLL)
         case "await join":
-            text, own_limit = wait_to_start(node, now, retry)
-            has_limit = start_allowance(node) != IN_QUEUE  # That deadline only stands for "never".
+            text, own_limit = startup_wait(node, now, retry)
+            # Show no deadline for a node in a scheduler's queue.  That wait is unlimited, and its
+            # stored deadline is only a placeholder far in the future.
+            has_limit = extra_startup_timeout(node) != QUEUE_ALLOWANCE
             return ShownWait(text, own_limit or (until if has_limit else None))
         case "backoff":
             if is_suspected_gone(node):
-                return ShownWait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
+                return ShownWait(f"the next try of {_MISSING_MACHINE_CHECK}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT
             text = "the next look for its address" if probing else "the next try"
             return ShownWait(text, until, WaitKind.POLL)
@@ -691,13 +735,14 @@ def _wait(
             return NO_WAIT
 
 
-def _counts(nodes: tuple[NodeStatus, ...], unlisted: Unlisted) -> StatusCounts:
+def _count_nodes_by_state(nodes: tuple[NodeStatus, ...], unlisted: Unlisted) -> StatusCounts:
+    """Count the nodes in each state, including the `unlisted` tasks that the status hides."""
     counted = dict.fromkeys(StatusCounts.__struct_fields__, 0)
     for node in nodes:
         number = 1 + len(unlisted.get(node.node, ()))
         if node.desired:
             counted["wanted"] += number
-        if (node.desired or _is_leaving(node)) and (name := _count_name(node)) in counted:
+        if (node.desired or _is_leaving(node)) and (name := _count_field_name(node)) in counted:
             counted[name] += number
     return StatusCounts(**counted)
 
@@ -710,7 +755,7 @@ def _is_leaving(node: NodeStatus) -> bool:
     return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 
 
-def _count_name(node: NodeStatus) -> str:
+def _count_field_name(node: NodeStatus) -> str:
     """Return the name of the `StatusCounts` field in which the node is counted."""
     if not node.desired:
         return "leaving"

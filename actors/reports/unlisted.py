@@ -22,10 +22,13 @@ Unlisted = Mapping[LogicalNodeId, Sequence[LogicalNodeId]]
 NONE_UNLISTED: Unlisted = MappingProxyType({})
 
 
-def to_count(alike: list[T], examples: int, *, have_run: bool, is_tight: bool = False) -> list[T]:
-    """Return all tasks of a frequent kind, except the next in line or the last that have run.
+def tasks_to_hide(
+    alike: list[T], examples: int, *, have_run: bool, is_tight: bool = False
+) -> list[T]:
+    """Choose which of many similar tasks the status only counts, instead of listing them.
 
-    If space `is_tight`, every kind counts as frequent.
+    The first `examples` tasks stay listed, or with `have_run` the last ones.  A short list is left
+    whole, unless `is_tight` says that space is scarce.
     """
     if len(alike) <= ALIKE_MAX and not is_tight:
         return []

@@ -11,8 +11,8 @@ from functools import partial
 from typing import NamedTuple
 
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
-from cluster_reconciler.decider.allowances import start_allowance, stop_allowance
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.decider.allowances import extra_startup_timeout, extra_stop_timeout
+from cluster_reconciler.executors.redaction.secret_words import with_secrets_masked
 from cluster_reconciler.messages import (
     BootstrapStage,
     LogicalNodeId,
@@ -21,7 +21,11 @@ from cluster_reconciler.messages import (
     RetryPolicy,
     WaitKind,
 )
-from cluster_reconciler.messages.boot import KILL_TIME, ready_of, time_to_verify
+from cluster_reconciler.messages.boot import (
+    KILL_TIME,
+    ready_check_for_node,
+    verify_commands_timeout,
+)
 
 _STOPS = frozenset(
     {OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND, OperationKind.DESTROY_LEASE}
@@ -42,18 +46,18 @@ class ShownWait(NamedTuple):
 NO_WAIT = ShownWait(None, None, None)
 
 
-def wait_to_restart(until: datetime | None) -> ShownWait:
+def restart_wait(until: datetime | None) -> ShownWait:
     """Return the status description of a failed node that waits to be restarted at `until`."""
     return ShownWait("its restart after a failure", until, WaitKind.RESTART)
 
 
-def wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> ShownWait:
+def dependency_wait(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> ShownWait:
     """Return the wait of a node that needs the addresses of the `named` nodes."""
     names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
     return ShownWait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
 
 
-def wait_to_start(
+def startup_wait(
     node: ManagedNode, now: datetime, retry: RetryPolicy
 ) -> tuple[str, datetime | None]:
     """Return what a starting node is waiting for, such as an open port, and the time at which that
@@ -64,18 +68,20 @@ def wait_to_start(
     boot, facts = node.record.desired.boot, node.record.bootstrap
     stage = facts.last_stage if facts is not None else None
     if stage is BootstrapStage.BOOT_CHECKING:
-        text, limit = "its boot checks", time_to_verify(boot)
+        text, limit = "its boot checks", verify_commands_timeout(boot)
     elif stage is BootstrapStage.SWACTOR_STARTING and boot.ready is not None:
-        ready = ready_of(boot.ready, node.record.logical_node_id)
-        text, limit = _sign_of(ready), ready.timeout
+        ready = ready_check_for_node(boot.ready, node.record.logical_node_id)
+        text, limit = _ready_check_text(ready), ready.timeout
     else:
         return "the node to join the swarm", None
     if not limit or node.progress is None:
         return text, None
-    return text, _end(node.progress.deadline, retry.join_timeout, start_allowance(node), limit, now)
+    return text, _start_or_stop_deadline(
+        node.progress.deadline, retry.join_timeout, extra_startup_timeout(node), limit, now
+    )
 
 
-def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
+def next_stop_deadline(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
     """Return the next deadline in stopping the node's command.
 
     There are two deadlines.  At the first, the grace period ends and the command is killed.  By the
@@ -89,11 +95,13 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
     has_stopped = was_cancelled if node.life is None else not node.life.may_run
     if has_stopped:
         return None
-    end_of = partial(_end, pending.deadline, retry.operation_timeout, stop_allowance(node))
+    end_of = partial(
+        _start_or_stop_deadline, pending.deadline, retry.operation_timeout, extra_stop_timeout(node)
+    )
     return end_of(boot.stop_time, now) or end_of(boot.stop_time + KILL_TIME, now)
 
 
-def _end(
+def _start_or_stop_deadline(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
     """Return the time by which a node's command must have started or stopped.
@@ -104,17 +112,20 @@ def _end(
     """
     try:
         end = min(deadline - timeout - more, now) + limit
-    except OverflowError:  # The policy waits for ever.
+    except OverflowError:
+        # The subtraction overflows if the retry policy's timeout is unlimited.
         return None
     return end if now < end <= deadline else None
 
 
-def _sign_of(ready: ReadyCheck) -> str:
+def _ready_check_text(ready: ReadyCheck) -> str:
+    """Say what a node's readiness check waits for, such as "port 80 to accept connections"."""
     if ready.port is not None:
         return f"port {ready.port} to accept connections"
     if ready.http:
-        url = re.sub(r"(?<=//)[^/?#]*@|[?#].*", "", ready.http)  # These parts may be secret.
-        return f"{without_secrets(url)} to answer with success"
+        # Drop the URL's credentials, query and fragment, which may be secret.
+        url = re.sub(r"(?<=//)[^/?#]*@|[?#].*", "", ready.http)
+        return f"{with_secrets_masked(url)} to answer with success"
     if ready.command:
         return "its ready command to succeed"
-    return f"the output {without_secrets(ready.output)!r}"
+    return f"the output {with_secrets_masked(ready.output)!r}"

@@ -1,7 +1,8 @@
 """Decides which earlier results a start keeps, and builds its first stored state.  It does no I/O.
 
-A new run, a takeover, an edit that adds rows and the repair of a store all go through `keep`.  They
-differ only in the `EarlierWork` that they gather.  Files are put in place afterwards.
+A new run, a takeover, an edit that adds rows and the repair of a store all go through
+`decide_which_jobs_to_reuse`.  They differ only in the `EarlierWork` that they gather.  Files are
+put in place afterwards.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,7 +12,12 @@ from enum import Enum, auto
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
+from cluster_reconciler.actors.store.file import (
+    RESERVED_IDS,
+    Stored,
+    StoredAttempt,
+    without_node_identity,
+)
 from cluster_reconciler.decider import (
     END_OF_TIME,
     Ending,
@@ -31,13 +37,13 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
 )
 from cluster_reconciler.messages.lives import Presumed
-from cluster_reconciler.messages.pools import is_job, is_pooled
+from cluster_reconciler.messages.pools import is_job, is_pooled_task
 from cluster_reconciler.messages.records import JobRecord, command_digest
 from cluster_reconciler.messages.start_mode import Mode
 
 
-class StoreTrust(Enum):
-    """Says how much a run's store knows of the jobs that are offered to it."""
+class StateFileCompleteness(Enum):
+    """Says how complete the state file's knowledge of the run's earlier jobs is."""
 
     NEW = auto()
     """The run has not begun, so it has no machines and no results."""
@@ -47,8 +53,8 @@ class StoreTrust(Enum):
     """The store may be damaged or older than the records, so it may have lost successes."""
 
 
-class OfferedJob(Struct, frozen=True):
-    """An earlier job whose result or unfinished work a start could keep."""
+class ReuseCandidate(Struct, frozen=True):
+    """An earlier job whose result or checkpoints a resumed run could reuse."""
 
     job: JobRecord
     """The record with the node's name in this start, and with only the folders that are usable."""
@@ -59,13 +65,13 @@ class OfferedJob(Struct, frozen=True):
 
 
 class EarlierWork(Struct, frozen=True):
-    """All that decides what a start keeps."""
+    """The saved state, earlier jobs and options that decide which results a run reuses."""
 
     stored: Stored
-    store: StoreTrust
+    store: StateFileCompleteness
     shape: ClusterShape
     """The shape to start with, in which the rows of all offers have their numbers."""
-    offers: tuple[OfferedJob, ...]
+    offers: tuple[ReuseCandidate, ...]
     """Of several offers for one node, the last that counts is kept."""
     digests: Mapping[tuple[str, str], str] = {}
     """The digest in the store for each group and digest of its command in a record."""
@@ -76,40 +82,45 @@ class EarlierWork(Struct, frozen=True):
     """The repeats that must give the same files again for a group's results to count, by group."""
 
 
-class Keeping(Struct, frozen=True):
-    """The state to start from, and the offers that it includes, by node."""
+class KeptWork(Struct, frozen=True):
+    """The result of deciding which earlier jobs a run reuses.
+
+    `stored` is the content for the run's state file, and `kept` has the reused jobs by node name.
+    """
 
     stored: Stored
-    kept: dict[str, OfferedJob]
+    kept: dict[str, ReuseCandidate]
 
 
-def keep(facts: EarlierWork, at: datetime) -> Keeping:
-    """Decide which offers count, and return the stored state that has them."""
+def decide_which_jobs_to_reuse(facts: EarlierWork, at: datetime) -> KeptWork:
+    """Decide which earlier jobs to reuse, and return the saved state with their results."""
     stored = facts.stored
     entries = {str(entry.node): entry for entry in (*stored.resting, *stored.attempts)}
     kept = {
         offer.job.node: offer
         for offer in facts.offers
-        if _counts(offer, entries.get(offer.job.node), facts)
+        if _should_reuse_job(offer, entries.get(offer.job.node), facts)
     }
     desired = expand_shape(replace(facts.shape, pinned=()))
-    specs = desired.nodes | _removed(desired)
-    stored = _with_jobs(stored, _ended_jobs(kept, specs, desired, facts, at))
+    specs = desired.nodes | _removed_task_specs(desired)
+    stored = _with_reused_jobs(stored, _reused_jobs_for_state_file(kept, specs, desired, facts, at))
     cancelled = [offer.job for offer in kept.values() if offer.job.outcome == "cancelled"]
-    stored = with_cancelled(stored, cancelled)
-    if facts.mode in {Mode.RESUME, Mode.STALE}:  # In the other modes, an edit repeats successes.
-        stored = _with_unseen_ends(stored, specs | desired.stopped, desired)
+    stored = with_jobs_cancelled(stored, cancelled)
+    if facts.mode in {Mode.RESUME, Mode.STALE}:
+        # A job might have succeeded while no reconciler was running.  Keep that result, even if the
+        # user has edited the job since.
+        stored = _with_unattended_results_kept(stored, specs | desired.stopped, desired)
         stored = replace(stored, shape=without_pruning(stored.shape, facts.afresh))
         stored = _with_reruns(stored, facts)
-    return Keeping(stored, kept)
+    return KeptWork(stored, kept)
 
 
-def empty_store(shape: ClusterShape) -> Stored:
+def empty_stored_state(shape: ClusterShape) -> Stored:
     """Return the stored state of a run of `shape` that has done nothing yet."""
     return Stored(expand_shape(replace(shape, pinned=())).shape)
 
 
-def with_cancelled(stored: Stored, jobs: Collection[JobRecord]) -> Stored:
+def with_jobs_cancelled(stored: Stored, jobs: Collection[JobRecord]) -> Stored:
     """Return the saved state with these jobs cancelled too."""
     cancelled = (*stored.shape.cancelled, *(job.node for job in jobs))
     pruned = {LogicalNodeId(job.node): job.pruned for job in jobs if job.pruned}
@@ -117,32 +128,37 @@ def with_cancelled(stored: Stored, jobs: Collection[JobRecord]) -> Stored:
     return replace(stored, shape=shape.canonical()) if jobs else stored
 
 
-def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) -> bool:
-    """Return whether to keep an offer.  `entry` is the node's latest attempt in the store."""
+def _should_reuse_job(
+    offer: ReuseCandidate, entry: StoredAttempt | None, facts: EarlierWork
+) -> bool:
+    """Return whether to reuse an earlier job.  `entry` is its node's latest stored attempt."""
     job = offer.job
     if job.node in facts.afresh:
         return False
-    if facts.store is StoreTrust.NEW:
+    if facts.store is StateFileCompleteness.NEW:
         return True
     if job.outcome != "succeeded":
-        # An entry may lead to newer work than the record has.
-        return entry is None and facts.store is StoreTrust.DOUBTED
+        # For a job that has not succeeded, prefer the state file's `entry`, which might name newer
+        # checkpoints.  Use the job's record only if a damaged state file has lost that entry.
+        return entry is None and facts.store is StateFileCompleteness.DOUBTED
     if entry is None:
-        return facts.store is StoreTrust.DOUBTED or offer.source is not None
+        return facts.store is StateFileCompleteness.DOUBTED or offer.source is not None
     life = entry.life or Life()
-    if facts.store is StoreTrust.INTACT:
-        # The success gets the present spec, so that no edit undoes it.
+    if facts.store is StateFileCompleteness.INTACT:
+        # Return True even for a success that the state file already has.  A reused job is saved
+        # with its group's current settings, so an edit of those settings does not restart it.
         return entry.attempt == job.attempt and life.is_done and not life.is_overtaken
     if entry.attempt == job.attempt:
-        # The machine may be gone, so a second fetch would fail the job.
+        # Prefer the job's record if it shows a download of outputs that the state file missed.  The
+        # machine may be gone, so a second download would fail the job.
         has_missed_fetch = life.is_done and life.fetch is None and bool(job.outputs)
         is_behind = life.result is None or (has_missed_fetch and not life.is_overtaken)
         return is_behind and entry in facts.stored.attempts
     return entry.attempt < job.attempt
 
 
-class _Ended(Struct, frozen=True):
-    """A kept job in the form that the store needs."""
+class _ReusedJob(Struct, frozen=True):
+    """An earlier job that the run reuses, in the form that the state file needs."""
 
     spec: LogicalNodeSpec
     attempt: NodeAttemptId
@@ -152,56 +168,64 @@ class _Ended(Struct, frozen=True):
     """Whether only its provider can tell if the job has really ended."""
 
     @property
-    def settings(self) -> tuple[str, str]:
-        """Return a key that is equal for the jobs that share a spec in the store."""
+    def spec_key(self) -> tuple[str, str]:
+        """Return (group, provider).  The state file saves one node spec for each such pair."""
         return self.spec.group_id, self.spec.provider
 
 
-def _ended_jobs(
-    kept: Mapping[str, OfferedJob],
+def _reused_jobs_for_state_file(
+    kept: Mapping[str, ReuseCandidate],
     specs: Mapping[LogicalNodeId, LogicalNodeSpec],
     desired: ExpandedShape,
     facts: EarlierWork,
     at: datetime,
-) -> dict[LogicalNodeId, _Ended]:
-    """Return the kept jobs that have left something, and whose node still stands for their task."""
+) -> dict[LogicalNodeId, _ReusedJob]:
+    """Convert the reused jobs that have a result or files to the form for the state file.
+
+    A job is left out if its node's name now belongs to another task.
+    """
     ended = {}
     for node, wanted in specs.items():
         offer = kept.get(node)
         if offer is None or not is_job(wanted) or offer.job.values != wanted.values:
             continue
         job = offer.job
-        spec = desired.on(wanted, job.ran_on)
+        spec = desired.spec_on_provider(wanted, job.attempt_provider)
         if job.outcome == "succeeded":
             size = desired.lives[spec.group_id].count
-            life = _success(offer, size, _stored_command(job, spec, facts), at)
+            life = _succeeded_life(offer, size, _stored_command_digest(job, spec, facts), at)
         else:
-            life = _unfinished(offer, at)
-        if facts.store is not StoreTrust.NEW and job.life:
-            # The shape still has the orders to restart its earlier tries, which must not fit again.
+            life = _life_for_resumed_job(offer, at)
+        if facts.store is not StateFileCompleteness.NEW and job.life:
+            # Restore the count of the command's starts.  Restart requests refer to this count, so
+            # resetting it would make an old request restart the job again.
             life = replace(life, number=job.life)
         if life.result or life.saved_to or life.fetched_to or life.duration:
-            cost = job.cost if job.is_settled else None
-            may_run = facts.store is StoreTrust.DOUBTED and not life.result
-            ended[node] = _Ended(spec, NodeAttemptId(job.attempt), life, cost, may_run)
+            cost = job.cost if job.is_succeeded_or_cancelled else None
+            may_run = facts.store is StateFileCompleteness.DOUBTED and not life.result
+            ended[node] = _ReusedJob(spec, NodeAttemptId(job.attempt), life, cost, may_run)
     return ended
 
 
-def _stored_command(job: JobRecord, spec: LogicalNodeSpec, facts: EarlierWork) -> str:
-    """Return the store's digest for the command that has made a result, which now gets `spec`."""
+def _stored_command_digest(job: JobRecord, spec: LogicalNodeSpec, facts: EarlierWork) -> str:
+    """Return the command hash to save in the state file for a reused job."""
     made = job.made_from
     is_former = spec.provider in facts.shape.former_entries(spec.group_id)
     is_unedited = any((job.group, other) in facts.digests for other in made.other_commands.values())
-    if is_former and is_unedited:  # Its table may be gone, so only the other entries can tell.
+    # The job ran on a provider that the group no longer lists (`is_former`), so its command cannot
+    # be compared directly.  Assume that it is unchanged if the group's command for another provider
+    # is unchanged (`is_unedited`).
+    if is_former and is_unedited:
         return command_digest(spec.boot, spec.shape.image)
     command = made.command or ""
     return facts.digests.get((job.group, command), command)
 
 
-def _success(offer: OfferedJob, size: int, command: str, at: datetime) -> Life:
+def _succeeded_life(offer: ReuseCandidate, size: int, command: str, at: datetime) -> Life:
+    """Rebuild the node's command state (`Life`) from the record of an earlier success."""
     job = offer.job
     return replace(
-        _fetched(offer),
+        _life_with_fetched_outputs(offer),
         end=Ending(EndCause.EXIT, at, "", 0, _duration_of(job), JobResult.SUCCEEDED),
         fetch=Fetched(missing=job.missing_outputs, unwritten=job.unwritten_outputs or UNSET),
         size=size,
@@ -210,12 +234,14 @@ def _success(offer: OfferedJob, size: int, command: str, at: datetime) -> Life:
     )
 
 
-def _unfinished(offer: OfferedJob, at: datetime) -> Life:
-    """Return the state from which a failed, stopped or cancelled job continues."""
+def _life_for_resumed_job(offer: ReuseCandidate, at: datetime) -> Life:
+    """Build the command state (`Life`) from which a failed, stopped or cancelled job resumes."""
     job = offer.job
     copies = tuple(replace(copy, folder=f"{offer.home}/{copy.folder}") for copy in job.copies)
     is_suspect = job.is_suspect or job.outcome == "started"
-    life = replace(_fetched(offer), copies=copies, suspect="copy" if is_suspect else "")
+    life = replace(
+        _life_with_fetched_outputs(offer), copies=copies, suspect="copy" if is_suspect else ""
+    )
     if job.checkpoint:
         life = replace(life, saved_to=f"{offer.home}/{job.checkpoint}", saved_at=job.checkpoint_at)
     if job.outcome == "cancelled":
@@ -224,7 +250,8 @@ def _unfinished(offer: OfferedJob, at: datetime) -> Life:
     return life
 
 
-def _fetched(offer: OfferedJob) -> Life:
+def _life_with_fetched_outputs(offer: ReuseCandidate) -> Life:
+    """Return a command state (`Life`) that points to the earlier job's downloaded outputs."""
     folder = offer.job.outputs and f"{offer.home}/{offer.job.outputs}"
     return Life(1, fetch=Fetched(), fetched_to=folder, origin=offer.job.fetch)
 
@@ -233,11 +260,13 @@ def _duration_of(job: JobRecord) -> timedelta | None:
     return None if job.duration is None else timedelta(seconds=job.duration)
 
 
-def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
-    """Return the stored state in which these jobs have ended with their group's present spec."""
-    groups = {job.settings: job.spec for job in jobs.values()}
+def _with_reused_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _ReusedJob]) -> Stored:
+    """Return the saved state with these jobs added as ended, on their groups' latest settings."""
+    groups = {job.spec_key: job.spec for job in jobs.values()}
     keys = {name: key for key, name in enumerate(groups, max(stored.specs, default=0) + 1)}
-    specs = stored.specs | {keys[name]: shared_part(spec) for name, spec in groups.items()}
+    specs = stored.specs | {
+        keys[name]: without_node_identity(spec) for name, spec in groups.items()
+    }
 
     without_machine = dict(jobs)
     attempts = []
@@ -247,14 +276,17 @@ def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
             attempts.append(entry)
             continue
         without_machine.pop(entry.node, None)
-        attempts.append(_on_its_machine(entry, stored.spec_of(entry), job, keys[job.settings]))
+        attempts.append(
+            _as_succeeded_attempt(entry, stored.spec_of(entry), job, keys[job.spec_key])
+        )
 
     resting = [entry for entry in stored.resting if entry.node not in jobs]
     for node, job in without_machine.items():
-        entry = StoredAttempt(node, job.attempt, keys[job.settings], ending=not job.may_run)
+        entry = StoredAttempt(node, job.attempt, keys[job.spec_key], ending=not job.may_run)
         resting.append(replace(entry, life=job.life, cost=job.cost, values=job.spec.values))
 
-    # These jobs now have their group's latest spec, so a pin would make them look outdated.
+    # `apply --no-restart` pins nodes to their old settings.  Remove the pins of these jobs, which
+    # now have their group's latest settings.  A leftover pin would make a job look outdated.
     pins = [
         replace(pin, nodes=nodes)
         for pin in stored.shape.pinned
@@ -262,7 +294,9 @@ def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
     ]
     next_attempt = stored.next_attempt
     newest = max((job.attempt for job in jobs.values()), default=0)
-    if newest >= next_attempt:  # The store may not know all attempts that were begun.
+    # If a job's attempt is newer than the state file's counter, move the counter far past it.  The
+    # state file may have missed other attempts too, and their ids must not be reused.
+    if newest >= next_attempt:
         next_attempt = NodeAttemptId(newest + 1 + RESERVED_IDS)
     return replace(
         stored,
@@ -274,40 +308,43 @@ def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
     )
 
 
-def _on_its_machine(
-    entry: StoredAttempt, old: LogicalNodeSpec, job: _Ended, key: int
+def _as_succeeded_attempt(
+    entry: StoredAttempt, old: LogicalNodeSpec, job: _ReusedJob, key: int
 ) -> StoredAttempt:
     """Mark a job that may still have a machine as succeeded, keeping its machine and cost."""
     life = replace(job.life, place=entry.life and entry.life.place)
-    if old.provider == job.spec.provider and is_pooled(old) == is_pooled(job.spec):
+    if old.provider == job.spec.provider and is_pooled_task(old) == is_pooled_task(job.spec):
         return replace(entry, life=life, ending=True, spec=key)
-    # Only the old spec leads to the machine, so that spec stays until the machine is gone.
+    # The job's provider or pool has changed.  Keep its old settings until its machine is gone,
+    # because they say where to find that machine.
     return replace(entry, life=replace(life, stands_for=job.spec), ending=True)
 
 
-def _with_unseen_ends(
+def _with_unattended_results_kept(
     stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeSpec], desired: ExpandedShape
 ) -> Stored:
-    """Prepare the jobs that may have ended without a reconciler for being resumed with `specs`.
+    """Return the saved state, set to accept jobs that succeeded while no reconciler was running.
 
-    A success then counts in spite of any edit, and a failure runs again.
+    Such a success counts even if `specs` has edited settings for the job.  A job that failed in
+    that time runs again.
     """
 
-    def prepared(entry: StoredAttempt) -> StoredAttempt:
+    def keep_success_retry_failure(entry: StoredAttempt) -> StoredAttempt:
+        """Mark a job so that its success counts despite edited settings, and a failure is rerun."""
         life = entry.life
         old = stored.spec_of(entry)
         new = specs.get(entry.node)
         if life is None or new is None or not is_job(new) or new.values != old.values:
             return entry
-        new = desired.on(new, old.provider)
+        new = desired.spec_on_provider(new, old.provider)
         life = replace(life, stands_for=None if new == old else new)
         return replace(entry, life=replace(life, reruns_until=END_OF_TIME if life.runs else None))
 
-    return replace(stored, attempts=tuple(map(prepared, stored.attempts)))
+    return replace(stored, attempts=tuple(map(keep_success_retry_failure, stored.attempts)))
 
 
 def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
-    """Return the stored state with the jobs marked that must, or may have to, run from scratch.
+    """Return the saved state with marks on the jobs that must, or may have to, run from scratch.
 
     Every job that starts afterwards gets the latest code, even if it is not marked.
     """
@@ -315,11 +352,17 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
     code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
 
     cancelled = set(stored.shape.cancelled)
-    # A kept success has got a new `Life`, but an interrupted `--stale` still presumes for it.
+    # `presumes` names the earlier pipeline steps that `up --stale` is rerunning.  A job's result
+    # stays valid only if those steps produce the same files again.
     entries = *facts.stored.resting, *facts.stored.attempts
+    # Read `presumes` from the state file, because job records do not store it.
     pending = {entry.node: entry.life.presumes for entry in entries if entry.life}
 
-    def marked(entry: StoredAttempt) -> StoredAttempt:
+    def mark_for_rerun(entry: StoredAttempt) -> StoredAttempt:
+        """Mark a saved job to run from scratch, or to rerun if earlier steps give other outputs.
+
+        An unfinished job is also marked to get the latest code.
+        """
         life = entry.life
         group = stored.specs[entry.spec].group_id
         if life is None or group not in jobs:
@@ -333,12 +376,12 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
     return replace(
         stored,
         shape=replace(stored.shape, code=code),
-        attempts=tuple(map(marked, stored.attempts)),
-        resting=tuple(map(marked, stored.resting)),
+        attempts=tuple(map(mark_for_rerun, stored.attempts)),
+        resting=tuple(map(mark_for_rerun, stored.resting)),
     )
 
 
-def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
+def _removed_task_specs(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
     """Return a node spec for each task whose row the user has removed from its group's `matrix`."""
     shape = desired.shape
     whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())

@@ -10,7 +10,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.errors import LeftLease
 from cluster_reconciler.actors.runtime.orders import LOST
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.outages import Unchecked
+from cluster_reconciler.executors.outages import UncheckedHost
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 
@@ -40,28 +40,40 @@ class ClusterLike(Protocol):
     def restart(
         self, nodes: str | Iterable[str], *, attempt: int | None = None, restarts: int | None = None
     ) -> bool:
-        """Restart nodes or groups.  Return False if the order is late.
+        """Restart nodes or groups.  Return False if the request is late.
 
-        An order or report with `attempt` is late if that attempt is over, `restarts` differs, the
+        A request or report with `attempt` is late if that attempt is over, `restarts` differs, the
         node is unknown or unwanted, or its job has succeeded.  It then changes nothing.
         """
 
     def stop_nodes(self, nodes: str | Iterable[str], *, attempt: int | None = None) -> bool:
-        """Stop nodes or groups until `start_nodes`.  Return False if late (see `restart`)."""
+        """Stop nodes or groups until `start_nodes` is called.
+
+        Return False if the request is outdated, as when `attempt` is over (see `restart`).
+        """
 
     def cancel(self, jobs: str | Iterable[str], *, attempt: int | None = None) -> bool:
-        """Give up jobs.  Return False if the order is late (see `restart`)."""
+        """Cancel the given jobs.  `start_nodes` undoes this.
+
+        Return False if the request is outdated, as when `attempt` is over (see `restart`).
+        """
 
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
         """Start stopped or cancelled nodes or groups."""
 
     def report_ready(self, node: str, attempt: int, *, restarts: int | None = None) -> bool:
-        """Declare a node ready.  Return False if the report is late (see `restart`)."""
+        """Declare a node ready, in a cluster where the embedding program decides that.
+
+        Return False if the report is outdated, as when `attempt` is over (see `restart`).
+        """
 
     def report_lost(
         self, node: str, attempt: int, reason: str = LOST, *, restarts: int | None = None
     ) -> bool:
-        """Declare a node failed.  Return False if the report is late (see `restart`)."""
+        """Declare a node failed, so that it is replaced.
+
+        Return False if the report is outdated, as when `attempt` is over (see `restart`).
+        """
 
     def add_rows(self, group: str, rows: Iterable[Mapping[str, str | float]]) -> list[str]:
         """Add tasks to an open matrix, and return each row's node."""
@@ -105,14 +117,14 @@ class ClusterLike(Protocol):
     def possibly_left(self) -> tuple[LeftLease, ...]:
         """Return every machine of the run that exists or may exist."""
 
-    def unchecked(self) -> tuple[Unchecked, ...]:
-        """Return the hosts and services that a drain could not ask."""
+    def unchecked(self) -> tuple[UncheckedHost, ...]:
+        """Return the hosts and provider APIs that a drain could not check for leftover machines."""
 
     def drain_timeout(self) -> timedelta:
         """Return how long `drain` would wait by default."""
 
     def drain(self, timeout: timedelta | float | None = None) -> None:
-        """Delete all nodes, and refuse later shapes."""
+        """Delete all nodes, and refuse any later change of the shape."""
 
     def close(self, drain: bool = True) -> None:
         """Drain the cluster, and shut it down."""

@@ -7,7 +7,7 @@ from datetime import datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.carry_out import carry_out
+from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost, StatusQuery
@@ -15,9 +15,14 @@ from cluster_reconciler.actors.driver.outputs import Output, Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
-from cluster_reconciler.actors.system.describe import described
-from cluster_reconciler.actors.system.mailbox import Correlation, Delivery, correlate
-from cluster_reconciler.actors.system.orders import OrderName, order_in, unwrapped
+from cluster_reconciler.actors.system.describe import describe_message_safely
+from cluster_reconciler.actors.system.mailbox import (
+    Delivery,
+    MessageIds,
+    ProviderCallInfo,
+    message_ids,
+)
+from cluster_reconciler.actors.system.orders import RequestName, request_name_of, unwrap_request
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.addresses import group_of
@@ -26,13 +31,13 @@ REMEMBERED_MAX = 10_000
 """The number of recent messages and events that are kept for `Cluster.story`."""
 
 
-class _Summary(Struct, frozen=True):
-    """Holds what a story says about a message, without the message itself."""
+class _MessageSummary(Struct, frozen=True):
+    """What a node's history (`story`) shows of a message, without the message itself."""
 
     at: datetime
     type_name: str
-    about: Correlation
-    order: OrderName | None
+    about: MessageIds
+    order: RequestName | None
     description: str
     is_refused: bool
 
@@ -61,7 +66,9 @@ class DriverActor(ContainedActor):
         self._host = host
         self._handled = handled
         self.wall = wall
-        self._latest: deque[Delivery | _Summary | ClusterEvent] = deque(maxlen=REMEMBERED_MAX)
+        self._latest: deque[Delivery | _MessageSummary | ClusterEvent] = deque(
+            maxlen=REMEMBERED_MAX
+        )
         """The recent messages and events.  Appending and copying are atomic, so there is no lock.
         """
         self.note: Callable[[ClusterEvent], None] = self._latest.append
@@ -84,18 +91,22 @@ class DriverActor(ContainedActor):
         assert self.delivery is not None, "a message that was not delivered"
         if type(message) is not Asked:
             self._latest.append(self.delivery)
-        now = self.delivery.at  # The trace has it too, so that a replay comes to the same state.
+        # Use the delivery time, which the trace records, so that a replay reaches the same state.
+        now = self.delivery.at
         try:
             outputs = self._driver.handle(message, now)
+            # Leave status queries out of the message history (`_latest`), which they would flood.
             if type(message) is Asked and type(message.message) is not StatusQuery:
-                # A request holds its reply, and perhaps a whole shape, so only a summary is kept.
-                # Queries are in no story, and a host that polls would push all else out.
-                self._latest.append(_summary(self.delivery, is_refused=not _is_accepted(outputs)))
+                # Keep only a summary in the message history, because a request can hold a whole
+                # shape.
+                self._latest.append(
+                    _summarize_message(self.delivery, is_refused=not _was_request_accepted(outputs))
+                )
             if self.changed is not None:
                 self.changed(self._driver.touched)
             if type(message) is Asked and self.wall is not None:
-                outputs = [_shown(output, self.wall) for output in outputs]
-            carry_out(outputs, self._driver, now, self._host)
+                outputs = [_with_wall_clock_times(output, self.wall) for output in outputs]
+            execute_driver_outputs(outputs, self._driver, now, self._host)
         except BaseException as error:
             self.raised = f"{type(error).__name__}: {error}"
             raise
@@ -103,12 +114,19 @@ class DriverActor(ContainedActor):
             if self._handled is not None:
                 self._handled(message)
 
+    def context_of(self, about: MessageIds, /) -> ProviderCallInfo:
+        """Look up the provider and the kind of operation that a message is about, for the log."""
+        node = self._driver.state.nodes.get(about.node) if about.node else None
+        pending = node.pending if node else None
+        call = pending.kind if pending and pending.id == about.operation else None
+        return ProviderCallInfo(self._driver.provider_of(about.node, about.attempt), call)
+
     def on_contained(self, message: object, error: Exception) -> None:
         """Record an exception from handling `message` in the history of the node concerned.
 
         An `InvariantBroken` error is also saved in `broken`, for tests to inspect.
         """
-        node, attempt, _ = correlate(message)
+        node, attempt, _ = message_ids(message)
         text = f"failed: {error!r}"
         self.note(ClusterEvent(self._driver.now, EventKind.WARNING, node, attempt, text))
         if isinstance(error, InvariantBroken):
@@ -117,48 +135,55 @@ class DriverActor(ContainedActor):
     def story(self, node: LogicalNodeId) -> list[str]:
         """Return one node's recent messages and events as lines of text, oldest first.
 
-        They include the orders for the node, its group or the whole cluster.  The lines contain no
-        secrets.
+        They include requests, such as a restart, for the node, its group or the whole cluster.  The
+        lines contain no secrets.
         """
         lines = []
         for entry in self._latest.copy():
             if isinstance(entry, ClusterEvent):
                 if entry.node == node:
-                    lines.append(f"{self._time(entry.at)}     {one_line(entry.text)}")
+                    lines.append(f"{self._format_time(entry.at)}     {one_line(entry.text)}")
                 continue
-            summary = _summary(entry) if isinstance(entry, Delivery) else entry
-            if line := _heading(summary, node):
+            summary = _summarize_message(entry) if isinstance(entry, Delivery) else entry
+            if line := _history_heading(summary, node):
                 if summary.is_refused:
                     line += " (refused)"
                 if summary.description:
                     line += f": {summary.description}"
-                lines.append(f"{self._time(summary.at)} {line}")
+                lines.append(f"{self._format_time(summary.at)} {line}")
         return lines
 
-    def _time(self, at: datetime) -> str:
-        return (self.wall.moment(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
+    def _format_time(self, at: datetime) -> str:
+        return (self.wall.to_wall_time(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
 
 
-def _summary(delivery: Delivery, *, is_refused: bool = False) -> _Summary:
+def _summarize_message(delivery: Delivery, *, is_refused: bool = False) -> _MessageSummary:
+    """Return the time, type and description of a driver's message, for a node's history."""
     message = delivery.message
-    request = unwrapped(message)
-    return _Summary(
+    request = unwrap_request(message)
+    return _MessageSummary(
         delivery.at,
         type(request).__name__,
-        correlate(message),
-        order_in(message),
-        described(request),
+        message_ids(message),
+        request_name_of(message),
+        describe_message_safely(request),
         is_refused,
     )
 
 
-def _is_accepted(outputs: Iterable[Output]) -> bool:
-    """Return whether a request has had an effect.  One whose sender gave up gets no reply."""
+def _was_request_accepted(outputs: Iterable[Output]) -> bool:
+    """Return whether the driver's `outputs` contain a successful reply to the request.
+
+    A request that its sender has cancelled gets no reply at all.
+    """
     return any(isinstance(output, Reply) and output.error is None for output in outputs)
 
 
-def _heading(summary: _Summary, node: LogicalNodeId) -> str | None:
-    """Return how a message is named in the node's story, or None if it does not belong there."""
+def _history_heading(summary: _MessageSummary, node: LogicalNodeId) -> str | None:
+    """Return a message's heading in the node's history, such as "restart worker-1".
+
+    Return None if the message does not concern this node.
+    """
     about = summary.about
     order = summary.order
     if about.node == node:
@@ -170,7 +195,10 @@ def _heading(summary: _Summary, node: LogicalNodeId) -> str | None:
     return " ".join((order.method, *named)) if named or not order.names else None
 
 
-def _shown(output: Output, wall: WallClock) -> Output:
-    if isinstance(output, Reply) and isinstance(output.value, tuple):  # The status of some tasks.
-        return replace(output, value=wall.nodes(output.value))
+def _with_wall_clock_times(output: Output, wall: WallClock) -> Output:
+    """Return one of the driver's outputs, with wall-clock times in any node statuses it holds."""
+    # Only a reply with node statuses holds a tuple.  Convert the times in those statuses from the
+    # driver's clock to the time of day.
+    if isinstance(output, Reply) and isinstance(output.value, tuple):
+        return replace(output, value=wall.convert_times_of_nodes(output.value))
     return output

@@ -10,7 +10,7 @@ from cluster_reconciler.actors.reports.reasons import cause_and_details
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.decider import ClusterState, ManagedNode
-from cluster_reconciler.decider.state import owes_outputs
+from cluster_reconciler.decider.state import has_unfetched_outputs
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
@@ -21,13 +21,13 @@ from cluster_reconciler.messages import (
     OperationKind,
     ProviderKind,
 )
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.money import dollars
 
 NAMED_MAX = 20
 """The maximum number of nodes that an error message lists before it says "and N more"."""
 
-_NO_NODE = "no node has it, end it there"
+_NO_NODE = "no node uses this machine, end it at the provider"
 
 
 class LeftLease(Struct, frozen=True, gc=False):
@@ -57,7 +57,7 @@ class StrayLease(LeftLease, frozen=True, gc=False):
     """
 
 
-def named_leftover(lease: ListedLease) -> str:
+def describe_leftover(lease: ListedLease) -> str:
     """Describe a leftover machine for the user, as `NODE at provider PROVIDER: MACHINE_ID
     (DETAILS)`.
     """
@@ -95,7 +95,7 @@ class DriverDied(ClusterError):
 
     def __init__(self, reason: str, left: Sequence[LeftLease] = ()) -> None:
         text = f"internal error: {reason}; please report it; the next start takes over"
-        super().__init__(_with_left(text, left))
+        super().__init__(_with_leftover_list(text, left))
         self.left = tuple(left)
 
 
@@ -112,7 +112,7 @@ class NotConverged(ClusterError):
         missing = [node for node in missing if not node.result and node.phase != "queued"]
         missing += [node for node in status.nodes if node.desired and node.ready and node.waits_for]
         counts = status.counts
-        summary = f"the time is up: {counts.ready} of {counts.wanted} nodes are running"
+        summary = f"timed out: {counts.ready} of {counts.wanted} nodes are running"
         if counts.leaving:
             summary += f", {counts.leaving} stopping"
         if not missing and not status.converged:
@@ -120,8 +120,8 @@ class NotConverged(ClusterError):
         lines = [
             summary,
             *[f"  {stall}" for stall in status.stalled],
-            *[f"  {_describe(node, status.at)}" for node in missing[:NAMED_MAX]],
-            *_and_more(len(missing)),
+            *[f"  {_describe_node(node, status.at)}" for node in missing[:NAMED_MAX]],
+            *_and_more_lines(len(missing)),
         ]
         super().__init__("\n".join(lines))
         self.status = status
@@ -134,9 +134,9 @@ class NotFinished(ClusterError):
         jobs = [node for node in status.nodes if node.is_job]
         going = sorted((n for n in jobs if not n.result), key=lambda node: node.phase == "queued")
         lines = [
-            f"the time is up: {len(jobs) - len(going)} of {len(jobs)} jobs have ended",
-            *[f"  {_describe(node, status.at)}" for node in going[:NAMED_MAX]],
-            *_and_more(len(going)),
+            f"timed out: {len(jobs) - len(going)} of {len(jobs)} jobs have ended",
+            *[f"  {_describe_node(node, status.at)}" for node in going[:NAMED_MAX]],
+            *_and_more_lines(len(going)),
         ]
         super().__init__("\n".join(lines))
         self.status = status
@@ -170,11 +170,11 @@ class DrainIncomplete(ClusterError):
     """
 
     def __init__(self, left: Sequence[LeftLease]) -> None:
-        super().__init__(_with_left(why_left(left), left))
+        super().__init__(_with_leftover_list(leftover_reason(left), left))
         self.left = tuple(left)
 
 
-def why_left(left: Sequence[LeftLease]) -> str:
+def leftover_reason(left: Sequence[LeftLease]) -> str:
     """Return a message that says why these machines remain after the cluster's shutdown: either it
     timed out, or the machines belong to no node.
     """
@@ -183,7 +183,7 @@ def why_left(left: Sequence[LeftLease]) -> str:
     return "not all machines ended in time"
 
 
-def possibly_left(
+def possibly_left_leases(
     state: ClusterState, unanswered: Mapping[OperationId, timedelta] | None = None
 ) -> tuple[LeftLease, ...]:
     """List the cluster's machines that are not known to be destroyed, sorted by node id.
@@ -192,11 +192,13 @@ def possibly_left(
     explain why a machine is still there.
     """
     ages = unanswered or {}
-    leases = (_left_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items()))
+    leases = (
+        _remaining_machine_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items())
+    )
     return tuple(lease for lease in leases if lease is not None)
 
 
-def left_unknown(lease: ListedLease) -> LeftLease:
+def to_stray_lease(lease: ListedLease) -> LeftLease:
     """Build the record that reports a leftover machine, which its provider lists but no node
     owns.
     """
@@ -212,9 +214,10 @@ def left_unknown(lease: ListedLease) -> LeftLease:
     )
 
 
-def _left_of(
+def _remaining_machine_of(
     node_id: LogicalNodeId, node: ManagedNode, ages: Mapping[OperationId, timedelta]
 ) -> LeftLease | None:
+    """Describe the node's machine if it exists or may exist, and otherwise return None."""
     record = node.record
     creating = node.pending is not None and node.pending.kind is OperationKind.CREATE_LEASE
     if record.lease is None and not creating and node.retry.ambiguous_operation is None:
@@ -225,7 +228,7 @@ def _left_of(
         attempt=node.attempt,
         provider=record.desired.provider,
         lease_id=record.lease.lease_id if record.lease is not None else None,
-        identity=str(identity_in(record.run_id, node_id, node.attempt)),
+        identity=str(attempt_identity(record.run_id, node_id, node.attempt)),
         certain=record.lease is not None,
         detail="; ".join(filter(None, (error, _removal_progress(node, ages)))),
     )
@@ -234,7 +237,7 @@ def _left_of(
 def _removal_progress(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
     """Describe how far the removal of the node's machine has got."""
     pending = node.pending
-    if owes_outputs(node) and node.life is not None and not node.life.may_run:
+    if has_unfetched_outputs(node) and node.life is not None and not node.life.may_run:
         return "it stays until its outputs are fetched"
     if pending is not None:
         age = ages.get(pending.id)
@@ -250,7 +253,7 @@ def _removal_progress(node: ManagedNode, ages: Mapping[OperationId, timedelta]) 
     return "its end is not asked for yet"
 
 
-def _describe(node: NodeStatus, now: datetime) -> str:
+def _describe_node(node: NodeStatus, now: datetime) -> str:
     """Describe a node's state, its last error and what it is waiting for."""
     cause, details = cause_and_details(node.last_error or "")
     text = f"{node.node} is {state_word(node)}{': ' if cause else ''}{cause}"
@@ -262,12 +265,14 @@ def _describe(node: NodeStatus, now: datetime) -> str:
     return text + details
 
 
-def _and_more(total: int) -> list[str]:
+def _and_more_lines(total: int) -> list[str]:
+    """Return the line "and N more" that ends a shortened list, or [] if all `total` items fit."""
     return [f"  and {total - NAMED_MAX} more"] if total > NAMED_MAX else []
 
 
-def _with_left(summary: str, left: Sequence[LeftLease]) -> str:
+def _with_leftover_list(summary: str, left: Sequence[LeftLease]) -> str:
+    """Return the error text `summary`, followed by a list of the machines that may still exist."""
     if not left:
         return summary
     named = [f"  {lease}" for lease in left[:NAMED_MAX]]
-    return "\n".join([f"{summary}; still there, or possibly:", *named, *_and_more(len(left))])
+    return "\n".join([f"{summary}; still there, or possibly:", *named, *_and_more_lines(len(left))])

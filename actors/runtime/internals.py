@@ -8,29 +8,37 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
-from cluster_reconciler.actors.driver.moment import Moment
+from cluster_reconciler.actors.driver.moment import ClusterSnapshot
 from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.reports.unlisted import Unlisted
 from cluster_reconciler.actors.runtime.assembly import Assembly
-from cluster_reconciler.actors.runtime.draining import Draining
+from cluster_reconciler.actors.runtime.draining import ClusterDrainer
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import ClusterClosed
-from cluster_reconciler.actors.runtime.orders import refuse_if_spent
-from cluster_reconciler.actors.runtime.snapshots import Edit
+from cluster_reconciler.actors.runtime.orders import expects_jobs, raise_if_budget_spent
+from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
-from cluster_reconciler.decider.state import TrackRecord
+from cluster_reconciler.decider.state import TrackRecord, life_of
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId, ProviderKind
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeGroupId,
+    OrderNodes,
+    ProviderKind,
+)
 from cluster_reconciler.messages.money import Spend
 
 
-class Hooks(Struct, frozen=True):
-    """The functions that a cluster calls on behalf of the parts above it."""
+class ClusterHooks(Struct, frozen=True):
+    """Callbacks that run before a shape update, before a drain, and after the cluster closes."""
 
     before_update: list[Callable[[ClusterShape], None]] = []
-    """These get each new shape with jobs or a budget, before the driver does."""
+    """Functions that are called with each new shape that has jobs or a budget, before the driver
+    gets it.
+    """
     before_drain: list[Callable[[], None]] = []
     after_close: list[Callable[[], None]] = []
     """These are called in reverse order, so that what was attached last ends first."""
@@ -48,11 +56,11 @@ class ClusterInternals:
         providers: Sequence[Provider],
         *,
         calls: DriverCalls,
-        draining: Draining,
-        has_jobs: Callable[[], bool],
+        draining: ClusterDrainer,
+        order_with_code: Callable[[OrderNodes], None],
         end: Callable[..., None],
-        edits: Callable[..., dict[NodeGroupId, Edit]],
-        moment: Callable[[], Moment],
+        edits: Callable[..., dict[NodeGroupId, CodeOrImageChange]],
+        moment: Callable[[], ClusterSnapshot],
         status_at: Callable[..., ClusterStatus],
         short_status: Callable[..., tuple[ClusterStatus, Unlisted]],
         run_again: Callable[..., None],
@@ -64,13 +72,15 @@ class ClusterInternals:
         self.providers = tuple(providers)
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
         self.usage, self.notices = assembly.usage, assembly.notices
-        self.state, self.kept_outputs = assembly.view.state, assembly.kept_outputs
+        self.state, self.kept_outputs = assembly.view.state, assembly.unfetched_output_folders
         self.recorder = assembly.recorder
+        self.service_inputs = assembly.service_inputs
         self.copies = assembly.copies
         self.calls = calls
         self.draining = draining
-        self._has_jobs = has_jobs
-        self.hooks = Hooks()
+        self.order_with_code = order_with_code
+        """A function that sends a request to start commands, together with their latest code."""
+        self.hooks = ClusterHooks()
         self.has_ended = False
         """Whether the cluster has closed, and has called all its hooks."""
         self.last_jobs: BeforeDrain | None = None
@@ -78,15 +88,16 @@ class ClusterInternals:
         self.ask = calls.ask
         """A function that sends a request to the driver, and returns the answer."""
         self.end = end
-        """A function that shuts the cluster down without a drain, and may spare its providers."""
+        """A function that shuts the cluster down without a drain, and can leave its providers open.
+        """
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
         edited or their image was rebuilt.  It works only while the cluster runs.
         """
-        self.look = moment
-        """A function that asks the driver for the present `Moment`."""
+        self.take_snapshot = moment
+        """A function that asks the driver for the present `ClusterSnapshot`."""
         self.status_at = status_at
-        """A function that builds the status of a `Moment`, as `Cluster.status` does."""
+        """A function that builds the status of a `ClusterSnapshot`, as `Cluster.status` does."""
         self.short_status = short_status
         """A function that returns a status which only counts most tasks that are queued or have
         succeeded, and those tasks.
@@ -113,10 +124,13 @@ class ClusterInternals:
         run name.
         """
 
-    def offer_tables(self, folder: Path, read: Callable[[Mapping[str, str | None]], bytes]) -> None:
-        """Say where the steps' `results_file` is kept, and which function returns its content.
+    def set_results_source(
+        self, folder: Path, read: Callable[[Mapping[str, str | None]], bytes]
+    ) -> None:
+        """Register how to build each `results_file`, a pipeline step's table of earlier results.
 
-        Whoever writes the run's logs calls this once, since the table has their numbers.
+        `read` builds the content, and the files are stored under `folder`.  The writer of the run's
+        logs calls this once, because the table has metrics from the logs.
         """
         self.assembly.table_source.set_result((folder, read))
 
@@ -138,7 +152,7 @@ class ClusterInternals:
         return self.view.before_drain
 
     @property
-    def is_spent(self) -> bool:
+    def is_budget_spent(self) -> bool:
         """Return whether the cluster began to shut down because its budget was spent."""
         return self.before_drain is not None and self.before_drain.status is not None
 
@@ -156,69 +170,76 @@ class ClusterInternals:
         group's jobs failed there.
         """
         groups = self.view.desired.shape.on_each_provider()
-        avoiding = self.view.groups_that_avoid(host)
+        avoiding = self.view.groups_that_avoid_host(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
-    def can_resume(self, provider: str) -> bool:
-        """Return whether failures or refusals may keep tasks from this entry of a list."""
+    def may_avoid_provider(self, provider: str) -> bool:
+        """Return whether tasks may be avoiding this provider because it has failed or refused
+        requests.
+        """
         name = ProviderKind(provider)
         for backlog in self.view.backlogs.values():
             record = backlog.records.get(name, TrackRecord())
             was_refused = name in backlog.visits or name in backlog.rests
-            if record.has_failure or record.is_unusable or was_refused:
+            if record.has_failure or record.is_unusable or record.set_aside_until or was_refused:
                 return True
-        return False
+        return any(life_of(node).false_starts_on(name) for node in self.view.nodes().values())
 
-    def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """Return a snapshot of the cluster: its desired shape, its nodes and the result of
-        `status()`.
+    def state_before_drain(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
+        """Return the desired shape, nodes and status from before the cluster began to shut down.
 
-        A shutdown removes the nodes, so during or after a shutdown this returns the last snapshot
-        from before it began.  `last_jobs` comes first, because it has the status too.
+        If no shutdown has begun, this is the current state.  Otherwise the state saved by
+        `save_final_job_status` is preferred to the driver's, because it includes the status.
         """
         if self.before_drain is not None:
             return self.last_jobs or self.before_drain
         desired, seen = self.view.desired, status()
         now = BeforeDrain(desired, self.view.nodes(), seen.at, seen)
-        before_drain = self.before_drain  # Read it first: a drain sets it after `last_jobs`.
+        # Another thread might have begun a drain since the check above.  A drain sets `last_jobs`
+        # first, so read `last_jobs` last.  Otherwise we could see only `before_drain`.
+        before_drain = self.before_drain
         return self.last_jobs or before_drain or now
 
-    def keep_last_jobs(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """Return `last_jobs`, which the first call sets to the present `moment`."""
-        self.last_jobs = self.last_jobs or self.moment(status)
+    def save_final_job_status(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
+        """Save and return the jobs' state and status, so that they can be read after a drain.
+
+        Later calls return what the first call saved in `last_jobs`.
+        """
+        self.last_jobs = self.last_jobs or self.state_before_drain(status)
         return self.last_jobs
 
-    def may_wait_for_jobs(self, deadline: float) -> bool:
+    def should_wait_for_jobs(self, deadline: float) -> bool:
         """Return whether to keep waiting for the jobs to finish.
 
         The wait ends at `deadline`, when the jobs may all have finished, or if there are no jobs.
         """
-        self.calls.refuse_if_over()
-        is_news = self.assembly.host.news.may_have_finished.is_set() or not self._has_jobs()
+        self.calls.raise_if_stopped()
+        is_news = self.assembly.host.news.may_have_finished.is_set() or not expects_jobs(self.view)
         return not is_news and monotonic() < deadline
 
     @contextmanager
-    def budget_first(self) -> Iterator[None]:
+    def reporting_spent_budget(self) -> Iterator[None]:
         """Turn ClusterClosed from the `with` block into BudgetSpent, if the cluster was closed
         because it had reached its spending limit.
         """
         try:
             yield
         except ClusterClosed:
-            refuse_if_spent(self.view.final_status())
+            raise_if_budget_spent(self.view.final_status())
             raise
 
-    def succeeded(self) -> set[LogicalNodeId]:
+    def succeeded_jobs(self) -> set[LogicalNodeId]:
         """Return the jobs that have succeeded, including those still being cleaned up."""
         results = results_of(self.view.nodes().values(), self.view.desired, self.view.now)
         return {name for name, result in results.items() if result.outcome is JobResult.SUCCEEDED}
 
-    def last_nodes(self) -> dict[LogicalNodeId, ManagedNode]:
+    def last_known_node_states(self) -> dict[LogicalNodeId, ManagedNode]:
         """Return the last known state of every node, even of those that the cluster's shutdown has
         already removed.
         """
-        # The present nodes are read first, because a node may yet be removed.
-        return self.view.nodes() | self.view.last_seen()
+        # Read the current nodes before the removed ones (`nodes_removed_by_shutdown`).  In the
+        # other order, a node that is removed between the two reads would be in neither.
+        return self.view.nodes() | self.view.nodes_removed_by_shutdown()
 
     def spend(self) -> Spend | None:
         """Return the run's estimated spend.  This works even after the driver has stopped."""

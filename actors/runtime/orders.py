@@ -9,14 +9,14 @@ from typing import cast
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.interfaces import AddRows, StatusQuery
-from cluster_reconciler.actors.driver.moment import Moment
+from cluster_reconciler.actors.driver.moment import ClusterSnapshot
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
-from cluster_reconciler.actors.runtime.shape_edits import scaled
-from cluster_reconciler.actors.system.orders import OrderName, giving
+from cluster_reconciler.actors.runtime.shape_edits import scaled_shape
+from cluster_reconciler.actors.system.orders import RequestName, label_requests
 from cluster_reconciler.decider import ClusterState, RetryPolicy
-from cluster_reconciler.decider.state import owes_outputs, owes_result
+from cluster_reconciler.decider.state import has_unfetched_outputs, has_unread_result
 from cluster_reconciler.messages import (
     ClusterShape,
     NodeIntent,
@@ -26,16 +26,19 @@ from cluster_reconciler.messages import (
     ShapeError,
     WaitKind,
 )
-from cluster_reconciler.messages.matrix import rows_from
-from cluster_reconciler.messages.pools import served_by
-from cluster_reconciler.messages.shape import plain_time
+from cluster_reconciler.messages.matrix import normalize_rows
+from cluster_reconciler.messages.pools import group_of_pool
+from cluster_reconciler.messages.shape import to_builtin_timedelta
 
 LOST = "the program has reported it as lost"
 NO_JOB = 'there is no job to wait for; a job has restart = "on-failure"'
 
 
-class Orders(ABC):
-    """The methods that `Cluster` and `SteppingCluster` share.  Subclasses reach the driver."""
+class ClusterRequests(ABC):
+    """Turns calls such as `scale` and `restart` into requests to the driver.
+
+    This is the common base of `Cluster` and `SteppingCluster`, which implement the sending.
+    """
 
     _scaling: threading.Lock
 
@@ -49,20 +52,21 @@ class Orders(ABC):
         """Send a request to the driver, and return its answer or raise its refusal."""
 
     @abstractmethod
-    def _order_with_code(self, order: OrderNodes) -> None:
-        """Send an order that starts commands, together with their latest code."""
+    def _request_with_latest_code(self, order: OrderNodes) -> None:
+        """Send a request such as a restart to the driver, with the latest code for its nodes."""
 
     @abstractmethod
     def update_desired(self, shape: ClusterShape, *, restart: bool = True) -> None:
-        """Change the desired shape."""
+        """Ask the driver to make the cluster's nodes match `shape` from now on."""
 
-    def _nodes(self) -> tuple[NodeStatus, ...]:
-        """Return the status of each node, after the messages that are already queued."""
-        return self._moment().status().nodes
+    def _node_statuses(self) -> tuple[NodeStatus, ...]:
+        """Return each node's status, once the driver has handled all earlier messages."""
+        return self._query_cluster_state().status().nodes
 
-    def _moment(self) -> Moment:
+    def _query_cluster_state(self) -> ClusterSnapshot:
+        """Ask the driver for the cluster's current state, from which a status can be built."""
         moment = self._ask(StatusQuery())
-        assert isinstance(moment, Moment), f"the driver answered {type(moment)}"
+        assert isinstance(moment, ClusterSnapshot), f"the driver answered {type(moment)}"
         return moment
 
     @property
@@ -83,19 +87,21 @@ class Orders(ABC):
         """
         wanted = {**(counts or {}), **more}
         with self._scaling:
-            shape = scaled(self.shape, wanted)
-            with giving(OrderName("scale", _names(wanted))):
+            shape = scaled_shape(self.shape, wanted)
+            with label_requests(RequestName("scale", _checked_node_or_group_names(wanted))):
                 self.update_desired(shape)
 
     def remove_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Take these nodes out of their services, and lower the counts by as many.
+        """Remove these nodes from their services, and lower each service's `count` accordingly.
 
-        The other nodes keep their names and machines.  When a group grows again, the lowest free
-        index comes back first.  Raises ShapeRefused for a job, a member of a gang, an unknown node
-        or one that an `address:` names.  Nothing has changed then.
+        The other nodes keep their names and machines.  When a group grows again, it reuses the
+        lowest free index first.  Raises ShapeRefused, and changes nothing, for a job, a member of a
+        gang, an unknown node or a node that an `address:` value refers to.
         """
-        with self._scaling:  # A `scale` of another group would otherwise restore the old count.
-            self._ask(OrderNodes("remove", _names(nodes)))
+        # `scale` reads the whole shape and writes it back.  Hold its lock, so that it cannot
+        # overwrite the count that this removal lowers.
+        with self._scaling:
+            self._ask(OrderNodes("remove", _checked_node_or_group_names(nodes)))
 
     def restart(
         self, nodes: str | Iterable[str], *, attempt: int | None = None, restarts: int | None = None
@@ -117,11 +123,14 @@ class Orders(ABC):
         Raises ShapeRefused, in which case nothing has changed, or DriverDied.
         """
         if attempt is not None or restarts is not None:
-            return self._about(attempt, OrderNodes("restart", _names(nodes)), restarts)
-        names, present = _names(nodes), self._nodes()
-        # Only machines that can never start are replaced.  Others keep their queue position.
+            return self._request_for_attempt(
+                attempt, OrderNodes("restart", _checked_node_or_group_names(nodes)), restarts
+            )
+        names, present = _checked_node_or_group_names(nodes), self._node_statuses()
+        # Replace only the machines that a scheduler can never start (`unfit`).  Other waiting nodes
+        # keep their place in the scheduler's queue.
         unfit = tuple(node.node for node in present if node.wait_kind is WaitKind.NEVER_STARTS)
-        self._order_with_code(OrderNodes("restart", names, unfit=unfit))
+        self._request_with_latest_code(OrderNodes("restart", names, unfit=unfit))
         return True
 
     def stop_nodes(self, nodes: str | Iterable[str], *, attempt: int | None = None) -> bool:
@@ -130,7 +139,7 @@ class Orders(ABC):
         They stay stopped until `start_nodes` is called, even if the shape changes.  This returns
         once the request is accepted.  `attempt`, the result and the errors are as for `restart`.
         """
-        return self._order(OrderNodes("stop", _names(nodes)), attempt)
+        return self._send_request(OrderNodes("stop", _checked_node_or_group_names(nodes)), attempt)
 
     def cancel(self, jobs: str | Iterable[str], *, attempt: int | None = None) -> bool:
         """Give up the jobs with these names, groups or settings, such as "lr=1e-6".
@@ -139,14 +148,18 @@ class Orders(ABC):
         A job that has succeeded keeps its result.  `start_nodes` undoes this.  It returns once the
         request is accepted.  `attempt`, the result and the errors are as for `restart`.
         """
-        return self._order(OrderNodes("cancel", _names(jobs)), attempt)
+        return self._send_request(OrderNodes("cancel", _checked_node_or_group_names(jobs)), attempt)
 
     def report_ready(self, node: str, attempt: int, *, restarts: int | None = None) -> bool:
-        """Declare a node ready, with `membership="host"`.  Return False if the attempt is over.
+        """Declare a node ready.  Return False if the attempt is over.
 
-        With `restarts`, the report also counts only if the node has restarted exactly that often.
+        This is for clusters with `membership="host"`, in which your program decides when a node is
+        ready.  With `restarts`, the report counts only if the node has restarted exactly that
+        often.
         """
-        return self._about(attempt, OrderNodes("ready", _names(node)), restarts)
+        return self._request_for_attempt(
+            attempt, OrderNodes("ready", _checked_node_or_group_names(node)), restarts
+        )
 
     def report_lost(
         self, node: str, attempt: int, reason: str = LOST, *, restarts: int | None = None
@@ -155,18 +168,27 @@ class Orders(ABC):
 
         With `restarts`, the report also counts only if the node has restarted exactly that often.
         """
-        text = str(reason).encode(errors="backslashreplace").decode()  # It must be storable.
-        return self._about(attempt, OrderNodes("lost", _names(node), reason=text), restarts)
+        # Escape characters that UTF-8 cannot encode, so that the reason can be stored.
+        text = str(reason).encode(errors="backslashreplace").decode()
+        return self._request_for_attempt(
+            attempt, OrderNodes("lost", _checked_node_or_group_names(node), reason=text), restarts
+        )
 
-    def _order(self, order: OrderNodes, attempt: int | None) -> bool:
+    def _send_request(self, order: OrderNodes, attempt: int | None) -> bool:
+        """Send a request to the driver.  Return False if it came after `attempt` had ended."""
         if attempt is not None:
-            return self._about(attempt, order)
+            return self._request_for_attempt(attempt, order)
         self._ask(order)
         return True
 
-    def _about(self, attempt: object, order: OrderNodes, restarts: object = None) -> bool:
-        count = None if restarts is None else _number("restarts", restarts)
-        return bool(self._ask(replace(order, attempt=_number("attempt", attempt), restarts=count)))
+    def _request_for_attempt(
+        self, attempt: object, order: OrderNodes, restarts: object = None
+    ) -> bool:
+        """Send a request that applies only to this attempt, and return whether it took effect."""
+        count = None if restarts is None else _checked_int("restarts", restarts)
+        return bool(
+            self._ask(replace(order, attempt=_checked_int("attempt", attempt), restarts=count))
+        )
 
     def add_rows(self, group: str, rows: Iterable[Mapping[str, str | float]]) -> list[str]:
         """Add tasks to a group with `open_matrix`, and return each row's node.
@@ -175,78 +197,98 @@ class Orders(ABC):
         Each call, even without rows, keeps the matrix open for the group's `idle_timeout`.
         """
         name = str.__str__(group) if isinstance(group, str) else group
-        return cast("list[str]", self._ask(AddRows(name, rows_from(rows))))
+        return cast("list[str]", self._ask(AddRows(name, normalize_rows(rows))))
 
     def close_matrix(self, group: str) -> None:
         """Stop waiting for more rows in this group, so that the run finishes with its jobs."""
-        self._ask(OrderNodes("close", _names(group)))
+        self._ask(OrderNodes("close", _checked_node_or_group_names(group)))
 
     def cancel_waiting(self, nodes: str | Iterable[str]) -> list[str]:
         """Cancel each named task whose setup or command has not begun, and return their names."""
-        return cast("list[str]", self._ask(OrderNodes("withdraw", _names(nodes))))
+        return cast(
+            "list[str]", self._ask(OrderNodes("withdraw", _checked_node_or_group_names(nodes)))
+        )
 
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
         """Start these stopped or cancelled nodes or groups.  Errors are those of `restart`."""
-        self._ask(OrderNodes("start", _names(nodes)))
+        self._ask(OrderNodes("start", _checked_node_or_group_names(nodes)))
 
     def resume_hosts(self, hosts: str | Iterable[str]) -> None:
         """Allow jobs again on these hosts, which were avoided after failures."""
-        self._ask(OrderNodes("resume", _names(hosts)))
+        self._ask(OrderNodes("resume", _checked_node_or_group_names(hosts)))
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the failed jobs again with the latest code.  `nodes` limits which jobs are chosen."""
-        present = self._nodes()
+        present = self._node_statuses()
         failed = {
-            served_by(n.group): None
+            group_of_pool(n.group): None
             for n in present
-            if n.result == "failed" or (n.failover and n.failover.awaits)
+            if n.result == "failed" or (n.is_job and n.failover and n.failover.awaits)
         }
         if nodes is not None or failed:
-            self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
+            self._request_with_latest_code(
+                OrderNodes(
+                    "rerun", _checked_node_or_group_names(failed if nodes is None else nodes)
+                )
+            )
 
     def _has_jobs(self) -> bool:
-        if self._view.desired.open:
-            return True
-        groups = self._view.desired.lives.values()
-        return any(group.count and group.boot.is_job for group in groups)
+        """Return whether the cluster has jobs, or an open matrix that may get some."""
+        return expects_jobs(self._view)
 
 
-def abandonments(state: ClusterState) -> Iterator[NodeObserved]:
-    """Yield the messages that give up the outputs of all nodes that are being removed."""
+def expects_jobs(view: DriverView) -> bool:
+    """Return whether the cluster has jobs, or an open matrix that may get some."""
+    if view.desired.open:
+        return True
+    return any(group.count and group.boot.is_job for group in view.desired.lives.values())
+
+
+def messages_to_abandon_outputs(state: ClusterState) -> Iterator[NodeObserved]:
+    """Yield the messages that abandon the outputs of all nodes that are being removed."""
     for node_id, node in state.nodes.items():
-        if node.intent is NodeIntent.DELETING and (owes_outputs(node) or owes_result(node)):
+        if node.intent is NodeIntent.DELETING and (
+            has_unfetched_outputs(node) or has_unread_result(node)
+        ):
             yield NodeObserved(node_id, node.attempt, OutputsAbandoned())
 
 
-def refuse_if_failed(status: ClusterStatus) -> None:
+def raise_if_jobs_failed(status: ClusterStatus) -> None:
     """Raise JobsFailed if a job of this finished run has failed, or if all were cancelled."""
     results = {node.result for node in status.nodes if node.is_job}
     if status.failure is not None or results == {"cancelled"}:
         raise JobsFailed(status)
 
 
-def seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
-    """Return a copy of the policy that a trace can hold, with `seed` filled in if it has none."""
+def policy_with_seed(policy: RetryPolicy, seed: int) -> RetryPolicy:
+    """Return a copy of the retry policy, with `seed` filled in if it has none.
+
+    The fields are converted to plain types, so that a trace can store them.
+    """
     fields = {name: getattr(policy, name) for name in RetryPolicy.__struct_fields__}
-    fields |= {name: plain_time(v) for name, v in fields.items() if isinstance(v, timedelta)}
+    fields |= {
+        name: to_builtin_timedelta(v) for name, v in fields.items() if isinstance(v, timedelta)
+    }
     fields |= {"jitter": float(policy.jitter), "seed": int(policy.seed or seed)}
     return RetryPolicy(**fields)
 
 
-def refuse_if_spent(status: ClusterStatus) -> None:
+def raise_if_budget_spent(status: ClusterStatus) -> None:
     """Raise BudgetSpent if the run has reached its spending limit."""
     if status.spend is not None and status.spend.is_spent:
         raise BudgetSpent(status)
 
 
-def _number(name: str, value: object) -> int:
+def _checked_int(name: str, value: object) -> int:
     if type(value) is not int:
         raise ValueError(f"{name}: expected a whole number, found {value!r}")
     return value
 
 
-def _names(nodes: object) -> tuple[str, ...]:
+def _checked_node_or_group_names(nodes: object) -> tuple[str, ...]:
+    """Return one or several node or group names as a tuple.  Raise ShapeError for a non-string."""
     names = tuple(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str) else (nodes,)
     if not all(isinstance(name, str) for name in names):
-        raise ShapeError(f"expected names of nodes or groups, found {nodes!r}")
-    return tuple(map(str.__str__, names))  # `str` would give "Class.member" for some enums.
+        raise ShapeError(f"the names of nodes or groups must be strings, found {nodes!r}")
+    # Use `str.__str__`, because `str()` returns "Class.member" for some string enums.
+    return tuple(map(str.__str__, names))

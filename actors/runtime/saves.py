@@ -17,8 +17,8 @@ from cluster_reconciler.messages import EndCause, Fetched, LifeEnd, OperationOut
 from cluster_reconciler.messages.lives import Integrity
 
 
-class Kill(Struct, frozen=True):
-    """The Unix times of a command that was stopped or killed."""
+class KillTimes(Struct, frozen=True):
+    """When a stopped or killed command began, was signalled and exited, as Unix times."""
 
     began: float
     signalled: float
@@ -26,8 +26,8 @@ class Kill(Struct, frozen=True):
     """When the command was gone, if it obeyed its stop signal within `stop_time`."""
 
 
-def kill_of(node: ManagedNode, end: LifeEnd | None) -> Kill | None:
-    """Return when a killed command began and was signalled, or None if its machine does not know.
+def kill_times_of(node: ManagedNode, end: LifeEnd | None) -> KillTimes | None:
+    """Return when a killed command started and when it got the signal, or None if unknown.
 
     `end` is the machine's report.  Its times are relative, so it must have just arrived.
     The reconciler's own times will not do, since it may notice a kill days later.
@@ -37,14 +37,14 @@ def kill_of(node: ManagedNode, end: LifeEnd | None) -> Kill | None:
     now, ago = time.time(), end.ago.total_seconds()
     is_in_time = ago < node.record.desired.boot.stop_time.total_seconds() - HANDLER_S
     has_obeyed = end.cause is EndCause.STOPPED and is_in_time
-    return Kill(now - ago - end.ran.total_seconds(), now - ago, now if has_obeyed else 0.0)
+    return KillTimes(now - ago - end.ran.total_seconds(), now - ago, now if has_obeyed else 0.0)
 
 
-def judged(
-    fetched: OperationOutcome, folder: str, node: ManagedNode, kill: Kill | None
+def with_checkpoint_integrity(
+    fetched: OperationOutcome, folder: str, node: ManagedNode, kill: KillTimes | None
 ) -> OperationOutcome:
-    """Mark the checkpoints fetched to `folder` as complete, if no kill has interrupted their save.
-    Otherwise note whether they include a new save.
+    """Judge from file times whether the checkpoints in `folder` are complete, and whether they are
+    new.  Return `fetched` with that verdict.
 
     `kill` is the last kill on the node's machine.  It may have ended a try before the last.
     """
@@ -57,7 +57,8 @@ def judged(
     with suppress(OSError):
         files = CheckpointScan(folder, globs).entries
         if files and life.began_at:
-            # Small files prove no save, since many programs write their settings at each start.
+            # Date the checkpoint by its large files, since many programs rewrite small settings
+            # files at each start.
             large = max(file.size for file in files) / 2
             saved = max(file.mtime_ns for file in files if file.size >= large) / 1e9
             written = max(file.mtime_ns for file in files) / 1e9
@@ -69,7 +70,8 @@ def judged(
             is_undecided = fetched.integrity in {Integrity.UNKNOWN, Integrity.UNWATCHED}
             if is_undecided and (is_unharmed or (is_new and not life.was_killed)):
                 if fetched.integrity is Integrity.UNWATCHED:
-                    # These fields mean DISPUTED, because the node's `may_be_whole` stays set.
+                    # The file times suggest a complete checkpoint, but the node could not confirm
+                    # that.  Setting these two fields changes `integrity` to DISPUTED.
                     return replace(fetched, is_cut=False, has_new_save=True)
                 return replace(fetched, is_cut=False)
             if is_new:

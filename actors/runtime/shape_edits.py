@@ -9,7 +9,7 @@ from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, Sh
 DEFAULT_RUN = ClusterShape(groups=()).run_id
 
 
-def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
+def with_run_id(shape: ClusterShape, run_id: RunId) -> ClusterShape:
     """Return the shape with `run_id` in place of the default run id.  Raises ShapeError."""
     if not isinstance(shape, ClusterShape) or shape.run_id != DEFAULT_RUN:
         return shape
@@ -18,21 +18,22 @@ def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
     return replace(shape, run_id=run_id, groups=tuple(moved))
 
 
-def as_sent(shape: ClusterShape) -> ClusterShape:
-    """Return the copy of a program's new shape that goes to the driver.  Raises ShapeError.
+def copy_shape_for_driver(shape: ClusterShape) -> ClusterShape:
+    """Return a type-checked copy of a new shape, to send to the driver.  Raises ShapeError.
 
-    A trace can hold that copy exactly, and the program cannot change it afterwards.
+    The copy can be recorded exactly for `replay`, and the calling program cannot change it.
     """
     if not isinstance(shape, ClusterShape):
-        raise ShapeError(f"expected a ClusterShape, found {type(shape).__name__}")
+        raise ShapeError(f"shape: expected a ClusterShape, found {type(shape).__name__}")
     try:
         return shape.typed()
     except ShapeError:
-        # The fault may lie in a field that only a first shape sets, and which the driver ignores.
+        # Try again without the fields that the driver ignores in an update, such as the list of
+        # stopped nodes.  An invalid value in one of those should not fail the update.
         return shape.with_orders_of(ClusterShape(groups=())).typed()
 
 
-def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
+def scaled_shape(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
     """Return the next version of the shape, with the node counts in `counts` (by group name).
 
     Raises ShapeError for an unknown group.
@@ -42,6 +43,9 @@ def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
         groups = ", ".join(known) or "none"
         raise ShapeError(f"there is no group {unknown[0]}; the groups are: {groups}")
     if opened := sorted(shape.added_rows().keys() & counts.keys()):
-        raise ShapeError(f"{opened[0]} has one task for each row; add rows, or edit parallel")
+        raise ShapeError(
+            f"{opened[0]} has one task for each row of its open matrix, so it cannot be scaled; "
+            "add rows, or edit `parallel`"
+        )
     new = (replace(group, count=counts.get(group.group_id, group.count)) for group in shape.groups)
     return replace(shape, groups=tuple(new), generation=NEXT_GENERATION).with_vacancies_of(shape)

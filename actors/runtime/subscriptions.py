@@ -25,8 +25,8 @@ PAST_MAX = 1_000
 EARLY, EARLY_MAX = timedelta(seconds=3), 500_000
 """How long node output is buffered at startup (`EARLY`), and how many lines (`EARLY_MAX`).
 
-After a takeover, running nodes may print before anyone has called `tap_output` to read their
-output.  The buffer saves those lines.
+After a takeover, running nodes may print before anyone has called `add_output_listener` to read
+their output.  The buffer saves those lines.
 """
 GATHER_S, GATHER_MAX = 0.05, 200
 """The limits for batching events to a subscriber: a batch is delivered after this many seconds, or
@@ -58,14 +58,14 @@ class Subscriptions:
         self._tap: Callable[[ClusterEvent], None] | None = None
         self._early: deque[ClusterEvent] | None = deque(maxlen=EARLY_MAX)
         self._early_until: datetime | None = None
-        self._past = _lanes(past_max)
+        self._past = _new_queues(past_max)
         self._published = 0
         self._lock = threading.Lock()
         self._readers: list[weakref.ref[UnreadEvents]] = []
         """The subscribers, held weakly so that a subscription ends when its iterator is dropped."""
         self._closed = False
 
-    def tap_output(self, tap: Callable[[ClusterEvent], None]) -> None:
+    def add_output_listener(self, tap: Callable[[ClusterEvent], None]) -> None:
         """Call `tap` with each buffered line of output, and then with every new one.
 
         No new line is dropped.  `tap` runs in the publisher's thread, so it must not block.
@@ -75,7 +75,9 @@ class Subscriptions:
                 tap(event)
             self._tap, self._early = tap, None
 
-    def _keep_for_tap(self, event: ClusterEvent, early: deque[ClusterEvent]) -> None:
+    def _buffer_early_output(self, event: ClusterEvent, early: deque[ClusterEvent]) -> None:
+        """Buffer the nodes' output during the first seconds, until `add_output_listener` reads
+        it."""
         self._early_until = self._early_until or event.at + EARLY
         if event.at > self._early_until:
             self._early = None
@@ -87,7 +89,7 @@ class Subscriptions:
         event, lane = self._shown(event), event.kind is _OUTPUT
         with self._lock:
             if self._early is not None:
-                self._keep_for_tap(event, self._early)
+                self._buffer_early_output(event, self._early)
             elif lane and self._tap is not None:
                 self._tap(event)
             self._published += 1
@@ -99,22 +101,22 @@ class Subscriptions:
 
     def subscribe(self, *, past: bool = False) -> Iterator[ClusterEvent]:
         """Iterate over new events until `close`.  `past` includes the buffered earlier events."""
-        return _read(self.reader(past=past))
+        return _read_events(self.open_reader(past=past))
 
-    def gathered(self) -> Iterator[ClusterEvent]:
+    def subscribe_batched(self) -> Iterator[ClusterEvent]:
         """Iterate over past and new events, which are read in batches.
 
         Batching saves CPU time, but delays each event slightly.
         """
-        return _read_gathered(self.reader(past=True))
+        return _read_batched(self.open_reader(past=True))
 
-    def reader(self, *, past: bool) -> "UnreadEvents":
+    def open_reader(self, *, past: bool) -> "UnreadEvents":
         """Subscribe to the cluster's events, and return `UnreadEvents`, which can be polled for
         them.
 
         If `past` is true, the reader starts with the earlier events that are still buffered.
         """
-        lanes = _lanes(self._events_max)
+        lanes = _new_queues(self._events_max)
         reader = UnreadEvents(lanes)
         with self._lock:
             if past:
@@ -124,31 +126,35 @@ class Subscriptions:
             if self._closed:
                 reader.close()
             else:
-                self._readers = [weakref.ref(live) for live in (*self._live_readers(), reader)]
+                self._readers = [
+                    weakref.ref(live) for live in (*self._live_event_buffers(), reader)
+                ]
         return reader
 
     def close(self) -> None:
         """End all subscriptions.  Readers still get the events that they have not read yet."""
         with self._lock:
             self._closed = True
-            for reader in self._live_readers():
+            for reader in self._live_event_buffers():
                 reader.close()
 
-    def _live_readers(self) -> "list[UnreadEvents]":
+    def _live_event_buffers(self) -> "list[UnreadEvents]":
+        """Return the event buffers of the subscribers that have not been garbage-collected."""
         return [reader for known in self._readers if (reader := known()) is not None]
 
 
-def _read(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
+def _read_events(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
     while events := reader.get():
         yield from events
 
 
-def _read_gathered(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
-    while reader.gather():
+def _read_batched(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
+    """Yield a subscriber's events one by one, but wait for them in batches to save CPU time."""
+    while reader.wait_for_batch():
         yield from reader.take_all()
 
 
-class _Lane:
+class _EventQueue:
     """A queue of one subscriber's unread events, which drops the oldest when it is full.
 
     Output lines get a queue of their own, so that heavy output cannot push out other events.
@@ -161,6 +167,7 @@ class _Lane:
         self._dropped, self._step = dropped, step
 
     def put(self, numbered: tuple[int, ClusterEvent]) -> None:
+        """Append a (sequence number, event) pair, dropping the oldest if the queue is full."""
         self.events.append(numbered)
         self.unread += 1
 
@@ -180,6 +187,7 @@ class _Lane:
         return ClusterEvent(event.at, EventKind.DROPPED, None, None, text, step=self._step), event
 
     def take_all(self) -> list[tuple[int, ClusterEvent]]:
+        """Empty the queue, and return its (sequence number, event) pairs."""
         if not self.events:
             return []
         number = self.events[0][0]
@@ -189,14 +197,17 @@ class _Lane:
         return taken
 
 
-def _lanes(capacity: int) -> tuple[_Lane, _Lane]:
-    return _Lane(capacity, _EVENTS_DROPPED), _Lane(capacity, _OUTPUT_DROPPED, _ONLY_OUTPUT)
+def _new_queues(capacity: int) -> tuple[_EventQueue, _EventQueue]:
+    """Create a subscriber's two queues: one for ordinary events, and one for the nodes' output."""
+    return _EventQueue(capacity, _EVENTS_DROPPED), _EventQueue(
+        capacity, _OUTPUT_DROPPED, _ONLY_OUTPUT
+    )
 
 
 class UnreadEvents:
     """The unread events of one subscriber."""
 
-    def __init__(self, lanes: tuple[_Lane, _Lane]) -> None:
+    def __init__(self, lanes: tuple[_EventQueue, _EventQueue]) -> None:
         self._lanes = lanes
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
@@ -226,7 +237,7 @@ class UnreadEvents:
         """Return whether `get` would return without blocking."""
         return self._closed or any(lane.events for lane in self._lanes)
 
-    def gather(self, urgent: EventKind | None = None) -> bool:
+    def wait_for_batch(self, urgent: EventKind | None = None) -> bool:
         """Block until there are events to read.  Return False if the subscription has ended and no
         event is left.
 
@@ -236,15 +247,17 @@ class UnreadEvents:
         with self._changed:
             self._wanted, self._urgent = GATHER_MAX, urgent
             self._changed.wait_for(
-                lambda: self._has_urgent or self._has_enough(), self._next_batch - monotonic()
+                lambda: self._has_urgent or self._has_batch_or_is_closed(),
+                self._next_batch - monotonic(),
             )
             self._wanted = 1
-            while not self._has_enough():
+            while not self._has_batch_or_is_closed():
                 self._changed.wait(timeout=1.0)
             self._next_batch, self._has_urgent = monotonic() + GATHER_S, False
             return any(lane.events for lane in self._lanes)
 
-    def _has_enough(self) -> bool:
+    def _has_batch_or_is_closed(self) -> bool:
+        """Return whether enough events are queued to wake the reader, or no more will come."""
         others, output = self._lanes
         return self._closed or max(len(others.events), len(output.events)) >= self._wanted
 
@@ -260,5 +273,6 @@ class UnreadEvents:
             while not (filled := [lane for lane in self._lanes if lane.events]):
                 if self._closed:
                     return ()
-                self._changed.wait(timeout=1.0)  # A signal is handled between two waits.
+                # Wait in short steps, so that signal handlers can run in between.
+                self._changed.wait(timeout=1.0)
             return min(filled, key=lambda lane: lane.events[0][0]).take()

@@ -14,15 +14,20 @@ from cluster_reconciler.messages import ClusterShape
 RENEW_S = 60.0
 
 
-class Callers:
-    """Decides when the reconciler renews an open matrix on behalf of its executor."""
+class OpenMatrixRenewal:
+    """Decides when to reset the idle timeout of a `ClusterExecutor`'s open matrix, so that the
+    matrix stays open while the user's program is alive.
+    """
 
     def __init__(self) -> None:
         self._looked_at: dict[str, float] = {}
 
-    def due(self, shape: ClusterShape) -> Iterator[str]:
-        """Yield the groups whose executor is alive, and whose timeout should be renewed now."""
-        now = time.time()  # Unlike the monotonic clock, this goes on while a laptop sleeps.
+    def groups_to_renew(self, shape: ClusterShape) -> Iterator[str]:
+        """Yield the groups whose open matrix should have its idle timeout reset now, because the
+        `ClusterExecutor` that adds their rows is still alive.
+        """
+        # Use the wall clock, because the monotonic clock stops while a laptop sleeps.
+        now = time.time()
         for group in shape.groups:
             if not (group.open_matrix and group.boot.lifecycle):
                 continue
@@ -30,11 +35,12 @@ class Callers:
             if abs(now - self._looked_at.get(group.group_id, 0)) >= every_s:
                 self._looked_at[group.group_id] = now
                 files = group.boot.lifecycle.task_inputs.values()
-                if any(_is_locked(os.path.dirname(file)) for file in files):
+                if any(_is_folder_locked(os.path.dirname(file)) for file in files):
                     yield group.group_id
 
 
-def _is_locked(folder: str) -> bool:
+def _is_folder_locked(folder: str) -> bool:
+    """Return whether some process holds an exclusive `flock` on the folder."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:

@@ -9,19 +9,19 @@ from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
-from cluster_reconciler.actors.control.client.selection import current_project, hint
+from cluster_reconciler.actors.control.client.selection import current_project_file, hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import (
     RunFolder,
-    commands_dir,
-    run_folders,
+    active_run_folders,
+    generated_shapes_dir,
 )
-from cluster_reconciler.actors.control.run_dir.projects import declared_name, full_name
+from cluster_reconciler.actors.control.run_dir.projects import canonical_path, declared_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.state_dir import private
+from cluster_reconciler.executors.providers.state_dir import private_opener
 from cluster_reconciler.messages import ShapeError
 
 START_S = 3600.0
@@ -29,45 +29,47 @@ START_S = 3600.0
 
 
 @contextmanager
-def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
+def shape_file_for_command(name: str, here: Path, content: str) -> Iterator[Path]:
     """Write and lock the shape file that the `run` subcommand has generated, and yield its path.
 
     The path depends only on the run's `name` and the working directory `here`, so repeating a
     killed command resumes its run.  Raises RequestRefused.
     """
-    with _locked((name, str(here)), f"run {name} is up already; choose another --name") as folder:
-        file = Path(full_name(str(folder / "job.json")))
-        _refuse_taken(name, file, content)
-        _write(file, content)
+    with _locked_shape_file_folder(
+        (name, str(here)), f"run {name} is up already; choose another --name"
+    ) as folder:
+        file = Path(canonical_path(str(folder / "job.json")))
+        _refuse_taken_name(name, file, content)
+        _write_shape_file(file, content)
         yield file
 
 
 @contextmanager
-def python_file(name: str, here: Path, content: str) -> Iterator[Path]:
+def shape_file_for_python(name: str, here: Path, content: str) -> Iterator[Path]:
     """Write and lock the shape file for a shape that was made in Python, and yield its path.
 
     Its relative paths begin at `here`.  If the new content is refused, the earlier content is put
     back, because a later reconciler of the run reads it.  Raises RequestRefused.
     """
     busy = f"another program is starting run {name}; try again, or choose another name"
-    with _locked((name, str(here), FROM_PYTHON), busy) as folder:
-        file = Path(full_name(str(folder / FROM_PYTHON)))
-        _refuse_name(name, "name", lambda run: run.origin().own_file == str(file))
+    with _locked_shape_file_folder((name, str(here), FROM_PYTHON), busy) as folder:
+        file = Path(canonical_path(str(folder / FROM_PYTHON)))
+        _refuse_name_of_other_run(name, "name", lambda run: run.origin().own_file == str(file))
         before = file.read_text(encoding="utf-8") if file.exists() else content
-        _write(file, content, base=here)
+        _write_shape_file(file, content, base=here)
         try:
             yield file
         except (RequestRefused, ShapeError):
-            _write(file, before)
+            _write_shape_file(file, before)
             raise
 
 
 @contextmanager
-def _locked(key: tuple[str, ...], busy: str) -> Iterator[Path]:
+def _locked_shape_file_folder(key: tuple[str, ...], busy: str) -> Iterator[Path]:
     """Create and lock the folder for a generated file.  If it is locked, refuse with `busy`."""
     try:
-        folder = commands_dir() / sha256(ascii(key).encode()).hexdigest()[:16]
-        make_private(folder)
+        folder = generated_shapes_dir() / sha256(ascii(key).encode()).hexdigest()[:16]
+        make_private_folder(folder)
         lock = os.open(folder, os.O_RDONLY)
     except (OSError, ProviderError) as error:
         advice = "set XDG_STATE_HOME to another folder"
@@ -80,36 +82,44 @@ def _locked(key: tuple[str, ...], busy: str) -> Iterator[Path]:
         try:
             yield folder
         finally:
-            _remove_unused(folder.resolve())
+            _remove_unused_shape_files(folder.resolve())
     finally:
         os.close(lock)
 
 
-def _remove_unused(own_folder: Path) -> None:
+def _remove_unused_shape_files(own_folder: Path) -> None:
     """Delete the generated shape files that no stored run uses any more."""
-    used = {file.parent for stored in run_folders() for file in stored.origin().files}
+    used = {file.parent for stored in active_run_folders() for file in stored.origin().files}
     with suppress(OSError):
         for folder in {*own_folder.parent.iterdir()} - used:
             if folder == own_folder or time.time() - folder.stat().st_mtime > START_S:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _write(file: Path, content: str, base: Path | None = None) -> None:
+def _write_shape_file(file: Path, content: str, base: Path | None = None) -> None:
+    """Write a generated shape file atomically, or raise RequestRefused.
+
+    `base`, the folder in which the file's relative paths begin, is saved as a symlink beside it.
+    """
     link, draft = file.with_name(BASE_LINK), file.with_suffix(".new")
     try:
         if base and not link.is_symlink():
             link.symlink_to(base)
-        with open(draft, "w", encoding="utf-8", opener=private) as opened:
+        with open(draft, "w", encoding="utf-8", opener=private_opener) as opened:
             opened.write(content)
         draft.replace(file)
     except UnicodeError:
-        raise RequestRefused("an argument is no text; write it in UTF-8") from None
+        raise RequestRefused(
+            "cannot save the run's settings: an argument is not valid UTF-8; retype the argument"
+        ) from None
     except OSError as error:
         cause = f"{file} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room (`gc --disk`), or set XDG_STATE_HOME") from None
+        raise RequestRefused(
+            f"{cause}; free some disk space (`gc --disk`), or set XDG_STATE_HOME"
+        ) from None
 
 
-def _refuse_taken(name: str, file: Path, content: str) -> None:
+def _refuse_taken_name(name: str, file: Path, content: str) -> None:
     """Raise RequestRefused if another run or the project's shape file already uses `name`.
 
     The caller is about to write `content` to the generated shape file `file`.  An earlier run of
@@ -117,20 +127,32 @@ def _refuse_taken(name: str, file: Path, content: str) -> None:
     """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
 
-    def is_own(folder: RunFolder) -> bool:
+    def is_reusable_run(folder: RunFolder) -> bool:
+        """Return whether the new command may continue the run in `folder`, which has its name.
+
+        That run must come from the same generated file, and must be unchanged, idle or without a
+        reconciler.
+        """
         is_free = is_same or not folder.is_up() or StoredSource(folder).last_status().is_warm
         return is_free and folder.origin().own_file == str(file)
 
-    _refuse_name(name, "--name", is_own)
+    _refuse_name_of_other_run(name, "--name", is_reusable_run)
 
 
-def _refuse_name(name: str, option: str, is_own: Callable[[RunFolder], bool]) -> None:
-    for folder in run_folders():
+def _refuse_name_of_other_run(name: str, option: str, is_own: Callable[[RunFolder], bool]) -> None:
+    """Raise RequestRefused if another run or the project's shape file already uses `name`.
+
+    Runs for which `is_own` is true are ignored.  The message tells the user to change `option`.
+    """
+    for folder in active_run_folders():
         if folder.origin().name == name and not is_own(folder):
             end = hint(folder, "down", anywhere=True)
             raise RequestRefused(
-                f"there is a run {name}; choose another {option}, or end it: {end}"
+                f"a run named {name} already exists; choose another {option}, or end that run: "
+                f"{end}"
             )
-    project = current_project()
+    project = current_project_file()
     if project and declared_name(project) == name:
-        raise RequestRefused(f"{name} is the name in {project}; choose another {option}")
+        raise RequestRefused(
+            f"{name} is already the name of the run in {project}; choose another {option}"
+        )

@@ -8,12 +8,15 @@ import threading
 from collections.abc import Collection, Iterable, Sequence
 
 from cluster_reconciler.actors.control.api.host_reports import HostView
-from cluster_reconciler.actors.control.client.waiting import kept_lines
+from cluster_reconciler.actors.control.client.waiting import unfetched_output_lines
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.executors.capabilities import by_kind
-from cluster_reconciler.executors.outages import GivenUp, Unchecked
+from cluster_reconciler.executors.capabilities import capabilities_by_kind
+from cluster_reconciler.executors.outages import AbandonedDirectory, UncheckedHost
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.providers.common.abandoned import given_up, may_still_run
+from cluster_reconciler.executors.providers.common.abandoned import (
+    abandoned_directories,
+    abandoned_warnings,
+)
 from cluster_reconciler.messages import RunId
 
 TIMEOUT_S, BACKGROUND_TIMEOUT_S = 2.0, 17.0
@@ -23,8 +26,10 @@ for interactive commands, and one for background retries.
 PAUSE_S = 10.0
 
 
-def try_hosts(
-    nodes: Collection[GivenUp], seconds: float = TIMEOUT_S, stop: threading.Event | None = None
+def remove_abandoned_nodes(
+    nodes: Collection[AbandonedDirectory],
+    seconds: float = TIMEOUT_S,
+    stop: threading.Event | None = None,
 ) -> list[str]:
     """Try to remove these nodes, which were abandoned when their hosts became unreachable.
 
@@ -32,12 +37,12 @@ def try_hosts(
     """
     if not nodes:
         return []
-    from cluster_reconciler.executors.providers.ssh.sweep import sweep  # noqa: PLC0415
+    from cluster_reconciler.executors.providers.ssh.sweep import clean_up_leftover_nodes  # noqa: PLC0415
 
-    return sweep(nodes, seconds, stop or threading.Event())
+    return clean_up_leftover_nodes(nodes, seconds, stop or threading.Event())
 
 
-def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[str]:
+def clean_up_abandoned_nodes(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[str]:
     """Retry removing the nodes that the run had to leave behind when their hosts became
     unreachable.  Return messages about what is still there.
 
@@ -47,32 +52,34 @@ def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[s
     record = folder.record()
     if record is None:
         return []
-    nodes = given_up(record.run_id)
+    nodes = abandoned_directories(record.run_id)
     if not nodes:
         return []
     silent = {host.name for host in listed if host.cause and host.state != "gone"}
     untried = [node for node in nodes if node.login.host not in silent and folder.pid() is None]
-    kept = try_hosts(untried)
-    left = may_still_run(given_up(record.run_id))
-    return [*kept_lines(kept), *(f"not checked: {text}" for text in left)]
+    kept = remove_abandoned_nodes(untried)
+    left = abandoned_warnings(abandoned_directories(record.run_id))
+    return [*unfetched_output_lines(kept), *(f"not checked: {text}" for text in left)]
 
 
-class Search:
+class AbandonedNodeCleaner:
     """Keeps trying, on a background thread, to remove the nodes that a run abandoned on unreachable
     hosts.
     """
 
     def __init__(self, run_id: RunId, providers: Sequence[Provider], *, is_named: bool) -> None:
         self._run_id, self._is_named = run_id, is_named
-        self._providers = [*by_kind(providers, lambda can: can.outages).values()]
+        self._providers = [*capabilities_by_kind(providers, lambda can: can.outages).values()]
         self.kept: set[str] = set()
         """The folders with unfetched outputs that were found while cleaning up abandoned nodes."""
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="given-up", daemon=True)
-        if self._providers or given_up(run_id):
+        self._thread = threading.Thread(
+            target=self._retry_removal_until_stopped, name="given-up", daemon=True
+        )
+        if self._providers or abandoned_directories(run_id):
             self._thread.start()
 
-    def end(self, *, tries: bool) -> None:
+    def stop_cleaning(self, *, tries: bool) -> None:
         """Stop the background thread that cleans up nodes left behind on unreachable hosts.
 
         If `tries` is true, contact the remaining hosts before returning.  Only the first call has
@@ -83,9 +90,9 @@ class Search:
             if self._thread.is_alive():
                 self._thread.join()
             if tries:
-                self.kept.update(try_hosts(self._untried()))
+                self.kept.update(remove_abandoned_nodes(self._nodes_to_remove()))
 
-    def unchecked(self) -> list[Unchecked]:
+    def abandoned_node_warnings(self) -> list[UncheckedHost]:
         """Return warnings about nodes that may still be running on unreachable hosts.
 
         Nodes that a provider already warns about are skipped.
@@ -93,15 +100,19 @@ class Search:
         The warnings count as a failed cleanup only if the run has a name.  Unnamed runs share one
         id, so the nodes might be another run's.
         """
-        nodes = given_up(self._run_id)
+        nodes = abandoned_directories(self._run_id)
         others = (node for node in nodes if not any(p.owns(node) for p in self._providers))
-        return [Unchecked(text, self._is_named) for text in may_still_run(others)]
+        return [UncheckedHost(text, self._is_named) for text in abandoned_warnings(others)]
 
-    def _untried(self) -> list[GivenUp]:
-        nodes = given_up(self._run_id)
+    def _nodes_to_remove(self) -> list[AbandonedDirectory]:
+        """Return the run's abandoned nodes, except those that a provider still tries to remove."""
+        nodes = abandoned_directories(self._run_id)
         return [node for node in nodes if not any(p.tries(node.login) for p in self._providers)]
 
-    def _run(self) -> None:
+    def _retry_removal_until_stopped(self) -> None:
+        """Keep trying to remove the nodes left on unreachable hosts, until `stop_cleaning`."""
         while not self._stop.is_set():
-            self.kept.update(try_hosts(self._untried(), BACKGROUND_TIMEOUT_S, self._stop))
+            self.kept.update(
+                remove_abandoned_nodes(self._nodes_to_remove(), BACKGROUND_TIMEOUT_S, self._stop)
+            )
             self._stop.wait(PAUSE_S)

@@ -6,12 +6,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from cluster_reconciler.actors.control.client.selection import id_taken
+from cluster_reconciler.actors.control.client.selection import id_taken_message
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
-from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
+from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, start_call_in_thread
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.executors.providers.run_lock import RunHeld
@@ -22,7 +22,7 @@ Started = TypeVar("Started")
 OWN_ID = "give this cluster a `run_id` or a name of its own"
 
 
-def guarded(
+def start_unless_id_taken(
     start: Callable[[], Started],
     run_id: RunId,
     providers: Sequence[Provider],
@@ -35,21 +35,23 @@ def guarded(
     Runs at different providers may share an id, because they cannot see each other's machines.
     """
     try:
-        own_folder = own_folder or _folder_with(store, run_id)
-        # A start that uses a run's state file continues that run, whose service has already checked
-        # for conflicts.
+        own_folder = own_folder or _folder_of_store(store, run_id)
+        # Check for conflicts only if the cluster has no run folder.  A cluster with one continues
+        # that run, which was already checked for conflicts.
         if own_folder is None:
-            _refuse_machines_of_others(run_id, providers)
+            _refuse_if_id_in_use(run_id, providers)
         try:
             return start()
         except RunLocked as locked:
-            name_holder(locked, run_id, own_folder)
+            raise_with_lock_holder(locked, run_id, own_folder)
             raise
     except ControlError as error:
         raise StartFailed(str(error)) from None
 
 
-def name_holder(locked: RunLocked, run_id: RunId, own_folder: RunFolder | None = None) -> None:
+def raise_with_lock_holder(
+    locked: RunLocked, run_id: RunId, own_folder: RunFolder | None = None
+) -> None:
     """Raise a RunLocked that says which other run or process holds the run id, if one does."""
     cause = locked.__cause__
     if not isinstance(cause, RunHeld) or cause.pid is None:
@@ -57,15 +59,15 @@ def name_holder(locked: RunLocked, run_id: RunId, own_folder: RunFolder | None =
     for folder in folders_with_id(run_id):
         is_own = own_folder is not None and folder.path == own_folder.path
         if not is_own and folder.pid() == cause.pid:
-            raise RunLocked(id_taken(folder, OWN_ID)) from cause
+            raise RunLocked(id_taken_message(folder, OWN_ID)) from cause
     if cause.pid != os.getpid():
         raise RunLocked(
-            f"process {cause.pid} keeps this run already (run id {run_id}) and does not serve it, "
-            f"so `ps` and `down` do not see it; end that process, or {OWN_ID}"
+            f"process {cause.pid} already manages this run (run id {run_id}); end that process, or "
+            f"{OWN_ID}.  `ps` and `down` only see Python runs started with `serve=True`"
         ) from cause
 
 
-def _folder_with(store: Path | None, run_id: RunId) -> RunFolder | None:
+def _folder_of_store(store: Path | None, run_id: RunId) -> RunFolder | None:
     """Return the folder of the run whose state file is `store`, if there is one."""
     if store is None:
         return None
@@ -73,13 +75,16 @@ def _folder_with(store: Path | None, run_id: RunId) -> RunFolder | None:
     return next((f for f in folders_with_id(run_id) if os.path.realpath(f.store) == path), None)
 
 
-def _refuse_machines_of_others(run_id: RunId, providers: Sequence[Provider]) -> None:
+def _refuse_if_id_in_use(run_id: RunId, providers: Sequence[Provider]) -> None:
+    """Raise RunLocked if a saved run without a reconciler has this id and still has machines."""
     for folder in folders_with_id(run_id):
-        if folder.pid() is None and _has_machines_of(folder, run_id, providers):
-            raise RunLocked(id_taken(folder, OWN_ID))
+        if folder.pid() is None and _has_live_machines_of_run(folder, run_id, providers):
+            raise RunLocked(id_taken_message(folder, OWN_ID))
 
 
-def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provider]) -> bool:
+def _has_live_machines_of_run(
+    folder: RunFolder, run_id: RunId, providers: Sequence[Provider]
+) -> bool:
     """Return whether any of the providers has a live machine of the run in this folder.
 
     Machines are matched by node name instead of machine id, because the saved ids may be out of
@@ -91,7 +96,7 @@ def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provi
         who = f"provider {provider.kind}"
         if nodes and not any(kind == provider.kind for kind, _ in nodes):
             continue
-        for lease in begin_call(LISTING_TIMEOUT, who, "list its machines", listing)():
+        for lease in start_call_in_thread(LISTING_TIMEOUT, who, "list its machines", listing)():
             is_of_run = not nodes or (provider.kind, lease.identity.node) in nodes
             if is_of_run and lease.state is LeaseState.LIVE:
                 return True

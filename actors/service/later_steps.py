@@ -9,38 +9,47 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.store.file import Stored
-from cluster_reconciler.executors.capabilities import by_kind
+from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import group_of
 
 
-def check_start(shape: ClusterShape, providers: Sequence[Provider], stored: Stored | None) -> None:
+def refuse_unstartable_run(
+    shape: ClusterShape, providers: Sequence[Provider], stored: Stored | None
+) -> None:
     """Raise RequestRefused if a group that has work left could never get a machine."""
     resting = stored.resting if stored else ()
     done = Counter(group_of(job.node) for job in resting if job.life and job.life.has_succeeded)
     unfinished = [group for group in shape.groups if group.count > done[group.group_id]]
-    _check(unfinished, providers)
-    _check_any_starts([group for group in unfinished if not group.after], providers)
+    _refuse_unstartable_groups(unfinished, providers)
+    _refuse_if_none_can_start([group for group in unfinished if not group.after], providers)
 
 
-def check_change(new: ClusterShape, running: ClusterShape, providers: Sequence[Provider]) -> None:
-    """Raise RequestRefused if a group asks anew for a machine that it could never get."""
-    before = {group.group_id: _machines_of(group) for group in running.groups}
-    changed = (group for group in new.groups if _machines_of(group) != before.get(group.group_id))
-    _check((group for group in changed if group.count), providers)
+def refuse_unstartable_edit(
+    new: ClusterShape, running: ClusterShape, providers: Sequence[Provider]
+) -> None:
+    """Raise RequestRefused if a new or edited group asks for a machine that it could never get."""
+    before = {group.group_id: _machine_settings_of(group) for group in running.groups}
+    changed = (
+        group for group in new.groups if _machine_settings_of(group) != before.get(group.group_id)
+    )
+    _refuse_unstartable_groups((group for group in changed if group.count), providers)
 
 
-def _machines_of(group: RunNodeGroupSpec) -> list[DesiredNodeShape]:
+def _machine_settings_of(group: RunNodeGroupSpec) -> list[DesiredNodeShape]:
+    """Return the settings of the machine that the group requests from each of its providers."""
     return [alone.shape for alone in group.on_each_provider()]
 
 
-def _check_any_starts(first: Sequence[RunNodeGroupSpec], providers: Sequence[Provider]) -> None:
-    """Refuse a start in which no first step could get a machine, as a watching reconciler would."""
-    checks = by_kind(providers, lambda can: can.why_never_starts_unwatched)
+def _refuse_if_none_can_start(
+    first: Sequence[RunNodeGroupSpec], providers: Sequence[Provider]
+) -> None:
+    """Raise RequestRefused if none of the groups that start first could ever get a machine."""
+    checks = capabilities_by_kind(providers, lambda can: can.why_never_starts_unwatched)
     refusal = ""
     for group in first:
-        why = _why_never(group, checks)
+        why = _why_never_starts(group, checks)
         if not why:
             return
         refusal = f"group {group.group_id} would get no machine: {why}"
@@ -48,7 +57,7 @@ def _check_any_starts(first: Sequence[RunNodeGroupSpec], providers: Sequence[Pro
         raise RequestRefused(refusal)
 
 
-def _why_never(
+def _why_never_starts(
     group: RunNodeGroupSpec, checks: Mapping[str, Callable[[RunNodeGroupSpec], str]]
 ) -> str:
     """Return why none of the group's providers would ever start it, or "" if one may."""
@@ -58,8 +67,11 @@ def _why_never(
     return "\n".join(reasons) if all(reasons) else ""
 
 
-def _check(groups: Iterable[RunNodeGroupSpec], providers: Sequence[Provider]) -> None:
-    checks = by_kind(providers, lambda can: can.why_never_starts)
+def _refuse_unstartable_groups(
+    groups: Iterable[RunNodeGroupSpec], providers: Sequence[Provider]
+) -> None:
+    """Raise RequestRefused if the providers say that one of `groups` can never get a machine."""
+    checks = capabilities_by_kind(providers, lambda can: can.why_never_starts)
     for group in groups:
-        if why := _why_never(group, checks):
+        if why := _why_never_starts(group, checks):
             raise RequestRefused(f"group {group.group_id} would get no machine: {why}")

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
-from cluster_reconciler.actors.control.run_dir.archiving import archive
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, run_id_from_folder
+from cluster_reconciler.actors.control.run_dir.archiving import archive_run_folder
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.resume.progress import ProgramShape
-from cluster_reconciler.actors.resume.returning_rows import returning_to
+from cluster_reconciler.actors.resume.returning_rows import find_reusable_row_results
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.runtime.log_writer import temporary_folder
+from cluster_reconciler.actors.runtime.log_writer import temporary_log_folder
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.messages import AttemptIdentity, ClusterShape
@@ -25,46 +25,52 @@ from cluster_reconciler.messages.start_mode import Mode
 
 
 def output_event(of: AttemptIdentity, stream: str, number: int | None, line: str) -> ClusterEvent:
-    """Return the event for a line of output that did not come through the cluster."""
+    """Build an OUTPUT event for a line that is added directly to a node's log, such as a line
+    recovered from its machine.
+    """
     facts = datetime.now(UTC), EventKind.OUTPUT, of.node, of.attempt, line
     return ClusterEvent(*facts, stream=stream, line_number=number, line=line)
 
 
-class PrivateFiles:
-    """Provides the folder of an unserved cluster: beside its store, or else a temporary one."""
+class PrivateLogFolder:
+    """Provides the log folder of a cluster that subcommands cannot see.  The folder is beside the
+    state file, or temporary.
+    """
 
     def __init__(self, store: Path | None, temporary: Path | None = None) -> None:
         """Without a store, use the path `temporary`, or one that is deleted with this object."""
         self.store = store
         if store is None:
-            self.folder = RunFolder(temporary or temporary_folder(self))
+            self.folder = RunFolder(temporary or temporary_log_folder(self))
         else:
             self.folder = RunFolder(Path(f"{store}.logs", "runs", "run"))
             self.folder.state_file = store
 
-    def create(self) -> None:
-        """Create the folder if that is possible.  Those who write to it report a failure."""
+    def create_folder(self) -> None:
+        """Try to create the log folder.  Errors are ignored here, because a later write to the
+        folder reports them.
+        """
         with suppress(OSError):
             self.folder.state_file.parent.mkdir(0o700, parents=True, exist_ok=True)
             self.folder.path.mkdir(0o700, parents=True, exist_ok=True)
 
-    def renew(self) -> None:
-        """Set the files of an earlier start aside, and begin with an empty folder."""
+    def archive_and_recreate(self) -> None:
+        """Archive any logs of an earlier run, and create an empty log folder."""
         with suppress(OSError):
             if os.listdir(self.folder.path):
-                archive(self.folder)
-        self.create()
+                archive_run_folder(self.folder)
+        self.create_folder()
 
 
 class OwnRunFiles:
-    """Follows a cluster to its end, so that its results and logs can be read at any time."""
+    """Gives access to the results and logs of a cluster in this process, even after `close`."""
 
     def __init__(
         self,
         cluster: RunningCluster,
         loaded: LoadedShape,
         folder: RunFolder,
-        private: PrivateFiles | None = None,
+        private: PrivateLogFolder | None = None,
     ) -> None:
         """Follow the cluster.  Pass `private` if `folder` comes from there, not from a service."""
         self.cluster = cluster
@@ -73,54 +79,70 @@ class OwnRunFiles:
         self._private = private
         self.mode: Mode = Mode.PLAIN
         """The command-line option that the cluster's `resume` argument stands for."""
-        cluster.internals.hooks.before_update.append(self.keep_earlier_results)
+        cluster.internals.hooks.before_update.append(self.reuse_results_of_added_rows)
         cluster.internals.hooks.after_close.append(self.close)
 
     @property
     def has_ended(self) -> bool:
-        """Return whether the cluster has closed, and its last lines are written."""
+        """Return whether the cluster has closed, and all node output is in the log files."""
         return self.cluster.internals.has_ended
 
     def flush(self) -> None:
-        """Write the lines that are still in memory, so that a reader finds them."""
+        """Write the nodes' buffered output to the log files, so that readers see it."""
         if not self.has_ended:
             self.cluster.internals.recorder.flush_logs()
 
-    def keep_earlier_results(self, shape: ClusterShape) -> None:
-        """Give a resumed cluster the recorded successes of the matrix rows that `shape` adds."""
+    def reuse_results_of_added_rows(self, shape: ClusterShape) -> None:
+        """If the run was resumed, reuse the recorded successes of the matrix rows that `shape`
+        adds, so that those rows do not run again.
+        """
         if self.mode.resumes and not self.cluster.is_draining:
             new = replace(self.loaded, shape=shape.canonical())
-            mode = self.mode if self.mode is Mode.STALE else Mode.PLAIN  # Else as `apply` does.
-            if returning := returning_to(self.cluster.shape, new, self.folder, mode):
-                returning.hand_to(self.cluster)
+            # With `--stale`, reuse only results that are up to date.  Otherwise use `Mode.PLAIN`,
+            # which is like `--resume`, but reruns a row whose command was edited.
+            mode = self.mode if self.mode is Mode.STALE else Mode.PLAIN
+            if returning := find_reusable_row_results(self.cluster.shape, new, self.folder, mode):
+                returning.send_to_cluster(self.cluster)
 
-    def readable(self) -> RunFolder:
+    def current_folder(self) -> RunFolder:
         """Return the run's folder, which moves to the archive at the end."""
         folder = self.folder
         is_temporary = self._private and self._private.store is None
         if self.has_ended or is_temporary or os.path.exists(folder.path):
             return folder
-        return next((past for past in ended_runs(folder) if id_of(past) == id_of(folder)), folder)
+        return next(
+            (
+                past
+                for past in ended_runs(folder)
+                if run_id_from_folder(past) == run_id_from_folder(folder)
+            ),
+            folder,
+        )
 
     def close(self) -> None:
-        """Archive the private folder of a run that is over, and note where the logs are now.
+        """Note where the logs are now, after archiving them if the run is over.
 
-        The next start reuses the folder's path.
+        Only a folder that subcommands cannot see (`PrivateLogFolder`) is archived here.  The next
+        start reuses that folder's path.
         """
         store = self._private and self._private.store
         if store and self.cluster.is_draining and not self.cluster.possibly_left():
-            # The next start may have taken the store, and with it this folder.
+            # Archive the folder only if the state file can be locked.  If the lock is taken, a new
+            # run might already be using the folder.
             with suppress(BlockingIOError), RunStore(store).lock():
-                archive(self.folder)
-        self.folder = self.readable()
+                archive_run_folder(self.folder)
+        self.folder = self.current_folder()
 
 
-def files_in_memory(
+def files_of_unsaved_run(
     cluster: RunningCluster, shape: ClusterShape, project: str, logs: Path
 ) -> OwnRunFiles:
-    """Return the files of a cluster that has no store and no name, even after it has closed."""
+    """Return access to the results and logs of a cluster that has no state file and no name.
+
+    The logs are in the folder `logs`.  The result remains usable after the cluster has closed.
+    """
     loaded = ProgramShape(
         (), name="", file="", shape=shape, run_id_line=None, is_short=False, project=project
     )
-    private = PrivateFiles(None, logs)
+    private = PrivateLogFolder(None, logs)
     return OwnRunFiles(cluster, loaded, private.folder, private)

@@ -29,7 +29,7 @@ _NEXT = {
 }
 
 
-class RunPhase:
+class RunPhaseTracker:
     """Tracks whether a run is running or shutting down, for all its components.  It is
     thread-safe.
     """

@@ -5,49 +5,54 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from cluster_reconciler.actors.control.client.selection import current_project
+from cluster_reconciler.actors.control.client.selection import current_project_file
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.found import admitted
+from cluster_reconciler.actors.control.run_dir.found import trusted_opener
 from cluster_reconciler.actors.shapes.schema.group_keys import PROVIDER_DEFAULTS
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
 from cluster_reconciler.executors.kinds.key import Key
 from cluster_reconciler.executors.kinds.paths import (
-    full_mount,
-    full_path,
-    full_reference,
-    is_rooted,
+    is_absolute_or_from_home,
+    resolve_from_shape_file,
+    with_absolute_file_reference,
+    with_absolute_mount_source,
 )
 
 
-def from_project(name: str, *, has_controller: bool, base: Path | None = None) -> dict[str, Any]:
-    """Return the keys of the project's shape file that `run` needs for the provider `name`.
+def project_keys_for_provider(
+    name: str, *, has_controller: bool, base: Path | None = None
+) -> dict[str, Any]:
+    """Return the settings that a generated shape file takes from the project's shape file in order
+    to use the provider `name`.
 
-    These are its table, its limits, the budget and the owner.  `base` is the folder at which the
-    new shape's relative paths begin, if it has such a folder.  Raises RequestRefused.
+    These are the provider's table and limits, the budget and the owner.  `base` is the folder
+    against which the new shape's relative paths are resolved, if any.  Raises RequestRefused.
     """
-    project = current_project()
+    project = current_project_file()
     if project is None:
         return {}
-    document = read_document(str(project), admitted(str(project)))
+    document = read_document(str(project), trusted_opener(str(project)))
     if document.faults:
         raise RequestRefused("\n".join(map(str, document.faults)))
-    tree = _table(document.tree)
+    tree = _dict_or_empty(document.tree)
     keys: dict[str, Any] = {key: tree[key] for key in ("budget", "owner") if key in tree}
     for key in ("providers", "limits"):
-        if name in _table(tree.get(key)):
+        if name in _dict_or_empty(tree.get(key)):
             keys[key] = {name: tree[key][name]}
-    table = _table(keys.get("providers", {}).get(name))
+    table = _dict_or_empty(keys.get("providers", {}).get(name))
     if table and base != project.parent:
-        keys["providers"][name] = _portable(str(project), name, table, has_controller)
+        keys["providers"][name] = _with_absolute_paths(str(project), name, table, has_controller)
     return keys
 
 
-def _table(value: object) -> dict[str, Any]:
+def _dict_or_empty(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _portable(file: str, name: str, table: dict[str, Any], has_controller: bool) -> dict[str, Any]:
+def _with_absolute_paths(
+    file: str, name: str, table: dict[str, Any], has_controller: bool
+) -> dict[str, Any]:
     """Return a provider's table with absolute paths, because `run` keeps its file elsewhere."""
     kind = str(table.get("kind") or name)
     remedy = f"put the command into {file}, and use `up --provider {name}`"
@@ -61,22 +66,28 @@ def _portable(file: str, name: str, table: dict[str, Any], has_controller: bool)
         key = known.get(setting, Key())
         if has_controller and (key.is_path or key.reads or setting == "mounts"):
             raise RequestRefused(
-                f"-H cannot send the files of providers.{name}.{setting}; {remedy}"
+                f"providers.{name}.{setting} refers to local files, which `run -H` cannot copy to "
+                f"the controller; {remedy}"
             )
-        portable[setting] = _absolute(file, key, value)
+        portable[setting] = _value_with_absolute_paths(file, key, value)
     return portable
 
 
-def _absolute(file: str, key: Key, value: object) -> object:
+def _value_with_absolute_paths(file: str, key: Key, value: object) -> object:
+    """Return the value of a provider's setting `key`, with any relative paths made absolute.
+
+    The paths are relative to the shape file `file`.
+    """
     if isinstance(value, dict):
-        return {name: _absolute(file, key, item) for name, item in value.items()}
+        return {name: _value_with_absolute_paths(file, key, item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_absolute(file, key, item) for item in value]
+        return [_value_with_absolute_paths(file, key, item) for item in value]
     if not (isinstance(value, str) and value):
         return value
     if key.name == "mounts":
-        return full_mount(file, value)
-    if (key.is_path or key.reads or key.name == "workdir") and not is_rooted(value):
-        path = full_path(file, value)
-        return value if key.reads and not os.path.exists(path) else path  # It may be the content.
-    return full_reference(file, value)
+        return with_absolute_mount_source(file, value)
+    if (key.is_path or key.reads or key.name == "workdir") and not is_absolute_or_from_home(value):
+        path = resolve_from_shape_file(file, value)
+        # If no such file exists, keep the value, which may be inline content and not a path.
+        return value if key.reads and not os.path.exists(path) else path
+    return with_absolute_file_reference(file, value)

@@ -12,36 +12,38 @@ import msgspec
 
 from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
-from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.projects import canonical_path
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.provider import ProviderError
 
 
-def remember_spent(record: RunRecord, spend: SpendView) -> None:
-    """Write the marker for a run that has used up its budget.  Raises OSError."""
-    mark = _mark_of(record)
+def mark_budget_exhausted(record: RunRecord, spend: SpendView) -> None:
+    """Save a marker file which says that the run has used up its budget.  Raises OSError."""
+    mark = _budget_marker_for_record(record)
     mark.parent.mkdir(0o700, exist_ok=True)
     RunFolder(mark.parent).write(mark.name, msgspec.json.encode(spend), durable=True)
 
 
-def forget_spent(record: RunRecord) -> None:
-    """Delete the marker of a run that has been started again."""
+def clear_budget_exhausted(record: RunRecord) -> None:
+    """Delete the file that marks the run's budget as exhausted, once the run starts again."""
     with suppress(OSError):
-        _mark_of(record).unlink()
+        _budget_marker_for_record(record).unlink()
 
 
-def last_spend(loaded: LoadedShape) -> SpendView | None:
-    """Return what the file's last run has spent, if its budget has stopped it, or else None."""
+def spend_if_budget_exhausted(loaded: LoadedShape) -> SpendView | None:
+    """Return the spend of the shape file's last run if it exhausted its budget, or else None."""
     with suppress(OSError, ProviderError, msgspec.DecodeError):
-        mark = _mark(loaded.shape.run_id, loaded.name or full_name(loaded.file))
+        mark = _budget_marker_path(loaded.shape.run_id, loaded.name or canonical_path(loaded.file))
         return msgspec.json.decode(mark.read_bytes(), type=SpendView)
     return None
 
 
-def _mark_of(record: RunRecord) -> Path:
-    return _mark(record.run_id, record.name or record.owner or record.program)
+def _budget_marker_for_record(record: RunRecord) -> Path:
+    """Return the file that marks a budget as exhausted, for the run with this `run.json`."""
+    return _budget_marker_path(record.run_id, record.name or record.owner or record.program)
 
 
-def _mark(run_id: int, owner: str) -> Path:
+def _budget_marker_path(run_id: int, owner: str) -> Path:
+    """Return the path of the file that marks a run's budget as exhausted."""
     key = sha256(ascii(owner).encode()).hexdigest()[:8]
     return runs_dir().with_name("spent") / f"{run_id}-{key}.json"

@@ -1,4 +1,4 @@
-"""Limits how long a run may take to start.  `awaited_at_start` decides when it has started."""
+"""Limits how long a run may take to start, as judged by `nodes_blocking_startup`."""
 
 from datetime import timedelta
 from math import inf
@@ -7,7 +7,7 @@ from time import monotonic
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.service.status_view import awaited_nodes
+from cluster_reconciler.actors.service.status_view import nodes_yet_to_start
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.codes import AT_SCHEDULER, FOR_GPUS
 
@@ -20,7 +20,7 @@ class TimeLimit:
     The default timeout of `up --once` limits only how long services take to start.  It is extended
     while a service is queued in a scheduler such as Slurm.
 
-    `hear()` may be called from another thread.
+    `record_node_if_ready()` may be called from another thread.
     """
 
     def __init__(self, limit: timedelta | None, *, is_default: bool = False) -> None:
@@ -38,13 +38,13 @@ class TimeLimit:
         if not self.is_for_jobs:
             self._deadline, self.is_for_jobs = monotonic() + self._seconds, for_jobs
         elif not for_jobs:
-            self.lift()
+            self.cancel()
 
-    def lift(self) -> None:
+    def cancel(self) -> None:
         """Cancel the run's timeout for good, once its nodes have started or its jobs have ended."""
         self._seconds = self._deadline = inf
 
-    def hear(self, event: ClusterEvent) -> None:
+    def record_node_if_ready(self, event: ClusterEvent) -> None:
         """Remember each node that becomes ready, so that it counts as having started in time.
 
         Call this for every cluster event.
@@ -69,7 +69,7 @@ class TimeLimit:
         self._deadline = inf
         return True
 
-    def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
+    def should_abort_run(self, status: ClusterStatus, shape: ClusterShape) -> bool:
         """Decide whether to abort a run with jobs once the `up` command's timeout has expired.
 
         A timeout that the user set always aborts the run.  The default timeout does so only if a
@@ -78,7 +78,7 @@ class TimeLimit:
         if not self.is_default:
             return True
         later = {group.group_id for group in shape.groups if group.after}
-        awaited = (node for node in awaited_nodes(status) if node.desired)
+        awaited = (node for node in nodes_yet_to_start(status) if node.desired)
         return any(
             not (node.is_job or node.is_pool)
             and not (node.phase or node.node in self._were_ready or node.group in later)

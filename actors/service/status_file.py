@@ -8,10 +8,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
-from cluster_reconciler.actors.control.api.short_status import unlisted_in
+from cluster_reconciler.actors.control.api.short_status import unlisted_tasks
 from cluster_reconciler.actors.control.run_dir import status_changes
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.driver.moment import Moment
+from cluster_reconciler.actors.driver.moment import ClusterSnapshot
 from cluster_reconciler.actors.reports.unlisted import Unlisted
 
 CHANGES_PER_NODE = 4
@@ -23,11 +23,11 @@ time grows with the sweep, so that rewriting the file takes under a hundredth of
 
 
 class _StoredStatus(Struct):
-    """Remembers what the files say, as far as it takes to find the next changes."""
+    """The status as it was last written to disk, against which the next changes are computed."""
 
     base: datetime
     outline: object
-    moment: Moment
+    moment: ClusterSnapshot
     listed: dict[str, NodeView]
     room: int
     """How many more lines and changed nodes may be added."""
@@ -36,21 +36,28 @@ class _StoredStatus(Struct):
 
 
 class StatusFile:
-    """Writes `status.json` and `names`, or only the changes of a large sweep.  Not thread-safe."""
+    """Saves a run's status in its folder.  Not thread-safe.
+
+    A full write replaces the files `status.json` and `names`.  For a large sweep, changes are
+    appended to a separate file in between.
+    """
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
         self._stored: _StoredStatus | None = None
 
-    def add_changes(
-        self, moment: Moment, status_with: Callable[[Unlisted], RunStatus]
+    def append_changes(
+        self, moment: ClusterSnapshot, status_with: Callable[[Unlisted], RunStatus]
     ) -> RunStatus | None:
-        """Store what has changed, and return a short status.  Raises OSError.
+        """Append only the changed nodes to the saved status, and return the status that was used.
 
-        Return None if the status must be written whole, as that of a small run always is.
-        `status_with` builds the status of `moment` without the given tasks.
+        Return None if a full write is needed instead, as it always is for a small run.
+        `status_with` builds the status of the snapshot `moment`, without the given tasks.  Raises
+        OSError.
         """
-        stored, self._stored = self._stored, None  # After an error, a line may be incomplete.
+        # Clear `self._stored` until the append has succeeded.  A failed append may leave a partial
+        # line in the file, so the next write must be a full one.
+        stored, self._stored = self._stored, None
         if stored is None or stored.moment.desired is not moment.desired:
             return None
         if stored.room <= 0 or moment.now >= stored.until:
@@ -58,26 +65,31 @@ class StatusFile:
         before, nodes = stored.moment.state.nodes, moment.state.nodes
         unchanged = {
             like: [name for name in names if before.get(name) is nodes.get(name)]
-            for like, names in moment.unlisted(1).items()
+            for like, names in moment.choose_tasks_to_omit(1).items()
         }
         if not unchanged:
             return None
         status = status_with(unchanged)
-        if not unlisted_in(status) or _outline(status) != stored.outline:
+        if not unlisted_tasks(status) or _fields_forcing_full_write(status) != stored.outline:
             return None
         changed = tuple(node for node in status.nodes if stored.listed.get(node.node) != node)
         fields = {name: getattr(status, name) for name in RunStatus.__struct_fields__}
-        # What happens if the user leaves names every queued task, and needs a reconciler.
+        # Do not save `leaving`, which tells the user whether the computer can be switched off.
+        # That field lists every queued task, and is meaningful only while a reconciler runs.
         line = replace(RunStatus(**fields), nodes=changed, leaving=None)
-        status_changes.append(self._folder.path, stored.base, line)
+        status_changes.append_changes(self._folder.path, stored.base, line)
         listed, room = {node.node: node for node in status.nodes}, stored.room - len(changed) - 1
         self._stored = _StoredStatus(
             stored.base, stored.outline, moment, listed, room, stored.until
         )
         return status
 
-    def write(self, status: RunStatus, moment: Moment | None) -> None:
-        """Store a whole status.  Changes may follow if its `moment` is given.  Raises OSError."""
+    def write_full(self, status: RunStatus, moment: ClusterSnapshot | None) -> None:
+        """Rewrite the whole status file.  Raises OSError.
+
+        `moment` is the cluster snapshot behind `status`.  Pass it to allow `append_changes`
+        afterwards.
+        """
         names = [f"run {status.run.name}", *(f"group {g.group}" for g in status.groups)]
         names += (f"node {node.node}" for node in status.nodes)
         lines = "".join(f"{name}\n" for name in names if name.isprintable())
@@ -88,11 +100,13 @@ class StatusFile:
         if moment is not None:
             room = CHANGES_PER_NODE * len(status.nodes)
             until = moment.now + max(LAG_MIN, LAG_PER_NODE * len(status.nodes))
-            self._stored = _StoredStatus(status.at, _outline(status), moment, {}, room, until)
+            self._stored = _StoredStatus(
+                status.at, _fields_forcing_full_write(status), moment, {}, room, until
+            )
 
 
-def _outline(status: RunStatus) -> object:
-    """Return what changes cannot tell: which nodes there are, and the fate of unlisted tasks."""
+def _fields_forcing_full_write(status: RunStatus) -> object:
+    """Return the parts of a status whose change means rewriting, not appending to, its file."""
     others = [node.node for node in status.nodes if not node.is_job]
     skipped = {(node.group, node.error) for node in status.nodes if node.state == "skipped"}
     return status.run.state, status.finished, status.run.jobs, others, skipped

@@ -13,19 +13,33 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
-from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus, unlisted_in
-from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
+from cluster_reconciler.actors.control.api.short_status import (
+    CollapsedTasks,
+    ShortStatus,
+    unlisted_tasks,
+)
+from cluster_reconciler.actors.control.api.stale_jobs import with_staleness_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
-from cluster_reconciler.actors.records.contents import ContentChecker, is_untouched
-from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
-from cluster_reconciler.actors.records.reader import Records, condition_in, read
-from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere
+from cluster_reconciler.actors.control.run_dir.results import task_key_of, with_recorded_provider
+from cluster_reconciler.actors.records.contents import OutputFilesChecker, has_untouched_outputs
+from cluster_reconciler.actors.records.judge import (
+    FreshnessJudge,
+    new_file_notices,
+    sources_by_group,
+)
+from cluster_reconciler.actors.records.reader import Records, outputs_condition, read_records
+from cluster_reconciler.actors.shapes.former_settings import specs_on_unlisted_providers
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wanted_in
+from cluster_reconciler.messages.freshness import (
+    FreshnessAssessment,
+    WantedTasks,
+    assess_task_freshness,
+    wanted_tasks,
+)
 from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
@@ -33,12 +47,13 @@ from cluster_reconciler.messages.verdicts import Stale, Verdict
 if TYPE_CHECKING:
     from cluster_reconciler.actors.records.edited_tables import TableEdit
 
-if TYPE_CHECKING:  # The command `up -d` needs this module, but no runtime.
+# Avoid importing the runtime, which `up -d` does not need when it loads this module.
+if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.cluster import RunningCluster
 
 
-class _Batch(Struct, frozen=True):
-    """Names unlisted successes that all get the verdict on one of them, `task`."""
+class _StalenessBatch(Struct, frozen=True):
+    """A set of similar successful tasks, for which one staleness check (of `task`) is enough."""
 
     like: str
     """The listed task that they are like."""
@@ -48,7 +63,7 @@ class _Batch(Struct, frozen=True):
     """The condition of their outputs, if they have been checked."""
 
 
-def judged(
+def with_staleness(
     status: RunStatus,
     cluster: "RunningCluster",
     fingerprinter: Fingerprinter,
@@ -57,8 +72,8 @@ def judged(
 ) -> RunStatus:
     """Return the status with each successful job marked as up to date or out of date.
 
-    A short status needs the `nodes` that it was built from.
-    This scans the project's code and data, so it is too slow for a status that is polled.
+    If the status gives some tasks only by name, pass the `nodes` that it was built from.  This
+    scans the project's code and data, so it is too slow for a status that is polled.
     """
     successes = {job.node: job for job in status.nodes if job.result == "succeeded"}
     if not (successes or status.run.cancelled):
@@ -67,26 +82,35 @@ def judged(
     before = cluster.internals.before_drain
     shape = before.desired.shape if before else cluster.internals.shape
     recorder.flush()
-    latest = recorder.latest()
-    records = cache(lambda: read(recorder.homes()))
+    latest = recorder.latest_job_records()
+    records = cache(lambda: read_records(recorder.record_folders()))
     outputs = _OutputsChecker(successes, nodes, records)
 
-    edits = [*_table_edits(shape)]
-    trimmed = _trimmed(status, shape, latest.values())
+    edits = [*_matrix_csv_edits(shape)]
+    trimmed = _batchable_groups(status, shape, latest.values())
     trimmed -= {edit.group for edit in edits if edit.removed}
-    batches, done = _batched(unlisted_in(status), trimmed, latest, nodes, outputs.present_condition)
+    batches, done = _batch_successes(
+        unlisted_tasks(status), trimmed, latest, nodes, outputs.check_latest_outputs
+    )
 
-    judge = FreshnessJudge(fingerprinter, recorder.homes(), outputs.for_judge(done, batches))
-    wanted = _wanted(status, shape, [batch.task for batch in batches], trimmed)
-    sources = sources_by_group(shape, specs_elsewhere(file, shape))
-    assessment = judge.assess(wanted, sources, done, _past_jobs(latest, done, records))
+    judge = FreshnessJudge(
+        fingerprinter, recorder.record_folders(), outputs.make_outputs_check(done, batches)
+    )
+    wanted = _tasks_to_check_for_staleness(
+        status, shape, [batch.task for batch in batches], trimmed
+    )
+    sources = sources_by_group(shape, specs_on_unlisted_providers(file, shape))
+    assessment = judge.assess(wanted, sources, done, _past_job_records(latest, done, records))
     for edit in edits:
-        assessment.verdicts.update(edit.outdated(assessment.verdicts))
+        assessment.verdicts.update(edit.mark_removed_rows_stale(assessment.verdicts))
 
-    marked = _with_verdicts(status, batches, assessment)
-    if before:  # The results of an ending run are saved, and the notices would outlive it.
+    views = tuple(with_recorded_provider(job, latest.get(task_key_of(job))) for job in status.nodes)
+    marked = _mark_all_stale_jobs(replace(status, nodes=views), batches, assessment)
+    # `before` is set only while the run is shutting down.  Add no warnings then, because they would
+    # be saved permanently with the run's results.
+    if before:
         return marked
-    return _with_notices(marked, assessment, edits)
+    return _with_new_input_warnings(marked, assessment, edits)
 
 
 class _OutputsChecker:
@@ -103,67 +127,81 @@ class _OutputsChecker:
         self._nodes = nodes
         self._records = records
         self._names_in = cache(origins.names_in)
-        self._contents = ContentChecker()
+        self._contents = OutputFilesChecker()
 
-    def present_condition(self, record: JobRecord) -> Condition:
-        """Return the condition of the outputs of a task's latest job, wherever they are now."""
+    def check_latest_outputs(self, record: JobRecord) -> Condition:
+        """Return whether the outputs of a task's latest result are intact, changed or gone."""
         name = record.node
         job = self._listed.get(name) or (self._nodes[name].life if name in self._nodes else None)
-        if job is None or not job.outputs or is_untouched(job.outputs, record):
+        if job is None or not job.outputs or has_untouched_outputs(job.outputs, record):
             return "intact"
         view = NodeView(name, record.group, "", "succeeded", outputs=job.outputs, origin=job.origin)
         if folder := current_outputs_folder(view, self._names_in):
-            return condition_in(folder, record, self._contents, self._records)
+            return outputs_condition(folder, record, self._contents, self._records)
         return "gone"
 
-    def for_judge(
-        self, done: Mapping[TaskKey, JobRecord], batches: Iterable[_Batch]
+    def make_outputs_check(
+        self, done: Mapping[TaskKey, JobRecord], batches: Iterable[_StalenessBatch]
     ) -> Callable[[JobRecord], Condition]:
-        """Return a check for any job, which does not repeat those made for the `batches`."""
+        """Return a function that tells whether a job's outputs are intact, edited or gone.
+
+        The function reuses the answers that the `batches` already have.
+        """
         checked = {done[batch.task].id: batch.condition for batch in batches if batch.condition}
         present = {job.id for job in done.values()}
 
-        def condition_of(record: JobRecord) -> Condition:
-            if record.id not in present:  # It is an earlier success, which only the records know.
-                return self._records().condition_of(record)
-            return checked.get(record.id) or self.present_condition(record)
+        def check_job_outputs(record: JobRecord) -> Condition:
+            """Return whether the job's fetched outputs are intact, edited or gone."""
+            # Use the stored records for an older result, because the live run knows only each
+            # task's latest result.
+            if record.id not in present:
+                return self._records().outputs_condition_of(record)
+            return checked.get(record.id) or self.check_latest_outputs(record)
 
-        return condition_of
+        return check_job_outputs
 
 
-def _past_jobs(
+def _past_job_records(
     latest: Mapping[TaskKey, JobRecord],
     done: Mapping[TaskKey, JobRecord],
     records: Callable[[], Records],
 ) -> Iterator[JobRecord]:
-    """Yield the jobs that have run so far.  The records are read only if the judge needs them."""
-    # The judge also needs the times at which the other jobs of each batch ran.
+    """Yield the records of the jobs that have run so far, reading the disk only when needed."""
+    # To save time, `done` has just one job from each batch of similar tasks.  Yield the jobs that
+    # it omits, because the staleness check needs to know when every job ran.
     for task, job in latest.items():
-        if task not in done and job.is_settled:
+        if task not in done and job.is_succeeded_or_cancelled:
             yield job
     for run in {job.run for job in done.values()}:
         yield from records().jobs_of(run)
 
 
-def _with_verdicts(
-    status: RunStatus, batches: Iterable[_Batch], assessment: Assessment
+def _mark_all_stale_jobs(
+    status: RunStatus, batches: Iterable[_StalenessBatch], assessment: FreshnessAssessment
 ) -> RunStatus:
-    """Return the status with the verdict on each success, whether it is listed or not."""
+    """Return the status with every successful job marked as stale or up to date.
+
+    This includes the tasks that the status gives only by name, which were checked in `batches`.
+    """
     if isinstance(status, ShortStatus):
-        status = replace(status, unlisted=tuple(_by_verdict(status.unlisted, batches, assessment)))
-    return with_assessment(status, assessment)
+        status = replace(
+            status, unlisted=tuple(_split_by_staleness(status.unlisted, batches, assessment))
+        )
+    return mark_listed_stale_jobs(status, assessment)
 
 
-def _with_notices(
-    status: RunStatus, assessment: Assessment, edits: Iterable["TableEdit"]
+def _with_new_input_warnings(
+    status: RunStatus, assessment: FreshnessAssessment, edits: Iterable["TableEdit"]
 ) -> RunStatus:
-    """Return the status with the judge's notices, and one for each table that has new rows."""
-    notices = notices_of(assessment) + [edit.notice() for edit in edits if edit.added]
+    """Return the status with warnings about newly added files and new rows in matrix CSV files."""
+    notices = new_file_notices(assessment) + [
+        edit.added_rows_notice() for edit in edits if edit.added
+    ]
     return replace(status, warnings=(*status.warnings, *notices))
 
 
-def _table_edits(shape: ClusterShape) -> Iterator["TableEdit"]:
-    """Yield how each readable table of a `matrix` has been edited since it was applied."""
+def _matrix_csv_edits(shape: ClusterShape) -> Iterator["TableEdit"]:
+    """Yield the changes to each matrix's CSV file since the shape was applied."""
     for group in shape.groups:
         if not (table := group.boot.matrix_table):
             continue
@@ -171,69 +209,82 @@ def _table_edits(shape: ClusterShape) -> Iterator["TableEdit"]:
 
         with suppress(OSError):
             facts = os.stat(table)
-            rows = _rows_in(table, (facts.st_ino, facts.st_size, facts.st_ctime_ns))
+            rows = _cached_csv_rows(table, (facts.st_ino, facts.st_size, facts.st_ctime_ns))
             if rows and rows != group.matrix:
                 tasks = (task_key(group.group_id, "", row) for row in group.matrix)
-                yield edited_tables.table_edit(group, tasks, rows)
+                yield edited_tables.compare_table_with_tasks(group, tasks, rows)
 
 
 @lru_cache(maxsize=4)
-def _rows_in(path: str, _version: object) -> Rows:
-    """Return the rows of a table, or none if it has a fault, which `status` reports anyway."""
-    from cluster_reconciler.actors.shapes.syntax import table  # noqa: PLC0415  # few runs have one
+def _cached_csv_rows(path: str, _version: object) -> Rows:
+    """Return the rows of a matrix's CSV file, or no rows if the file is invalid.
+
+    `_version` is only part of the cache key.  `status` reports an invalid file separately.
+    """
+    # Import late, because few runs read their matrix from a CSV file.
+    from cluster_reconciler.actors.shapes.syntax import table  # noqa: PLC0415
 
     with suppress(table.BadTable):
-        return table.read_table(path).rows
+        return table.read_csv_table(path).rows
     return ()
 
 
-def _batched(
-    unlisted: Iterable[AlikeTasks],
+def _batch_successes(
+    unlisted: Iterable[CollapsedTasks],
     trimmed: Container[str],
     latest: Mapping[TaskKey, JobRecord],
     nodes: Mapping[str, ManagedNode],
     condition_of: Callable[[JobRecord], Condition],
-) -> tuple[list[_Batch], dict[TaskKey, JobRecord]]:
-    """Sort the unlisted successes into batches, and return those with the records to judge.
+) -> tuple[list[_StalenessBatch], dict[TaskKey, JobRecord]]:
+    """Group similar successful tasks into batches that need only one staleness check each.
 
-    Outside the groups `trimmed`, each task is a batch of its own.  Fetching a record from memory is
-    most of the cost, so this looks at each only once, and relies on neighbours being mostly alike.
+    This covers the `unlisted` tasks, which the status lists only by name.  Return (batches, records
+    to check).  Only tasks of the groups in `trimmed` share batches, and for speed only adjacent
+    ones.
     """
     unsorted: dict[str, str] = {}
     for tasks in unlisted:
         if tasks.like.result == "succeeded":
             unsorted.update(zip(tasks.names, repeat(tasks.like.node)))
     done: dict[TaskKey, JobRecord] = {}
-    batches: list[_Batch] = []
+    batches: list[_StalenessBatch] = []
     shared: object = None
     first_start, names = None, list[str]()
     for task, job in latest.items():
         name, start = job.node, job.began_at
         is_unlisted = job.outcome == "succeeded" and job.group in trimmed and name in unsorted
-        # The name may have been that of another task.
+        # Compare the matrix values too, because the record might belong to an earlier task that had
+        # the same node name.  Such a record must not join a batch.
         if not (is_unlisted and job.values == nodes[name].record.desired.values):
-            if job.is_settled:
+            if job.is_succeeded_or_cancelled:
                 done[task] = job
             continue
         like, condition = unsorted.pop(name), condition_of(job) if job.outputs else "intact"
         facts = like, condition, job.made_from, job.inputs, job.run, bool(job.outputs)
-        # The earliest start decides which files of a `workdir` count as edited since.
+        # Only a batch's first job is checked for files that were edited after it began.  That check
+        # could miss an edit for a job that began earlier, so such a job starts a new batch.
         is_earlier = start is not None and (first_start is None or start < first_start)
         if is_earlier or facts != shared:
             shared, first_start, names = facts, start, []
             done[task] = job
-            batches.append(_Batch(like, task, names, condition))
+            batches.append(_StalenessBatch(like, task, names, condition))
         names.append(name)
     for name, like in unsorted.items():
         spec = nodes[name].record.desired
-        batches.append(_Batch(like, task_key(spec.group_id, name, spec.values), [name]))
+        batches.append(_StalenessBatch(like, task_key(spec.group_id, name, spec.values), [name]))
     return batches, done
 
 
-def _by_verdict(
-    unlisted: Iterable[AlikeTasks], batches: Iterable[_Batch], assessment: Assessment
-) -> Iterator[AlikeTasks]:
-    """Yield the unlisted tasks, with the successes split by their verdicts."""
+def _split_by_staleness(
+    unlisted: Iterable[CollapsedTasks],
+    batches: Iterable[_StalenessBatch],
+    assessment: FreshnessAssessment,
+) -> Iterator[CollapsedTasks]:
+    """Split each set of similar successful tasks by whether, and why, their results are stale.
+
+    `unlisted` has the tasks that the status of a large sweep gives only by name.  Sets of tasks
+    that have not succeeded are yielded unchanged.
+    """
     names: dict[str, dict[Verdict | None, list[str]]] = defaultdict(lambda: defaultdict(list))
     for batch in batches:
         names[batch.like][assessment.verdicts.get(batch.task)] += batch.names
@@ -241,29 +292,39 @@ def _by_verdict(
         if tasks.like.result != "succeeded":
             yield tasks
         for verdict, alike in names[tasks.like.node].items():
-            yield AlikeTasks(with_verdict(tasks.like, verdict), alike)
+            yield CollapsedTasks(with_staleness_verdict(tasks.like, verdict), alike)
 
 
-def _trimmed(status: RunStatus, shape: ClusterShape, records: Iterable[JobRecord]) -> set[str]:
-    """Return the groups of which only some tasks need to be judged.
+def _batchable_groups(
+    status: RunStatus, shape: ClusterShape, records: Iterable[JobRecord]
+) -> set[str]:
+    """Return the groups in which one staleness check can stand for many similar tasks.
 
-    All tasks matter to the verdict on a later step with a result, and to `files` in a `matrix`.
+    That is not so if a later pipeline step has a result, or if each task has its own files.
     """
     later = {group.group_id for group in shape.groups if group.after}
-    begun = {job.group for job in records if job.group in later and job.is_settled} if later else ()
+    begun = (
+        {job.group for job in records if job.group in later and job.is_succeeded_or_cancelled}
+        if later
+        else ()
+    )
     followed = {step for group in shape.groups if group.group_id in begun for step in group.after}
     of_files = {group.group_id for group in shape.groups if group.boot.has_own_files}
-    return {tasks.like.group for tasks in unlisted_in(status)} - followed - of_files
+    return {tasks.like.group for tasks in unlisted_tasks(status)} - followed - of_files
 
 
-def _wanted(
+def _tasks_to_check_for_staleness(
     status: RunStatus, shape: ClusterShape, unlisted: Iterable[TaskKey], trimmed: Container[str]
-) -> dict[str, Wanted]:
-    """Return the tasks to judge.  The groups `trimmed` have only listed ones, and `unlisted`."""
+) -> dict[str, WantedTasks]:
+    """Return the tasks to check for stale results, by group.
+
+    In the `trimmed` groups, one check stands for many similar tasks.  For those groups, only the
+    tasks in `status.nodes` and the representatives in `unlisted` are returned.
+    """
     others = tuple(group for group in shape.groups if group.group_id not in trimmed)
     keys = [*(task_key(job.group, job.node, job.values) for job in status.nodes), *unlisted]
-    return wanted_in(replace(shape, groups=others)) | {
-        g.group_id: Wanted(
+    return wanted_tasks(replace(shape, groups=others)) | {
+        g.group_id: WantedTasks(
             tuple([key for key in keys if key[0] == g.group_id]),
             g.after,
             lifecycle=g.boot.lifecycle,
@@ -273,21 +334,23 @@ def _wanted(
     }
 
 
-def with_assessment(status: RunStatus, assessment: Assessment) -> RunStatus:
-    """Return the status with the verdict on each successful job."""
+def mark_listed_stale_jobs(status: RunStatus, assessment: FreshnessAssessment) -> RunStatus:
+    """Return the status with each successful job in `status.nodes` marked as stale or not."""
     nodes = (
-        with_verdict(job, assessment.verdicts.get(task_key(job.group, job.node, job.values)))
+        with_staleness_verdict(
+            job, assessment.verdicts.get(task_key(job.group, job.node, job.values))
+        )
         for job in status.nodes
     )
     return replace(status, nodes=tuple(nodes))
 
 
-def stale_steps(
+def jobs_outdated_by_rerun(
     cluster: "RunningCluster", shape: ClusterShape, repeated: Collection[str]
 ) -> list[str]:
     """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
-    wanted = wanted_in(shape)
-    records = cluster.internals.recorder.latest()
+    wanted = wanted_tasks(shape)
+    records = cluster.internals.recorder.latest_job_records()
     kept = {task: job for task, job in records.items() if job.node not in repeated}
-    verdicts = assess(wanted, {}, kept).verdicts
+    verdicts = assess_task_freshness(wanted, {}, kept).verdicts
     return [kept[task].node for task, verdict in verdicts.items() if isinstance(verdict, Stale)]

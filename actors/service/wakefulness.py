@@ -7,71 +7,79 @@ from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 
-from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.jobs import job_nodes
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.runtime.errors import ClusterError
-from cluster_reconciler.decider.leaving import Safe, must_stay_awake
+from cluster_reconciler.decider.leaving import SafeToLeave, must_stay_awake
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
-LOOK_S = 1.0
-LOOK_MAX_S = 30.0
-"""A large run is looked at less often, but within the shortest idle time of macOS, a minute."""
+CHECK_INTERVAL_S = 1.0
+CHECK_INTERVAL_MAX_S = 30.0
+"""The longest pause between checks.  It is below macOS's shortest idle time of one minute."""
 
 
-def needs_computer(status: RunStatus) -> bool:
+def jobs_need_computer_awake(status: RunStatus) -> bool:
     """Return whether the jobs of a running cluster would suffer if this computer slept."""
     assert status.leaving is not None, "the run is running"
     return must_stay_awake(
-        Safe[status.leaving.safe.upper()],
-        has_open_jobs=any(not job.result and job.state != "stopped" for job in jobs_of(status)),
+        SafeToLeave[status.leaving.safe.upper()],
+        has_open_jobs=any(not job.result and job.state != "stopped" for job in job_nodes(status)),
         is_controller=is_controller(),
     )
 
 
-class Wakefulness:
-    """Runs `caffeinate` whenever `is_needed()`, from its creation until `close()`."""
+class SleepPreventer:
+    """Keeps a Mac from sleeping whenever `is_needed()`, by running `caffeinate`, until closed."""
 
     def __init__(self, is_needed: Callable[[], bool], warn: Callable[[str], None]) -> None:
         self._is_needed = is_needed
         self._warn = warn
         self._child: subprocess.Popen[bytes] | None = None
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="wakefulness", daemon=True)
+        self._thread = threading.Thread(
+            target=self._keep_awake_while_needed, name="wakefulness", daemon=True
+        )
         self._thread.start()
 
     def close(self) -> None:
         """Let the computer sleep again."""
         self._closed.set()
-        self._thread.join(LOOK_S)
+        self._thread.join(CHECK_INTERVAL_S)
 
-    def _watch(self) -> None:
+    def _keep_awake_while_needed(self) -> None:
+        """Poll `is_needed`, and prevent or allow the computer's sleep accordingly, until closed."""
         pause = 0.0
         try:
             while not self._closed.wait(pause):
                 began = monotonic()
-                with suppress(ClusterError):  # The driver is busy, or has ended.
+                # Skip this check if the driver is busy or has ended.
+                with suppress(ClusterError):
                     if self._is_needed():
-                        self._hold()
+                        self._prevent_sleep()
                     else:
-                        self._release()
-                pause = max(LOOK_S, min(LOOK_MAX_S, 100 * (monotonic() - began)))
+                        self._allow_sleep()
+                pause = max(
+                    CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 100 * (monotonic() - began))
+                )
         except OSError as error:
             self._warn(f"this Mac may fall asleep ({error}); keep it awake until the jobs end")
         finally:
-            self._release()
+            self._allow_sleep()
 
-    def _hold(self) -> None:
+    def _prevent_sleep(self) -> None:
         if self._child is not None and self._child.poll() is None:
             return
         self._child = subprocess.Popen(
-            ["caffeinate", "-i", "-w", str(os.getpid())],  # It also ends if we are killed.
+            # With `-w`, caffeinate exits even if this process is killed.
+            ["caffeinate", "-i", "-w", str(os.getpid())],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            start_new_session=True,  # The drain after Ctrl-C still needs it.
+            # Shield caffeinate from Ctrl-C, since the Mac must stay awake for the drain.
+            start_new_session=True,
         )
 
-    def _release(self) -> None:
+    def _allow_sleep(self) -> None:
         if self._child is not None:
             self._child.kill()
             self._child.wait()

@@ -6,25 +6,32 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.messages import ClusterShape, ProviderKind, RunNodeGroupSpec
-from cluster_reconciler.messages.former_providers import FormerProviders, entries_of, may_list
+from cluster_reconciler.messages.former_providers import (
+    FormerProviders,
+    entries_by_provider,
+    has_independent_tasks,
+)
 
 
-def continuing(earlier: ClusterShape, file: LoadedShape) -> ClusterShape:
-    """Return the file's shape with the former providers that it has if it replaces `earlier`."""
-    return with_former(replace(file, shape=file.shape.with_former_of(earlier)), {})
+def replacement_shape(earlier: ClusterShape, file: LoadedShape) -> ClusterShape:
+    """Return the file's shape as the successor of `earlier`, remembering any removed providers."""
+    return with_former_providers(replace(file, shape=file.shape.with_former_of(earlier)), {})
 
 
-def with_former(file: LoadedShape, used: Mapping[str, Mapping[str, bool]]) -> ClusterShape:
-    """Return the file's shape, in which former providers have the settings of their tables.
+def with_former_providers(
+    file: LoadedShape, used: Mapping[str, Mapping[str, bool]]
+) -> ClusterShape:
+    """Return the file's shape, with the settings of providers that its jobs used in the past.
 
-    `used` has more providers that each group has had, each with its entry's `has_own_keys`.  One
-    that has lost its table gets the first entry's settings, so that it follows the job's edits.
+    `used` names further past providers, as `{group: {provider: has_own_keys}}`.  If such a provider
+    is no longer defined in the file, it gets the settings of the group's first provider, so that
+    edits to the job apply to it too.
     """
     shape = file.shape
     former = {}
-    for group in filter(may_list, shape.groups):
+    for group in filter(has_independent_tasks, shape.groups):
         name = group.group_id
-        listed = entries_of(group)
+        listed = entries_by_provider(group)
         tables = file.unlisted.get(name, {})
         entries = {
             at: entry if entry.has_own_keys else tables.get(at, entry)
@@ -39,11 +46,13 @@ def with_former(file: LoadedShape, used: Mapping[str, Mapping[str, bool]]) -> Cl
     return replace(shape, former=former)
 
 
-def specs_elsewhere(
+def specs_on_unlisted_providers(
     file: LoadedShape, shape: ClusterShape
 ) -> dict[str, dict[str, RunNodeGroupSpec]]:
-    """Return the specs by which to judge results from providers that the groups of `shape` do not
-    name, by group and provider.
+    """Return the spec that each group would have on providers that it does not use now.
+
+    The result is `{group: {provider: spec}}`.  It serves to check whether results that were
+    produced on those providers are stale.
     """
     specs = dict(file.elsewhere)
     for group in filter(shape.has_had_list, shape.groups):

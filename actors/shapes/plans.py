@@ -36,7 +36,7 @@ class PlanSummary(ChangeCounts, frozen=True):
     """The lines of text that describe the planned changes to each group's nodes."""
 
 
-class ValueChange(Struct, frozen=True, gc=False):
+class SettingChange(Struct, frozen=True, gc=False):
     """A setting that differs between the old and the new shape file."""
 
     path: str
@@ -59,7 +59,7 @@ class GroupPlan(Struct, frozen=True):
     old_count: int | None
     new_count: int | None
     counts: ChangeCounts
-    changes: tuple[ValueChange, ...]
+    changes: tuple[SettingChange, ...]
     renamed_from: str | None = None
     """The name of a removed group that is identical to this added one, which suggests a rename."""
     waits_for: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class GroupPlan(Struct, frozen=True):
     providers: tuple[str, ...] = ()
     """The entries of the job's list of providers, each with its `wait` and `parallel`."""
     only_on: tuple[str, ...] = ()
-    """The providers whose tasks start again, if the edit spares those on the job's others."""
+    """The providers whose tasks restart, if the edit leaves the job's other providers alone."""
     gets_first_list: bool = False
     """Whether a service gets a list of providers, and its nodes must be replaced for that alone."""
 
@@ -141,7 +141,7 @@ class PlanReport(Struct, frozen=True):
     counts: ChangeCounts = ChangeCounts()
     groups: tuple[GroupPlan, ...] = ()
     nodes: tuple[NodePlan, ...] = ()
-    settings: tuple[ValueChange, ...] = ()
+    settings: tuple[SettingChange, ...] = ()
     refused_providers: tuple[str, ...] = ()
     """The providers that the new shape file uses but the running cluster was not started with.  If
     there are any, the cluster must be restarted to use that file.

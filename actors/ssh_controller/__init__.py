@@ -1,7 +1,9 @@
 """`controller = "HOST"`: installs this release on that host, and moves files there and back.
 
-"Laptop" means the machine on which the user types commands.  Both ends of a connection run the
-same release.  Nothing here parses arguments or prints; `cli/controller` does that.
+"Laptop" means the machine on which the user types commands.  Both ends of a connection run the same
+release.  Nothing here parses arguments or prints; `cli/controller` does that.
+
+Read `requests.py` first, which lists what the laptop can ask of the host.
 
 both     link.py has many streams on one connection, and requests.py what begins each of them;
          trees.py, outputs.py, records.py, live.py and resuming.py have both ends of a transfer

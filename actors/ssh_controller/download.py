@@ -4,38 +4,43 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
-from cluster_reconciler.actors.records.homes import state_home
-from cluster_reconciler.actors.records.live import remove_live
-from cluster_reconciler.actors.records.logs import copy_to_project
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.control.run_dir.controlled import RemoteRun
+from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
+from cluster_reconciler.actors.records.live import remove_live_summary_copy
+from cluster_reconciler.actors.records.logs import copy_records_to_project
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink
-from cluster_reconciler.actors.ssh_controller.live import LiveDownload
-from cluster_reconciler.actors.ssh_controller.outputs import download_outputs, is_over
+from cluster_reconciler.actors.ssh_controller.live import SummaryDownloader
+from cluster_reconciler.actors.ssh_controller.outputs import download_outputs, is_ended_and_fetched
 from cluster_reconciler.actors.ssh_controller.records import download_records
 
 
 def download_run(
-    link: ControllerLink, run: Controlled, inform: Callable[[str], None], *, again: bool
+    link: ControllerLink, run: RemoteRun, inform: Callable[[str], None], *, again: bool
 ) -> tuple[list[str], list[str]]:
-    """Download what is new, and return the folders that have arrived and the errors.
+    """Download a run's new outputs, job records and summary files from the controller.
+
+    Return (downloaded output folders, error messages).  With `again`, outputs whose local copy was
+    deleted are downloaded again.
 
     A run that has ended and is fully fetched is marked as finished in this machine's records.
     """
-    live = LiveDownload(link, run)
-    obsolete = live.obsolete()
+    live = SummaryDownloader(link, run)
+    obsolete = live.obsolete_copies()
     brought = download_outputs(link, run, inform, again=again)
-    had_ended = is_over(link, run)  # Only then are the following records complete.
+    # Ask whether the run has ended before downloading the job records.  The records are known to be
+    # complete only if the run had already ended.
+    had_ended = is_ended_and_fetched(link, run)
     project = os.path.dirname(run.file) or run.directory
-    homes = dict.fromkeys(run.outputs, "") or {state_home(project): project}
+    homes = dict.fromkeys(run.outputs, "") or {record_folder_in_state_dir(project): project}
     faults = [download_records(link, *home) for home in homes.items()]
-    starts = () if run.outputs else read(homes).starts
-    for warning in {copy_to_project(start.record, project) for start in starts} - {""}:
+    starts = () if run.outputs else read_records(homes).starts
+    for warning in {copy_records_to_project(start.record, project) for start in starts} - {""}:
         inform(f"warning: {warning}")
     for folder in () if any(brought.values()) else obsolete:
-        remove_live(folder)
+        remove_live_summary_copy(folder)
     live.update()
     if had_ended and not any(faults):
-        run.close_if(partial(is_over, link))
+        run.mark_finished_if(partial(is_ended_and_fetched, link))
     folders = [folder for folder, error in brought.items() if not error]
     return folders, [*dict.fromkeys(filter(None, (*brought.values(), *faults)))]

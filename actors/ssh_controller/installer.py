@@ -18,12 +18,12 @@ from functools import partial
 from cluster_reconciler.actors.ssh_controller.trees import receive_tree
 from cluster_reconciler.executors.node.trees.listing import Tree
 from cluster_reconciler.executors.node.trees.stream import SectionReader
-from cluster_reconciler.executors.synced import sync_files
+from cluster_reconciler.executors.support.synced import sync_files
 
 UNUSED_S, SILENCE_S = 7 * 24 * 3600, 60.0
 
 
-def facts() -> dict[str, str]:
+def platform_facts() -> dict[str, str]:
     """Return the platform details that decide which compiled libraries this Python can load."""
     libc = ""
     with suppress(ValueError, OSError):
@@ -43,7 +43,7 @@ def main() -> None:
     """
     folder = sys.argv[-1]
     threads = "t" * bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
-    site = f"{folder}/lib/python{facts()['python']}{threads}/site-packages"
+    site = f"{folder}/lib/python{platform_facts()['python']}{threads}/site-packages"
 
     def write(data: bytes) -> None:
         sys.stdout.buffer.write(data)
@@ -57,15 +57,22 @@ def main() -> None:
         return os.read(0, 2**18) if select.select([0], [], [], SILENCE_S)[0] else b""
 
     os.umask(0o077)
-    _remove_unused(folder)
-    write(json.dumps(facts()).encode() + b"\n")
-    select.select([0], [], [])  # The laptop may download libraries first.
+    _remove_old_releases(folder)
+    write(json.dumps(platform_facts()).encode() + b"\n")
+    # Wait for the upload without a timeout, because the user's machine may first have to download
+    # libraries.
+    select.select([0], [], [])
     reader = SectionReader(iter(read, b""))
-    receive_tree(folder, site, reader, write, after=partial(_finish, folder, site))
+    receive_tree(folder, site, reader, write, after=partial(_finish_install, folder, site))
 
 
-def _finish(folder: str, site: str, tree: Tree) -> None:
-    if os.path.exists(f"{folder}/bin/ready"):  # Another command was faster.
+def _finish_install(folder: str, site: str, tree: Tree) -> None:
+    """Turn the uploaded files in `folder` into a virtual environment, and mark it as ready.
+
+    Raises OSError if this program cannot be imported in that environment.
+    """
+    # Do nothing if a concurrent command has already completed this installation.
+    if os.path.exists(f"{folder}/bin/ready"):
         return
     python = os.path.realpath(sys.executable)
     shutil.rmtree(f"{folder}/bin", ignore_errors=True)
@@ -77,12 +84,12 @@ def _finish(folder: str, site: str, tree: Tree) -> None:
     done = subprocess.run(trial, input=b"", capture_output=True, check=False)
     if done.returncode:
         last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise OSError(f"{python} cannot run it: {last_line}")
+        raise OSError(f"{python} cannot run the uploaded cluster-reconciler: {last_line}")
     sync_files([file.name, *(f"{site}/{entry.path}" for entry in tree.entries if entry.size)])
     os.symlink("python", f"{folder}/bin/ready")
 
 
-def _remove_unused(folder: str) -> None:
+def _remove_old_releases(folder: str) -> None:
     """Delete the installed versions of this program that are over a week old.
 
     Nothing is deleted while this host has any run, because its reconciler may still import modules

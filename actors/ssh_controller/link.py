@@ -26,7 +26,7 @@ class Broken(Exception):
     """
 
 
-def in_background(work: Callable[..., object], *arguments: object) -> threading.Thread:
+def run_on_daemon_thread(work: Callable[..., object], *arguments: object) -> threading.Thread:
     """Run `work` on a daemon thread that exits silently if the connection breaks."""
 
     def run() -> None:
@@ -56,7 +56,7 @@ class LinkStream:
     def __exit__(self, *_error: object) -> None:
         """Close the stream.  The other side can still read what was already written."""
         self._link.streams.pop(self._number, None)
-        self.take(_CLOSE)
+        self.receive_frame(_CLOSE)
         with suppress(Broken):
             self._link.send(_CLOSE, self._number)
 
@@ -81,11 +81,11 @@ class LinkStream:
             self._unconfirmed = 0
         return data
 
-    def pieces(self) -> Iterator[bytes]:
+    def incoming_messages(self) -> Iterator[bytes]:
         """Return an iterator over the incoming messages."""
         return iter(self.read, b"")
 
-    def take(self, kind: int, data: bytes = b"") -> None:
+    def receive_frame(self, kind: int, data: bytes = b"") -> None:
         """Deliver a frame from the underlying connection to this stream.
 
         Depending on `kind`, the frame carries a message, permits this side to write more data, or
@@ -99,25 +99,25 @@ class LinkStream:
                 self._is_closed |= kind == _CLOSE
                 self._changed.notify_all()
 
-    def join(self, peer: socket.socket) -> None:
+    def relay_socket(self, peer: socket.socket) -> None:
         """Relay data both ways between this stream and the socket, and close both when
         either ends.
         """
 
-        def to_peer() -> None:
+        def forward_to_peer() -> None:
             with suppress(OSError):
                 with suppress(Broken):
-                    for piece in self.pieces():
+                    for piece in self.incoming_messages():
                         peer.sendall(piece)
                 peer.shutdown(socket.SHUT_RDWR)
 
         with peer, self, suppress(OSError):
-            writer = in_background(to_peer)
+            writer = run_on_daemon_thread(forward_to_peer)
             try:
                 while piece := peer.recv(PIECE_BYTES):
                     self.write(piece)
             except Broken:
-                writer.join()  # Deliver the data that has already arrived.
+                writer.join()  # Let `writer` pass the remaining incoming data to `peer`.
 
 
 class ControllerLink:
@@ -146,8 +146,8 @@ class ControllerLink:
         """
         self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
         self._numbers, self._writing = count(1), threading.Lock()
-        self.reader = in_background(self._read)
-        in_background(self._beat)
+        self.reader = run_on_daemon_thread(self._read_frames)
+        run_on_daemon_thread(self._send_heartbeats)
 
     def open(self) -> LinkStream:
         """Open a new stream.  Raises Broken if the connection is lost."""
@@ -159,7 +159,7 @@ class ControllerLink:
     def close_streams(self) -> None:
         """Close all streams on this side, which wakes their blocked readers and writers."""
         for stream in self.streams.copy().values():
-            stream.take(_CLOSE)
+            stream.receive_frame(_CLOSE)
 
     def send(self, kind: int, number: int, data: bytes = b"") -> None:
         """Send one frame for the stream with this number.  Raises Broken if that fails."""
@@ -168,28 +168,28 @@ class ControllerLink:
                 return write_bytes(self._sink, _HEAD.pack(kind, number, len(data)) + data)
         raise Broken
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while not self.is_broken.wait(BEAT_S):
             self.send(_BEAT, 0)
 
-    def _read(self) -> None:
+    def _read_frames(self) -> None:
         try:
             while True:
-                kind, number, size = _HEAD.unpack(self._exactly(_HEAD.size))
+                kind, number, size = _HEAD.unpack(self._read_exactly(_HEAD.size))
                 if kind > _BEAT or size > MESSAGE_BYTES_MAX:
                     return
-                data = self._exactly(size)
+                data = self._read_exactly(size)
                 if kind == _OPEN and self._is_host:
                     self.streams[number] = LinkStream(self, number)
                     self.accepted.put(self.streams[number])
                 elif stream := self.streams.get(number):
-                    stream.take(kind, data)
+                    stream.receive_frame(kind, data)
         finally:
             self.is_broken.set()
             self.close_streams()
             self._broken()
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = bytearray()
         while len(data) < size:
             piece = b""

@@ -1,7 +1,8 @@
 """Reaches the right machine when one name leads to several login nodes with a shared home.
 
 A reconciler answers only on its own node.  The node that takes the login names that node in its
-greeting (see `host._node_of`), and the laptop then logs in once more, through the controller.
+greeting (see `host._login_node_of_run`), and the laptop then logs in once more, through the
+controller.
 """
 
 import re
@@ -10,15 +11,16 @@ import shlex
 from cluster_reconciler.actors.ssh_controller.login import COMMAND
 
 
-def is_address(node: str) -> bool:
+def is_safe_host_and_port(node: str) -> bool:
     """Return whether `node` is a plain HOST:PORT, which is safe in the arguments of `ssh`."""
     return bool(re.fullmatch(r"\w[\w.-]*:\d+", node, re.ASCII))
 
 
-def through_tunnel(login: list[str], node: str) -> list[str]:
-    """Change the `ssh` command `login` so that it arrives at `node`, with the laptop's own key.
+def tunnel_command(login: list[str], node: str) -> list[str]:
+    """Return an `ssh` command that reaches the login node `node` through the controller.
 
-    The destination keeps the controller's name, so the node must have a host key of that name.
+    `login` is the command that logs in to the controller.  The tunnel lets the user's own key
+    authenticate.  The host name stays the controller's, so `node` needs a host key for that name.
     """
     program, *options = login
     tunnel = shlex.join([program, "-W", node, *options]).replace("%", "%%")
@@ -26,8 +28,10 @@ def through_tunnel(login: list[str], node: str) -> list[str]:
     return [program, *(f"-o{option}" for option in first), *options]
 
 
-def onward_script(node: str) -> bytes:
-    """Return a script with which one login node logs in to `node`, which reads the next script.
+def ssh_hop_script(node: str) -> bytes:
+    """Return a shell script that hops from one login node to the login node `node` with `ssh`.
+
+    Whatever follows this script on stdin is passed on to `node`.
 
     This suits sites that forbid tunnels or ask for a second factor, but trust their own hosts.
     """

@@ -18,19 +18,19 @@ from importlib import metadata
 from importlib.util import find_spec
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.ssh_controller.installer import facts
-from cluster_reconciler.actors.ssh_controller.release_files import files_in, own_files
-from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
+from cluster_reconciler.actors.ssh_controller.installer import platform_facts
+from cluster_reconciler.actors.ssh_controller.release_files import files_in, program_files
+from cluster_reconciler.executors.node.trees.listing import Entry, Tree, TreeBuilder
 
-_OWN = "cluster-reconciler"
+_OWN_DISTRIBUTION = "cluster-reconciler"
 _REQUIREMENT = re.compile(r"([\w.-]+)\s*(?:\[(.*?)\])?([^;]*);?(.*)")
 _EXTRA = re.compile(r"""extra\s*==\s*['"](.*?)['"]""")
-_BEFORE = re.compile(r"""python_(?:full_)?version\s*<\s*['"]3\.(\d+)""")
+_OLDER_PYTHON_MARKER = re.compile(r"""python_(?:full_)?version\s*<\s*['"]3\.(\d+)""")
 
 Facts = Mapping[str, str]
 
 
-def release_tree(
+def list_installation_files(
     extras: Sequence[str],
     plug_ins: Sequence[str],
     host: Facts,
@@ -43,41 +43,52 @@ def release_tree(
     of the optional `extras`.  Locally installed copies are used where they suit the platform that
     `host` describes.  The rest are downloaded into the folder `scratch`.  Raises RequestRefused.
     """
-    files = dict(own_files(plug_ins))
+    files = dict(program_files(plug_ins))
     lacking: list[str] = []
     owners = metadata.packages_distributions() if plug_ins else {}
-    roots = [f"{_OWN}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
-    roots += _offering(plug_ins)
-    for name, distribution in _closure(roots, host).items():
+    roots = [
+        f"{_OWN_DISTRIBUTION}[{','.join(extras)}]",
+        *(n for m in plug_ins for n in owners.get(m, ())),
+    ]
+    roots += _plug_in_distributions(plug_ins)
+    for name, distribution in _dependency_closure(roots, host).items():
         if distribution is None:
             lacking.append(name)
-        elif name == _OWN or (distribution.files and _can_load(distribution, host)):
-            files = dict(_files_of(distribution, is_own=name == _OWN)) | files
+        elif name == _OWN_DISTRIBUTION or (
+            distribution.files and _is_wheel_compatible(distribution, host)
+        ):
+            files = (
+                dict(_distribution_files(distribution, is_own=name == _OWN_DISTRIBUTION)) | files
+            )
         else:
             lacking.append(f"{name}=={distribution.version}")
     if lacking:
         inform(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
-        _download(lacking, host, scratch)
+        _download_packages(lacking, host, scratch)
         files |= {path[2:]: full for path, full in files_in(scratch, ".")}
-    lister = Lister(checks_ctime=False)
+    lister = TreeBuilder(checks_ctime=False)
     folders = {""}
     for path, full in sorted(files.items()):
         for end in (slash.start() for slash in re.finditer("/", path)):
             if path[:end] not in folders:
                 folders.add(path[:end])
                 lister.tree.entries.append(Entry(path[:end], stat.S_IFDIR | 0o700))
-        with suppress(FileNotFoundError):  # Distributions of Linux remove some.
+        # Skip missing files, since Linux distributions remove some that a package lists.
+        with suppress(FileNotFoundError):
             lister.add(path, full, os.stat(full))
     return lister.tree
 
 
-def _offering(modules: Sequence[str]) -> Iterator[str]:
+def _plug_in_distributions(modules: Sequence[str]) -> Iterator[str]:
+    """Yield the names of the installed packages that register a provider in one of `modules`."""
     for point in metadata.entry_points(group="cluster_reconciler.providers") if modules else ():
         if point.dist and point.module.partition(".")[0] in modules:
             yield point.dist.name
 
 
-def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distribution | None]:
+def _dependency_closure(
+    roots: Sequence[str], host: Facts
+) -> dict[str, metadata.Distribution | None]:
     """Find the locally installed packages that the requirements `roots` need, directly or
     indirectly.
 
@@ -94,11 +105,12 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
         try:
             distributions[name] = distribution = metadata.distribution(name)
         except metadata.PackageNotFoundError:
-            before = _BEFORE.search(parts[4])
-            if before and _numbers(host["python"])[1] < int(before[1]):
+            before = _OLDER_PYTHON_MARKER.search(parts[4])
+            if before and _version_parts(host["python"])[1] < int(before[1]):
                 distributions[name] = None
             continue
-        # Reading event files takes none of the 100 MB of libraries that TensorBoard's server needs.
+        # Of TensorBoard's dependencies, include only protobuf.  That is enough to read event files,
+        # and saves 100 MB of libraries that only its server needs.
         required = ["protobuf"] if name == "tensorboard" else distribution.requires or []
         for text in {*required} - seen:
             needed_for = _EXTRA.findall(text)
@@ -108,7 +120,13 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
     return distributions
 
 
-def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[tuple[str, str]]:
+def _distribution_files(
+    distribution: metadata.Distribution, *, is_own: bool
+) -> Iterator[tuple[str, str]]:
+    """Yield the relative and full path of each file to upload for an installed package.
+
+    With `is_own`, yield only the package's metadata.
+    """
     for file in distribution.files or ():
         top = file.parts[0]
         is_editable = file.suffix == ".pth" or "__editable__" in file.name
@@ -117,34 +135,38 @@ def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[
             yield str(file), str(distribution.locate_file(file))
 
 
-def _can_load(distribution: metadata.Distribution, host: Facts) -> bool:
+def _is_wheel_compatible(distribution: metadata.Distribution, host: Facts) -> bool:
+    """Return whether the controller `host` can use this machine's build of the package."""
     tags = re.findall(r"(?m)^Tag: \S+-(\S+)", distribution.read_text("WHEEL") or "")
-    local = facts()
+    local = platform_facts()
     is_alike = all(host[key] == local[key] for key in ("abi", "machine"))
-    is_alike &= _numbers(host["glibc"]) >= _numbers(local["glibc"])
-    # A plain `linux` wheel was built on this machine, and may need its libraries.
+    is_alike &= _version_parts(host["glibc"]) >= _version_parts(local["glibc"])
+    # Reject a wheel tagged `linux` instead of `manylinux`.  It was built locally, so it may need
+    # system libraries that the controller lacks.
     return "any" in tags or (is_alike and any(not tag.startswith("linux") for tag in tags))
 
 
-def _numbers(text: str) -> list[int]:
+def _version_parts(text: str) -> list[int]:
     return [*map(int, re.findall(r"\d+", text))]
 
 
-def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
+def _download_packages(wanted: Sequence[str], host: Facts, folder: str) -> None:
+    """Download the `wanted` packages into `folder`, as built for the controller's platform."""
     machine, common = host["machine"], ["--no-deps", "--only-binary=:all:", f"--target={folder}"]
     common += [f"--python-version={host['python']}", *wanted]
     if host["system"] == "darwin":
         pip_platforms = [f"macosx_13_0_{machine}"]
         uv_platform = f"{machine.replace('arm', 'aarch')}-apple-darwin"
     elif host["glibc"]:
-        minor = _numbers(host["glibc"])[1]
+        minor = _version_parts(host["glibc"])[1]
         pip_platforms = [f"manylinux_2_{n}_{machine}" for n in range(minor, 16, -1)]
         pip_platforms.append(f"manylinux2014_{machine}")
         uv_platform = f"{machine}-manylinux_2_{28 if minor >= 28 else 17}"
     else:
         pip_platforms, uv_platform = [f"musllinux_1_2_{machine}"], f"{machine}-unknown-linux-musl"
     pip = ["install", "--no-compile", "--no-user", *(f"--platform={tag}" for tag in pip_platforms)]
-    # `uv tool` and pipx make environments without pip.  Python itself may have one in a wheel.
+    # Use pip, or else uv, or else the pip wheel that ships with Python.  The fallbacks are needed
+    # because `uv tool` and pipx create environments without pip.
     bundled = glob(f"{escape(sysconfig.get_path('stdlib'))}/ensurepip/_bundled/pip-*.whl")
     if find_spec("pip"):
         words = [sys.executable, "-P", "-m", "pip", *pip]
@@ -166,7 +188,7 @@ def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
         lines = done.stderr.decode(errors="replace").strip().splitlines() or ["it has failed"]
         cause = next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
     raise RequestRefused(
-        f"the controller's Python {host['python']} on {machine} needs its own build of "
-        f"{', '.join(wanted)}, which cannot be downloaded: {cause.strip()}; let pip or uv reach a "
-        "package index from this machine, or set controller_python to a Python like this one"
+        f"cannot download {', '.join(wanted)} for the controller's Python {host['python']} on "
+        f"{machine}: {cause.strip()}; check this machine's access to a package index, or set "
+        "controller_python to your local Python version if the platforms match"
     )

@@ -11,14 +11,15 @@ from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.actors.control.errors import ControlError
-from cluster_reconciler.actors.records.format import is_inside
+from cluster_reconciler.actors.records.commits import gitignore_untracked_patches
+from cluster_reconciler.actors.records.format import is_safe_relative_path
 from cluster_reconciler.actors.ssh_controller import requests
 from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, LinkStream
 from cluster_reconciler.actors.ssh_controller.trees import write_blocks
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream
-from cluster_reconciler.executors.node.trees.stream import SectionReader, section
+from cluster_reconciler.executors.node.trees.stream import SectionReader, encode_section
 from cluster_reconciler.executors.origins import RESULTS
-from cluster_reconciler.executors.synced import sync_files
+from cluster_reconciler.executors.support.synced import sync_files
 
 
 def send_records(
@@ -30,12 +31,12 @@ def send_records(
     of `left_out` are not sent.
     """
     folder = f"{home}/{RESULTS}"
-    grown = (name for name, size in _sizes_in(folder) if size > known.get(name, 0))
+    grown = (name for name, size in _file_sizes(folder) if size > known.get(name, 0))
     names = [name for name in grown if not name.startswith(left_out)]
-    requests.send(stream, requests.HostReply(names))
+    requests.send_json(stream, requests.HostReply(names))
     for name in names:
         with open(f"{folder}/{name}", "rb") as file:
-            write_blocks(section(iter(partial(file.read, PIECE_BYTES), b"")), stream.write)
+            write_blocks(encode_section(iter(partial(file.read, PIECE_BYTES), b"")), stream.write)
 
 
 def download_records(link: ControllerLink, home: str, project: str = "") -> str:
@@ -45,9 +46,9 @@ def download_records(link: ControllerLink, home: str, project: str = "") -> str:
     """
     folder = f"{home}/{RESULTS}"
     try:
-        request = requests.SendRecords(home, dict(_sizes_in(folder)), project)
-        with requests.begin(link, request) as stream:
-            _receive(folder, stream)
+        request = requests.SendRecords(home, dict(_file_sizes(folder)), project)
+        with requests.open_request(link, request) as stream:
+            _receive_record_files(folder, stream)
     except (OSError, BadStream, ControlError) as error:
         return f"the records of results cannot be fetched to {folder}: {error}"
     return ""
@@ -62,35 +63,42 @@ def upload_records(
     Raises OSError or ControlError.
     """
     left_out = tuple(above + start for start in other_starts for above in ("", "logs/"))
-    with requests.begin(link, request) as stream:
-        # After an error, the controller closes the stream, and its reply has the cause.
+    with requests.open_request(link, request) as stream:
+        # Ignore a broken stream here.  The controller closes the stream after an error, and the
+        # last `read_reply` below raises that error with its real cause.
         with suppress(Broken):
-            send_records(request.home, requests.reply_in(stream, dict[str, int]), stream, left_out)
-        requests.reply_in(stream, type(None))
+            send_records(
+                request.home, requests.read_reply(stream, dict[str, int]), stream, left_out
+            )
+        requests.read_reply(stream, type(None))
 
 
-def take_records(home: str, stream: LinkStream) -> None:
-    """Receive the laptop's new records into the controller's folder `home`."""
+def receive_records(home: str, stream: LinkStream) -> None:
+    """Receive new job records from the user's machine into the controller's `home/.results/`."""
     folder = f"{home}/{RESULTS}"
-    requests.send(stream, requests.HostReply(dict(_sizes_in(folder))))
-    _receive(folder, stream)
-    requests.send(stream, requests.HostReply())
+    requests.send_json(stream, requests.HostReply(dict(_file_sizes(folder))))
+    _receive_record_files(folder, stream)
+    requests.send_json(stream, requests.HostReply())
 
 
-def _receive(folder: str, stream: LinkStream) -> None:
-    names = requests.reply_in(stream, list[str])
-    if not all(name and is_inside(name) for name in names):
-        raise ControlError("the sender names a file outside that folder")
-    reader = SectionReader(stream.pieces())
-    _write((Path(folder, name), reader.section()) for name in names)
+def _receive_record_files(folder: str, stream: LinkStream) -> None:
+    names = requests.read_reply(stream, list[str])
+    if not all(name and is_safe_relative_path(name) for name in names):
+        raise ControlError(
+            "cannot copy job records between your computer and the controller: a received file "
+            f"path is empty or leads outside the destination folder {folder}"
+        )
+    reader = SectionReader(stream.incoming_messages())
+    _write_files_atomically((Path(folder, name), reader.read_section()) for name in names)
 
 
-def _write(files: Iterable[tuple[Path, Iterable[bytes]]]) -> None:
+def _write_files_atomically(files: Iterable[tuple[Path, Iterable[bytes]]]) -> None:
     """Write the files under temporary names, and put them in place once all are on disk."""
     staged: dict[Path, Path] = {}
     try:
         for path, blocks in files:
             path.parent.mkdir(parents=True, exist_ok=True)
+            gitignore_untracked_patches(path)
             staged[path] = path.with_name(f".{path.name}.{os.getpid()}")
             is_log = f"/{RESULTS}/logs/" in str(path)
             staged[path].touch(0o600 if is_log else 0o666)
@@ -104,12 +112,15 @@ def _write(files: Iterable[tuple[Path, Iterable[bytes]]]) -> None:
             new.unlink(missing_ok=True)
 
 
-def _sizes_in(folder: str) -> Iterator[tuple[str, int]]:
+def _file_sizes(folder: str) -> Iterator[tuple[str, int]]:
     for above, _, names in os.walk(folder):
         for name in names:
-            if not (name.startswith(".") or name.endswith(".new")):  # Those are temporary.
+            # Skip temporary files.
+            if not (name.startswith(".") or name.endswith(".new")):
                 with suppress(FileNotFoundError):
                     path = f"{above}/{name}"
                     about = os.lstat(path)
-                    if stat.S_ISREG(about.st_mode):  # A colleague's link could lead anywhere.
+                    # List only regular files.  Another user could have created a symlink that
+                    # points outside the folder.
+                    if stat.S_ISREG(about.st_mode):
                         yield path.removeprefix(f"{folder}/"), about.st_size

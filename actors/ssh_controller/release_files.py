@@ -18,7 +18,7 @@ def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
             yield from files_in(entry.path, f"{name}/{entry.name}")
 
 
-def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
+def program_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the relative and full path of each file of this package and of the plug-in modules.
 
     The folders are scanned because an editable install has no list of its files.
@@ -30,6 +30,8 @@ def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield os.path.basename(spec.origin), spec.origin
     name, top = cluster_reconciler.__name__, cluster_reconciler.__path__[0]
     yield from files_in(top, name)
-    if not os.path.isdir(f"{top}/actors"):  # An editable install made by 0.5.0 or earlier.
+    # Add the subpackages from the repository's root if they are not inside the package.  That is
+    # the layout of an editable install made by release 0.5.0 or earlier.
+    if not os.path.isdir(f"{top}/actors"):
         for part in "actors", "decider", "executors", "messages":
             yield from files_in(os.path.normpath(f"{top}/../../{part}"), f"{name}/{part}")

@@ -90,8 +90,8 @@ class Verb(_Request, frozen=True):
     terminals: list[bool] = []
     """Whether each of the user's stdin, stdout and stderr is a terminal.
 
-    `relay.forward` fills this in when it sends the request, along with `environment`, `encoding`
-    and `local_runs`.
+    `relay.forward_subcommand` fills this in when it sends the request, along with `environment`,
+    `encoding` and `local_runs`.
     """
     environment: dict[str, str] = {}
     encoding: str = ""
@@ -109,7 +109,7 @@ class Runs(_Request, frozen=True):
 
 class Look(_Request, frozen=True):
     """A request to the controller host to check whether a run is active, and which output folders
-    exist.  The reply is a `Found`.
+    exist.  The reply is a `RunOutputsReply`.
 
     A run matches if its shape file is `file`, or if its name is in `names`.  To be safe, a run
     whose name cannot be read yet matches every name.
@@ -141,8 +141,8 @@ class SendRecords(_Request, frozen=True):
 class AskLive(_Request, frozen=True):
     """Asks the controller to list or read its copy of a running job's summary files.
 
-    The copy is the folder `home/.live/name`, and `question` comes from an `AskedSource`.  Without a
-    name, the reply has the labels of all such folders.
+    The copy is the folder `home/.live/name`.  `question` says what to list or read, in the format
+    of `RemoteLiveSource`.  Without a `name`, the reply has the metadata of all such copies.
     """
 
     home: str
@@ -157,7 +157,11 @@ class Take(_Request, frozen=True):
 
 
 class TakeRecords(_Request, frozen=True):
-    """Starts an upload to `home/.results/`.  The first reply has the sizes of the files there."""
+    """Tells the controller that an upload of job records from the user's machine follows.
+
+    The records go to `.results/` in the outputs folder `home`.  The first reply has the sizes of
+    the files that are already there.
+    """
 
     home: str
     project: str = ""
@@ -167,10 +171,10 @@ class TakeRecords(_Request, frozen=True):
 
 
 class Lacking(_Request, frozen=True):
-    """Asks which files the controller needs to resume `run` from the records in `homes`.
+    """Asks the controller which outputs and checkpoints it still needs to resume `run`.
 
-    The reply has two lists: the ids of the job records whose outputs are missing, and `ID/FOLDER`
-    for each missing copy of checkpoints.
+    `homes` are the folders that hold the job records.  The reply has two lists: the ids of the
+    records whose outputs are missing, and `ID/FOLDER` for each missing copy of checkpoints.
     """
 
     run: str
@@ -227,7 +231,7 @@ class OutputFolder(Struct, frozen=True):
     origin: dict[str, Any] | None
 
 
-class Found(Struct, frozen=True):
+class RunOutputsReply(Struct, frozen=True):
     """The controller host's reply that says whether a run is active, and lists its output folders.
 
     If `is_up` is false, the list is final: it was made after the run was seen to have ended.
@@ -241,7 +245,7 @@ class Found(Struct, frozen=True):
     """
 
 
-class Chosen(Struct, frozen=True):
+class SelectedRun(Struct, frozen=True):
     """The remote host's reply that says which run the user's subcommand refers to."""
 
     name: str
@@ -260,7 +264,7 @@ class HostReply(Struct, frozen=True):
     kind: str = ""
 
 
-def send(stream: LinkStream, message: object) -> None:
+def send_json(stream: LinkStream, message: object) -> None:
     """Send the message as JSON.  Raises Broken if the stream is closed.
 
     The `json` module is used because it can also encode file names that are not UTF-8.
@@ -268,14 +272,14 @@ def send(stream: LinkStream, message: object) -> None:
     stream.write(json.dumps(msgspec.to_builtins(message)).encode())
 
 
-def begin(link: ControllerLink, request: Request) -> LinkStream:
+def open_request(link: ControllerLink, request: Request) -> LinkStream:
     """Open a stream, send the request on it, and return the stream.  Raises Broken."""
     stream = link.open()
-    send(stream, request)
+    send_json(stream, request)
     return stream
 
 
-def reply_in(stream: LinkStream, kind: type[T]) -> T:
+def read_reply(stream: LinkStream, kind: type[T]) -> T:
     """Read the next reply, and return its value as `kind`.
 
     Raises ControlError if the reply is an error, and Broken if the stream is closed.
@@ -294,5 +298,5 @@ def ask(link: ControllerLink, request: Request, kind: type[T]) -> T:
 
     Raises ControlError if the request fails, and Broken if the connection is lost.
     """
-    with begin(link, request) as stream:
-        return reply_in(stream, kind)
+    with open_request(link, request) as stream:
+        return read_reply(stream, kind)

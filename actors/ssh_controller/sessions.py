@@ -12,7 +12,11 @@ import msgspec
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.errors import NoAnswer
 from cluster_reconciler.actors.ssh_controller import requests
-from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, in_background
+from cluster_reconciler.actors.ssh_controller.link import (
+    Broken,
+    ControllerLink,
+    run_on_daemon_thread,
+)
 
 T = TypeVar("T")
 
@@ -27,7 +31,7 @@ class ControllerChannel:
         self._link = link
         self._host = host
         self._given = name
-        self.name = requests.ask(link, requests.Ask(name), requests.Chosen).name
+        self.name = requests.ask(link, requests.Ask(name), requests.SelectedRun).name
 
     def hint(self, verb: str, *words: str) -> str:
         """Format a subcommand for this run as the user would type it, in backticks."""
@@ -35,30 +39,30 @@ class ControllerChannel:
 
     def has_ended(self) -> bool:
         """Ask the controller whether the run has ended.  Raises Broken."""
-        return requests.ask(self._link, requests.Ask(self._given), requests.Chosen).has_ended
+        return requests.ask(self._link, requests.Ask(self._given), requests.SelectedRun).has_ended
 
     def ask(self, request: protocol.Request, kind: type[T]) -> T:
         """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
-        answer = self._answer_to(request)
+        answer = self._send_request(request)
         assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
         return answer
 
-    def _answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
+    def _send_request(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         ask = requests.Ask(self._given, msgspec.json.encode(request))
         try:
             if not isinstance(request, protocol.Open):
                 return requests.ask(self._link, ask, protocol.Answer)  # type: ignore[arg-type]
-            stream = requests.begin(self._link, ask)
-            requests.reply_in(stream, type(None))
+            stream = requests.open_request(self._link, ask)
+            requests.read_reply(stream, type(None))
         except Broken:
             cause = f"the connection to the controller {self._host} has broken"
             raise NoAnswer(f"{cause}; repeat the command") from None
         ours, theirs = socket.socketpair()
-        in_background(stream.join, theirs)
+        run_on_daemon_thread(stream.relay_socket, theirs)
         return ours
 
 
-class HostedDashboard:
+class RemoteDashboardProxy:
     """Makes the dashboard that runs on a controller host available on a local port.
 
     The `dashboard` subcommand uses this class instead of `web.server.Dashboard` for remote runs.
@@ -71,7 +75,7 @@ class HostedDashboard:
         """
         self._link, self._listener = link, socket.create_server(("127.0.0.1", port))
         self.port: int = self._listener.getsockname()[1]
-        there = requests.reply_in(requests.begin(link, requests.Serve(run)), str)
+        there = requests.read_reply(requests.open_request(link, requests.Serve(run)), str)
         self.address = f"http://127.0.0.1:{self.port}/#{there.partition('#')[2]}"
 
     async def serve(self, stop: asyncio.Event) -> None:
@@ -79,15 +83,18 @@ class HostedDashboard:
 
         Raises Broken if the connection to the remote host is lost.
         """
-        in_background(self._accept)
+        run_on_daemon_thread(self._forward_connections)
         while not stop.is_set():
             if self._link.is_broken.is_set():
                 raise Broken
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), 0.5)
 
-    def _accept(self) -> None:
+    def _forward_connections(self) -> None:
+        """Accept local connections, and tunnel each one to the dashboard on the controller."""
         while True:
             with suppress(ConnectionError):
                 client = self._listener.accept()[0]
-                in_background(requests.begin(self._link, requests.Visit()).join, client)
+                run_on_daemon_thread(
+                    requests.open_request(self._link, requests.Visit()).relay_socket, client
+                )

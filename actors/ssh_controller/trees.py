@@ -3,16 +3,16 @@
 import os
 from collections.abc import Callable, Iterable
 
-from cluster_reconciler.executors.node.trees.cache import Cache, locked
+from cluster_reconciler.executors.node.trees.cache import UploadCache, lock_cache
 from cluster_reconciler.executors.node.trees.delivery import CODE, deliver, unchanged_files
-from cluster_reconciler.executors.node.trees.listing import Tree, packed, unpacked
+from cluster_reconciler.executors.node.trees.listing import Tree, pack_entries, unpack_entries
 from cluster_reconciler.executors.node.trees.stream import (
     END,
     SectionReader,
     TransferProgress,
-    content,
-    section,
-    wanted_in,
+    decode_wanted_files,
+    encode_content,
+    encode_section,
 )
 
 Write = Callable[[bytes], object]
@@ -24,12 +24,12 @@ def send_tree(tree: Tree, reader: SectionReader, write: Write) -> str:
 
     Raises BadStream and OSError.
     """
-    write_blocks(section(packed(tree.entries)), write)
-    if error := _text_in(reader):
+    write_blocks(encode_section(pack_entries(tree.entries)), write)
+    if error := _read_text_section(reader):
         return error
-    wanted = wanted_in(reader.section(), tree.entries)
-    write_blocks(content(tree, wanted, TransferProgress()), write)
-    return _text_in(reader)
+    wanted = decode_wanted_files(reader.read_section(), tree.entries)
+    write_blocks(encode_content(tree, wanted, TransferProgress()), write)
+    return _read_text_section(reader)
 
 
 def receive_tree(
@@ -50,27 +50,28 @@ def receive_tree(
     one from these callbacks, is not raised but sent to the uploader through `write`.  Malformed
     input raises BadStream.
     """
-    entries = unpacked(reader.section())
+    entries = unpack_entries(reader.read_section())
     error = ""
     files = f"{records}/cache"
     blocks: Iterable[bytes] = ()
     try:
-        with locked(files):
+        with lock_cache(files):
             present = unchanged_files(records, work, CODE)
-            arrived = Cache(files, entries, present, is_shared=False)
-            receiver = arrived.receiver(TransferProgress())
+            arrived = UploadCache(files, entries, present, is_shared=False)
+            receiver = arrived.evict_and_open_receiver(TransferProgress())
             write_blocks([END, *receiver.request()], write)
-            receiver.receive(blocks := reader.section())
+            receiver.receive(blocks := reader.read_section())
             for index, why in receiver.failed.items():
                 raise OSError(f"{entries[index].path} could not be read: {why}")
             before(arrived.tree)
-            deliver(arrived.tree, records, work, "whole", make=arrived.make)
+            deliver(arrived.tree, records, work, "whole", make=arrived.place_file)
             after(arrived.tree)
     except OSError as failure:
         error = failure.strerror or str(failure)
-        for _ in blocks:  # The sender reads only when it has written all.
+        # Drain the upload, because the sender reads the error only after it has sent everything.
+        for _ in blocks:
             pass
-    write_blocks(section([os.fsencode(error)]), write)
+    write_blocks(encode_section([os.fsencode(error)]), write)
 
 
 def write_blocks(blocks: Iterable[bytes], write: Write) -> None:
@@ -79,5 +80,6 @@ def write_blocks(blocks: Iterable[bytes], write: Write) -> None:
         write(block)
 
 
-def _text_in(reader: SectionReader) -> str:
-    return os.fsdecode(b"".join(reader.section()))
+def _read_text_section(reader: SectionReader) -> str:
+    """Read the next section of a file transfer's stream, and decode it as a string."""
+    return os.fsdecode(b"".join(reader.read_section()))

@@ -6,94 +6,107 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, run_id_from_folder
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
-from cluster_reconciler.actors.records.homes import homes_of
-from cluster_reconciler.actors.records.writer import noted_start
+from cluster_reconciler.actors.records.homes import record_folders_of_shape
+from cluster_reconciler.actors.records.writer import read_start_record
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
-    Progress,
-    history_of,
-    progress_of,
+    ResumeProgress,
+    assess_progress,
     project_folder,
+    read_job_history,
 )
-from cluster_reconciler.actors.service.verdicts import with_assessment
+from cluster_reconciler.actors.service.verdicts import mark_listed_stale_jobs
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.messages.freshness import wanted_in
+from cluster_reconciler.messages.freshness import wanted_tasks
 from cluster_reconciler.messages.start_mode import Mode
 
 
-class AllDone(Struct, frozen=True):
-    """The answer to a start that has no job to run."""
+class CompletedRunResults(Struct, frozen=True):
+    """The recorded results that a resumed `up` returns when no job is left to run."""
 
     results: RunStatus
-    progress: Progress
+    progress: ResumeProgress
 
 
-class Judgement(Struct, frozen=True):
-    """Holds the verdicts on a run that has ended with a result for each task.
+class EndedRunAssessment(Struct, frozen=True):
+    """The outcome of checking a completed run's results for staleness.
 
-    They are made before the run is locked.  If they leave work, the start goes on from them.
+    The assessment is made before the run is locked.  If jobs must run, `up` reuses it.
     """
 
-    progress: Progress
+    progress: ResumeProgress
     lines: list[str]
     """What the user was told meanwhile, such as warnings of damaged records."""
     ended: list[Path]
     """The folders of the runs that had ended before the records were read."""
 
     def is_current(self) -> bool:
-        """Return whether no other start has come in between, not even one without records."""
-        return self.ended == _ended_folders() and self.progress.history.found.is_current()
+        """Return whether this assessment is still valid, because no run has started since."""
+        return self.ended == _archived_run_folders() and self.progress.history.found.is_current()
 
 
-def judge_ended_run(loaded: LoadedShape, mode: Mode, inform: Inform) -> Judgement | None:
-    """Judge the last run's results, or return None unless it has ended with all of them."""
+def check_ended_run_staleness(
+    loaded: LoadedShape, mode: Mode, inform: Inform
+) -> EndedRunAssessment | None:
+    """Check the previous run's results for staleness.
+
+    Return None if that run has not ended, or if any task lacks a result.
+    """
     if folders_with_id(loaded.shape.run_id):
         return None
-    ended = _ended_folders()
-    history = history_of(loaded)
+    ended = _archived_run_folders()
+    history = read_job_history(loaded)
     if not _has_every_result(history, loaded):
         return None
     lines: list[str] = []
 
-    def tell(line: str) -> None:
+    def report_line(line: str) -> None:
+        """Show a message to the user, and keep it for the event log of the next run."""
         lines.append(line)
         inform(printable(line))
 
-    return Judgement(progress_of(loaded, mode, tell, history), lines, ended)
+    return EndedRunAssessment(assess_progress(loaded, mode, report_line, history), lines, ended)
 
 
-def _ended_folders() -> list[Path]:
+def _archived_run_folders() -> list[Path]:
+    """Return the paths of the archived folders of the runs that have ended."""
     return [past.path for past in ended_runs()]
 
 
-def all_done(loaded: LoadedShape, mode: Mode, progress: Progress) -> AllDone | None:
-    """Return the results of the judged run if `mode` would run no job, or else None."""
-    if progress.to_run(mode):
+def results_if_all_done(
+    loaded: LoadedShape, mode: Mode, progress: ResumeProgress
+) -> CompletedRunResults | None:
+    """Return the previous run's results if `up` with `mode` would run no job, or else None."""
+    if progress.tasks_to_run(mode):
         return None
     history = progress.history
     last = history.starts[-1]
-    status = with_assessment(RecordedSource(history.found, last).results(), progress.assessment)
+    status = mark_listed_stale_jobs(
+        RecordedSource(history.found, last).results(), progress.assessment
+    )
     for past in ended_runs():
-        noted = noted_start(past.store) if past.origin().name == loaded.name else None
+        noted = read_start_record(past.store) if past.origin().name == loaded.name else None
         if noted and (noted.id, noted.project) == (last.record.id, last.project):
-            # Other subcommands know the run by this folder.
-            run = replace(status.run, id=id_of(past), folder=str(past.path))
-            return AllDone(replace(status, run=run), progress)
-    return AllDone(status, progress)
+            # Give the status the id and path of the run's archived folder, because other
+            # subcommands identify the run by those.
+            run = replace(status.run, id=run_id_from_folder(past), folder=str(past.path))
+            return CompletedRunResults(replace(status, run=run), progress)
+    return CompletedRunResults(status, progress)
 
 
 def _has_every_result(history: History, loaded: LoadedShape) -> bool:
-    """Return whether the last start has ended with a result for each task, and for no other."""
+    """Return whether the previous run had exactly this shape's tasks, and completed them all."""
     shape = loaded.shape
-    if shape.added_rows():  # Nobody knows yet which rows will come.
+    # An open matrix is never complete, because more rows may be added.
+    if shape.added_rows():
         return False
-    wanted = wanted_in(shape)
+    wanted = wanted_tasks(shape)
     has_services = len(wanted) < len(shape.groups)
     if has_services or history.found.faults or not history.starts:
         return False
@@ -103,8 +116,10 @@ def _has_every_result(history: History, loaded: LoadedShape) -> bool:
     tasks = {task for group in wanted.values() for task in group.tasks}
     if not tasks or tasks != tasks_of(last):
         return False
-    homes = homes_of(shape, project_folder(loaded))
+    homes = record_folders_of_shape(shape, project_folder(loaded))
     return all(
-        job and job.is_settled and history.found.home_of(job) == homes[job.group]
-        for job in map(last.latest().get, tasks)
+        job
+        and job.is_succeeded_or_cancelled
+        and history.found.outputs_root_of(job) == homes[job.group]
+        for job in map(last.latest_job_records().get, tasks)
     )

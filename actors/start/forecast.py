@@ -4,33 +4,42 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.records.reader import RecordedStart
-from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.records.writer import read_start_record_id
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
-    Progress,
-    history_of,
-    progress_of,
+    ResumeProgress,
+    assess_progress,
+    failed_jobs_with_usable_result,
+    read_job_history,
 )
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
-from cluster_reconciler.actors.start.table import Way, is_finished_first
+from cluster_reconciler.actors.start.table import StartMethod, would_finish_last_run
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def progress_to_plan(loaded: LoadedShape, mode: Mode, inform: Inform) -> Progress:
-    """Predict which jobs `up` would count as done under `mode`, without changing any run.
+def predict_skipped_jobs(loaded: LoadedShape, mode: Mode, inform: Inform) -> ResumeProgress:
+    """Predict which jobs `up` would skip as already done, without changing any run.
+
+    `mode` stands for the option that says which results to keep, such as `--resume` or `--stale`.
 
     If the last run was killed, `up` would continue it.  Older results of that run's tasks then do
     not count, because the run had set out to repeat them.
     """
-    history = history_of(loaded)
-    own = _start_that_goes_on(loaded, mode, history)
+    history = read_job_history(loaded)
+    own = _records_of_run_to_continue(loaded, mode, history)
     if own is None:
-        return progress_of(loaded, mode, inform, history)
+        return assess_progress(loaded, mode, inform, history)
+    if mode is Mode.STALE and (jobs := failed_jobs_with_usable_result(loaded, history)):
+        inform(
+            f"the earlier results of {join_first_few(sorted(jobs), 3)} are up to date again; "
+            "to keep them, end the run with `down` before `up --stale`"
+        )
     tasks = tasks_of(own)
     older = (
         replace(past, jobs={job.id: job for job in past.jobs.values() if job.task not in tasks})
@@ -38,19 +47,22 @@ def progress_to_plan(loaded: LoadedShape, mode: Mode, inform: Inform) -> Progres
         if past is not own
     )
     history = replace(history, starts=[*older, own])
-    return progress_of(loaded, mode, inform, history).of_takeover()
+    return assess_progress(loaded, mode, inform, history, restores=False).for_takeover()
 
 
-def _start_that_goes_on(loaded: LoadedShape, mode: Mode, history: History) -> RecordedStart | None:
-    """Return the records of the last run, if `up` would take it over and not finish it."""
+def _records_of_run_to_continue(
+    loaded: LoadedShape, mode: Mode, history: History
+) -> RecordedStart | None:
+    """Return the previous run's records if `up` would continue that run, or else None."""
     try:
-        folder = run_identity.folder_of(loaded)
+        folder = run_identity.run_folder_of_file(loaded)
     except ProviderError:
-        return None  # Without a state directory no run is stored.
-    request = StartRequest(
-        way=Way.FOREGROUND, mode=mode, loaded=loaded, inform=lambda _: None, wording=FLAGS
-    )
-    if is_finished_first(request.way, mode, LastRun(request, folder)):
+        # There is no state directory, so there is no stored run to continue.
         return None
-    start = start_id(folder.store)
+    request = StartRequest(
+        way=StartMethod.FOREGROUND, mode=mode, loaded=loaded, inform=lambda _: None, wording=FLAGS
+    )
+    if would_finish_last_run(request.way, mode, LastRun(request, folder)):
+        return None
+    start = read_start_record_id(folder.store)
     return next((past for past in history.starts if past.record.id == start), None)

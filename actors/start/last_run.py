@@ -10,31 +10,43 @@ from pathlib import Path
 from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.costs import spent_text
-from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.jobs import job_nodes
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, run_id_from_folder
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.projects import canonical_path
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-from cluster_reconciler.actors.records.writer import noted_start, start_id
-from cluster_reconciler.actors.resume.progress import Inform, history_of
-from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.records.writer import read_start_record, read_start_record_id
+from cluster_reconciler.actors.resume.progress import (
+    Inform,
+    failed_jobs_with_usable_result,
+    read_job_history,
+)
+from cluster_reconciler.actors.resume.state_file import read_stored_state
 from cluster_reconciler.actors.service import run_identity, spent_budget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start.all_done import AllDone, Judgement, all_done, judge_ended_run
-from cluster_reconciler.actors.start.program_notes import ProgramNotes, read_notes
-from cluster_reconciler.actors.start.table import Fact, Way
+from cluster_reconciler.actors.start.all_done import (
+    CompletedRunResults,
+    EndedRunAssessment,
+    check_ended_run_staleness,
+    results_if_all_done,
+)
+from cluster_reconciler.actors.start.program_notes import (
+    ProgramStartSettings,
+    read_program_settings,
+)
+from cluster_reconciler.actors.start.table import PreviousRunCondition, StartMethod
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.start_mode import Mode
 
 
 class StartRequest(Struct, frozen=True, kw_only=True):
-    """Describes a start: what the user has asked for, and how to talk to them."""
+    """A request to start a run: the shape, the user's options, and a callback for messages."""
 
-    way: Way
+    way: StartMethod
     mode: Mode
     rerun: tuple[str, ...] = ()
     """The words that select the jobs that run from scratch in spite of `mode`."""
@@ -55,113 +67,143 @@ class StartRequest(Struct, frozen=True, kw_only=True):
 
 
 class LastRun:
-    """One look at the run in `folder`, which need not exist.  `fact in last` tests a `Fact`.
+    """Answers questions about the previous run, to decide how a new run starts.
+
+    The previous run is in `folder`, which need not exist.  `fact in last` tests a condition, such
+    as whether the run belongs to another project.
 
     Some facts cost a request to the reconciler or to Slurm, or a reading of all records.  So each
     is looked up when it is first needed.  Make a new object after anything has changed.
     """
 
     def __init__(
-        self, request: StartRequest, folder: RunFolder, judgement: Judgement | None = None
+        self, request: StartRequest, folder: RunFolder, judgement: EndedRunAssessment | None = None
     ) -> None:
         self.judgement = judgement
-        """The verdicts that this look or an earlier one has made.  They may be out of date."""
+        """The assessment of the results, from this or an earlier snapshot.  It may be outdated."""
         self.request = request
         self.loaded = request.loaded
         self.folder = folder
         self.record = folder.record()
-        self._known: dict[Fact, bool] = {}
+        self._known: dict[PreviousRunCondition, bool] = {}
 
     def __contains__(self, fact: object) -> bool:
-        assert isinstance(fact, Fact)
+        assert isinstance(fact, PreviousRunCondition)
         if fact not in self._known:
             self._known[fact] = bool(_LOOKUPS[fact](self))
         return self._known[fact]
 
     @cached_property
-    def stored(self) -> Stored | None:
+    def stored_state(self) -> Stored | None:
         """Return the content of the state file, or None if that is missing or damaged."""
-        # A program may name any path, and a pipe would block.
-        return stored_in(self.folder) if os.path.isfile(self.folder.state_file) else None
+        # The user can choose this path.  Check `isfile`, because reading a named pipe would block.
+        return read_stored_state(self.folder) if os.path.isfile(self.folder.state_file) else None
 
     @cached_property
-    def notes(self) -> ProgramNotes:
-        """Return what a program asked for when it started the run."""
-        return read_notes(self.folder)
+    def saved_program_settings(self) -> ProgramStartSettings:
+        """Return the settings that were saved if a Python program started this run."""
+        return read_program_settings(self.folder)
 
     @cached_property
-    def file_of_program(self) -> str:
-        """Return the shape file from which a program has started the run, or "" if it had none."""
-        noted = noted_start(self.folder.store)
-        if self.notes.file or not (noted and noted.file):
-            return self.notes.file
-        return os.path.join(noted.project, noted.file)  # The notes of release 0.5.0 lack it.
+    def program_shape_file(self) -> str:
+        """Return the path of the file that `Cluster.from_file` started this run with, or ""."""
+        noted = read_start_record(self.folder.store)
+        if self.saved_program_settings.file or not (noted and noted.file):
+            return self.saved_program_settings.file
+        # Release 0.5.0 did not save the shape file in `ProgramStartSettings`, so use the start
+        # record.
+        return os.path.join(noted.project, noted.file)
 
     @cached_property
     def results(self) -> RunStatus | None:
-        """Return the results that the run has saved at the beginning of its end."""
+        """Return the results that the run saved when it began to shut down."""
         return StoredSource(self.folder).results()
 
     @cached_property
-    def unfinished(self) -> int:
+    def status(self) -> RunStatus:
+        """Return the run's status, from its reconciler or else from its files."""
+        from cluster_reconciler.actors.control.client.run import Run  # noqa: PLC0415  # slow import
+
+        return Run(self.folder).status(details=False)
+
+    @property
+    def unfinished_job_count(self) -> int:
         """Return the number of the run's jobs that have no result yet."""
-        from cluster_reconciler.actors.control.client.run import Run  # noqa: PLC0415  # slow
-
-        return sum(not job.result for job in jobs_of(Run(self.folder).status(details=False)))
+        return sum(not job.result for job in job_nodes(self.status))
 
     @cached_property
-    def last_file(self) -> LoadedShape | None:
+    def last_applied_shape(self) -> LoadedShape | None:
         """Return the shape file that was last applied to the run."""
-        return run_identity.stored_file(self.record)
+        return run_identity.stored_shape_file(self.record)
 
     @cached_property
-    def why_foreign(self) -> str | None:
-        """Return why this start must leave the run alone, or None if it need not."""
-        return run_identity.why_foreign(self.loaded, self.folder, self.request.named)
+    def takeover_refusal(self) -> str | None:
+        """Return why this run must not be taken over, or None if it may be.
+
+        For example, the run may belong to another project.
+        """
+        return run_identity.why_run_id_conflicts(self.loaded, self.folder, self.request.named)
 
     @cached_property
-    def archived(self) -> RunFolder | None:
+    def archived_folder(self) -> RunFolder | None:
         """Return the folder of the latest run of this shape file that has ended."""
         loaded = self.loaded
         for past in ended_runs():
-            if id_of(past) != self.folder.path.name or (record := past.record()) is None:
+            if (
+                run_id_from_folder(past) != self.folder.path.name
+                or (record := past.record()) is None
+            ):
                 continue
             has_its_name = bool(loaded.name) and loaded.name == record.name
-            # An archived record has no `files`.
-            is_of_file = has_its_name or full_name(loaded.file) in {record.file, record.first_file}
+            # Match the archived run by its name, or by its latest or first shape file.  An archived
+            # record does not keep the full list of applied files.
+            is_of_file = has_its_name or canonical_path(loaded.file) in {
+                record.file,
+                record.first_file,
+            }
             if is_of_file and not run_identity.is_of_another_project(loaded.file, past):
                 return past
         return None
 
     @cached_property
-    def unreported(self) -> RunStatus | None:
+    def unreported_results(self) -> RunStatus | None:
         """Return the results of the archived run, if they are complete and nobody has seen them."""
-        if Fact.RECORDED in self or Fact.STORED in self:
+        if PreviousRunCondition.RECORDED in self or PreviousRunCondition.STORED in self:
             return None
-        if self.archived is None or not self.archived.is_unreported():
+        if self.archived_folder is None or not self.archived_folder.has_unseen_results():
             return None
-        results = StoredSource(self.archived).results()
+        results = StoredSource(self.archived_folder).results()
         return results if results and results.finished else None
 
     @cached_property
-    def all_done(self) -> AllDone | None:
-        """Return the recorded results, if they leave this start nothing to do."""
+    def results_if_no_job_left(self) -> CompletedRunResults | None:
+        """Return the previous run's results if no job is left to run, or else None."""
         mode = self.request.mode
-        self.judgement = judge_ended_run(self.loaded, mode, self.request.inform)
-        return all_done(self.loaded, mode, self.judgement.progress) if self.judgement else None
+        self.judgement = check_ended_run_staleness(self.loaded, mode, self.request.inform)
+        return (
+            results_if_all_done(self.loaded, mode, self.judgement.progress)
+            if self.judgement
+            else None
+        )
 
     @cached_property
-    def why_same_budget(self) -> str | None:
-        """Return a warning if a new run would spend the budget that the last one has used up."""
+    def repeated_budget_warning(self) -> str | None:
+        """Return a warning if the last run spent its budget, and a new run would do so again."""
         budget = self.loaded.shape.budget
         if budget is None or budget.total is None:
             return None
-        starts = history_of(self.loaded).starts
+        starts = read_job_history(self.loaded).starts
         if starts and self.request.mode.resumes:
-            return None  # The new run goes on counting from the records.
-        spend = spent_budget.last_spend(self.loaded)
-        # Only a service leaves that marker.
-        if self.request.way is Way.PROGRAM and starts and (start := starts[-1].record).is_spent:
+            # A resumed run cannot spend the budget twice, because its earlier spend still counts.
+            return None
+        spend = spent_budget.spend_if_budget_exhausted(self.loaded)
+        # For a run inside a Python program, read the spend from the run's records.  Such a run does
+        # not write the file that `spend_if_budget_exhausted` reads.
+        if (
+            self.request.way is StartMethod.PROGRAM
+            and starts
+            and (start := starts[-1].record).is_spent
+        ):
             spend = SpendView(start.spent or 0, 0, 0, budget_total=start.budget_total)
         if spend is None or spend.budget_total != budget.total:
             return None
@@ -171,93 +213,145 @@ class LastRun:
         )
 
 
-def _leaves_nodes(last: LastRun) -> bool:
+def _may_have_nodes(last: LastRun) -> bool:
+    """Return whether the previous run may have left nodes for a new reconciler to take over."""
     return last.record is not None and last.record.may_have_nodes
 
 
-def _is_unrelated(last: LastRun) -> bool:
+def _is_last_run_unrelated(last: LastRun) -> bool:
+    """Return whether the last run has no record, or belongs to another program or shape file."""
     if last.record is None:
         return True
-    if last.request.way is Way.PROGRAM:
+    if last.request.way is StartMethod.PROGRAM:
         return last.record.program != last.request.program
-    return run_identity.is_foreign(last.loaded, last.record)
+    return run_identity.is_unrelated_run(last.loaded, last.record)
 
 
-def _has_moved(last: LastRun) -> bool:
-    if not (last.loaded.file and last.stored and last.file_of_program):
+def _has_shape_file_moved(last: LastRun) -> bool:
+    if not (last.loaded.file and last.stored_state and last.program_shape_file):
         return False
-    if last.stored.shape.run_id != last.loaded.shape.run_id:
-        return False  # The cluster refuses the state file of another run.
-    return not os.path.exists(last.file_of_program)
-
-
-def _has_never_begun(last: LastRun) -> bool:
-    if last.stored is None or last.stored.attempts or start_id(last.folder.store):
+    if last.stored_state.shape.run_id != last.loaded.shape.run_id:
+        # This state file belongs to a different run.  Starting the cluster reports that error.
         return False
-    return bool(history_of(last.loaded).starts)
+    return not os.path.exists(last.program_shape_file)
 
 
-def _is_cut_off(last: LastRun) -> bool:
-    if not start_id(last.folder.store):  # Only a run with jobs has records.
+def _failed_before_any_work(last: LastRun) -> bool:
+    """Return whether the last run stopped before it had any machine or job record.
+
+    This counts only if an earlier run has left job records.
+    """
+    if (
+        last.stored_state is None
+        or last.stored_state.attempts
+        or read_start_record_id(last.folder.store)
+    ):
         return False
-    if last.request.way is Way.PROGRAM:
-        return not last.notes.leaves_nodes
-    if last.record is None or _leaves_nodes(last):
+    return bool(read_job_history(last.loaded).starts)
+
+
+def _jobs_die_with_reconciler(last: LastRun) -> bool:
+    """Return whether the last run has jobs that cannot outlive their reconciler."""
+    # Every run with jobs saves a start record, so a run without one has no jobs.
+    if not read_start_record_id(last.folder.store):
         return False
-    # Only a takeover follows a project that has moved.
-    return Path(full_name(last.loaded.file)) in last.folder.origin().files
+    if last.request.way is StartMethod.PROGRAM:
+        return not last.saved_program_settings.leaves_nodes
+    if last.record is None or _may_have_nodes(last):
+        return False
+    return _is_project_unmoved(last)
 
 
-def _is_idle(last: LastRun) -> bool:
-    groups = last.last_file.shape.groups if last.last_file else ()
+def _is_project_unmoved(last: LastRun) -> bool:
+    """Return whether the shape file is still at a path that the last run has recorded.
+
+    If the project has moved, only a takeover can update the run's paths.
+    """
+    return Path(canonical_path(last.loaded.file)) in last.folder.origin().files
+
+
+def _has_no_work_left(last: LastRun) -> bool:
+    """Return whether all jobs have results, no rows can be added, and only pool machines remain."""
+    if (
+        last.stored_state is None
+        or last.stored_state.shape.open_groups()
+        or not _is_project_unmoved(last)
+    ):
+        return False
+    return all(node.result if node.is_job else node.is_pool for node in last.status.nodes)
+
+
+def _is_waiting_for_idle_timeout(last: LastRun) -> bool:
+    """Return whether the last run's jobs have ended, and its machines wait for `idle_timeout`."""
+    groups = last.last_applied_shape.shape.groups if last.last_applied_shape else ()
     if not any(group.idle_timeout for group in groups):
         return False
     if not last.folder.pid():
         return StoredSource(last.folder).last_status().is_warm
-    with suppress(RequestRefused):  # It has just ended.
+    # Ask the reconciler.  If it refuses, the run has just ended, and so is not idle.
+    with suppress(RequestRefused):
         return Connection(last.folder, None).status().is_warm
     return False
 
 
 def _has_other_shape(last: LastRun) -> bool:
+    """Return whether the requested shape differs from the run's, and may not be applied to it."""
     if last.request.applies:
         return False
-    return last.last_file is None or not run_identity.is_same(last.last_file, last.loaded)
+    return last.last_applied_shape is None or not run_identity.has_same_content(
+        last.last_applied_shape, last.loaded
+    )
 
 
-_LOOKUPS: Mapping[Fact, Callable[[LastRun], object]] = {
-    Fact.FOREIGN: lambda last: last.why_foreign,
-    Fact.UNRELATED: _is_unrelated,
-    Fact.RECORDED: lambda last: last.record,
-    Fact.STORED: lambda last: os.path.exists(last.folder.state_file),
-    Fact.DAMAGED: lambda last: Fact.STORED in last and last.stored is None,
-    Fact.MOVED: _has_moved,
-    Fact.HAS_MACHINES: lambda last: last.stored and last.stored.attempts,
-    Fact.NEVER_BEGUN: _has_never_begun,
-    Fact.OVER: lambda last: Fact.STORED not in last or Fact.DRAINING in last,
-    Fact.UP: lambda last: last.folder.is_up(),
-    Fact.IN_SLURM: lambda last: (
+_LOOKUPS: Mapping[PreviousRunCondition, Callable[[LastRun], object]] = {
+    PreviousRunCondition.FOREIGN: lambda last: last.takeover_refusal,
+    PreviousRunCondition.UNRELATED: _is_last_run_unrelated,
+    PreviousRunCondition.RECORDED: lambda last: last.record,
+    PreviousRunCondition.STORED: lambda last: os.path.exists(last.folder.state_file),
+    PreviousRunCondition.DAMAGED: lambda last: (
+        PreviousRunCondition.STORED in last and last.stored_state is None
+    ),
+    PreviousRunCondition.MOVED: _has_shape_file_moved,
+    PreviousRunCondition.HAS_MACHINES: lambda last: (
+        last.stored_state and last.stored_state.attempts
+    ),
+    PreviousRunCondition.NEVER_BEGUN: _failed_before_any_work,
+    PreviousRunCondition.OVER: lambda last: (
+        PreviousRunCondition.STORED not in last or PreviousRunCondition.DRAINING in last
+    ),
+    PreviousRunCondition.UP: lambda last: last.folder.is_up(),
+    PreviousRunCondition.IN_SLURM: lambda last: (
         last.folder.has_passes() and StoredSource(last.folder).info().state == "running"
     ),
-    Fact.BACKGROUND: lambda last: last.record and last.record.background,
-    Fact.ALIVE: lambda last: last.record and (_leaves_nodes(last) or Fact.UP in last),
-    Fact.CUT_OFF: _is_cut_off,
-    Fact.IDLE: _is_idle,
-    Fact.UNFINISHED: lambda last: last.unfinished,
-    Fact.ENDING: lambda last: last.folder.is_ending(),
-    # The reconciler begins `down` itself, but may have been killed first.
-    Fact.SPENT: lambda last: last.stored and last.stored.used_up and last.stored.draining,
-    Fact.DRAINING: lambda last: last.stored and last.stored.draining,
-    Fact.SEALED: lambda last: last.results,
-    Fact.FINISHED: lambda last: last.results and last.results.finished,
-    Fact.UNREPORTED: lambda last: last.unreported,
-    Fact.ALL_DONE: lambda last: last.all_done,
-    Fact.SAME_BUDGET: lambda last: last.why_same_budget,
-    Fact.OTHER_PROVIDER: lambda last: (
-        last.record and run_identity.has_other_provider(last.loaded, last.folder)
+    PreviousRunCondition.BACKGROUND: lambda last: last.record and last.record.background,
+    PreviousRunCondition.ALIVE: lambda last: (
+        last.record and (_may_have_nodes(last) or PreviousRunCondition.UP in last)
     ),
-    Fact.OTHER_SHAPE: _has_other_shape,
-    Fact.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
-    Fact.RERUNS: lambda last: last.request.rerun,
-    Fact.ONCE: lambda last: last.request.is_once,
+    PreviousRunCondition.CUT_OFF: _jobs_die_with_reconciler,
+    PreviousRunCondition.IDLE: _is_waiting_for_idle_timeout,
+    PreviousRunCondition.UNFINISHED: lambda last: last.unfinished_job_count,
+    PreviousRunCondition.AT_REST: _has_no_work_left,
+    PreviousRunCondition.EDIT_UNDONE: lambda last: failed_jobs_with_usable_result(
+        last.loaded, read_job_history(last.loaded)
+    ),
+    PreviousRunCondition.ENDING: lambda last: last.folder.is_ending(),
+    # A spent budget makes the reconciler shut the run down.  `PreviousRunCondition.ENDING` can miss
+    # that, because the reconciler might be killed before it marks the run as ending.  So read the
+    # state file.
+    PreviousRunCondition.SPENT: lambda last: (
+        last.stored_state and last.stored_state.used_up and last.stored_state.draining
+    ),
+    PreviousRunCondition.DRAINING: lambda last: last.stored_state and last.stored_state.draining,
+    PreviousRunCondition.SEALED: lambda last: last.results,
+    PreviousRunCondition.FINISHED: lambda last: last.results and last.results.finished,
+    PreviousRunCondition.UNREPORTED: lambda last: last.unreported_results,
+    PreviousRunCondition.ALL_DONE: lambda last: last.results_if_no_job_left,
+    PreviousRunCondition.SAME_BUDGET: lambda last: last.repeated_budget_warning,
+    PreviousRunCondition.OTHER_PROVIDER: lambda last: (
+        last.record and run_identity.has_other_provider_option(last.loaded, last.folder)
+    ),
+    PreviousRunCondition.OTHER_SHAPE: _has_other_shape,
+    PreviousRunCondition.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
+    PreviousRunCondition.RERUNS: lambda last: last.request.rerun,
+    PreviousRunCondition.ONCE: lambda last: last.request.is_once,
 }

@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.resume.refusals import check_rerun
-from cluster_reconciler.actors.start.advice import error_for
+from cluster_reconciler.actors.resume.refusals import check_rerun_selection
+from cluster_reconciler.actors.start.advice import refusal_error
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
-from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_row
+from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_start_rule
 
 Outcome = TypeVar("Outcome")
 
@@ -15,21 +15,26 @@ Actions = Mapping[StartStep, Callable[[LastRun], Outcome | None]]
 """The function for each step.  It returns the outcome of the start, or None to let it go on."""
 
 
-def follow_table(
+def follow_start_rules(
     request: StartRequest, find_folder: Callable[[], RunFolder], actions: Actions[Outcome]
 ) -> Outcome:
-    """Gather facts, decide and act, until a step has an outcome.  Raises ControlError.
+    """Decide what to do about the previous run, and carry it out.  Raises ControlError.
 
-    `find_folder` is called for each look, because the end of a run moves its folder.
+    Each round finds the next matching rule in `table.py`, and calls its function in `actions`.  The
+    first result that is not None is returned.
+
+    `find_folder` is called in each round, because a run's folder moves when the run ends.
     """
-    if request.rerun:  # A mistyped word must not end the last run.
-        check_rerun(request.rerun, request.loaded)
+    # Validate the job names in `--rerun` first.  The rules below may shut down the previous run,
+    # which should not happen for a mistyped command.
+    if request.rerun:
+        check_rerun_selection(request.rerun, request.loaded)
     row = judgement = None
     while True:
         last = LastRun(request, find_folder(), judgement)
-        row = next_row(request.way, request.mode, last, after=row)
+        row = next_start_rule(request.way, request.mode, last, after=row)
         if isinstance(row.step, StartRefusal):
-            raise error_for(row.step, last)
+            raise refusal_error(row.step, last)
         if (outcome := actions[row.step](last)) is not None:
             return outcome
         judgement = last.judgement

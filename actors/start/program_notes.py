@@ -10,11 +10,14 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 _FILE = "program.json"
 
 
-class ProgramNotes(Struct, frozen=True):
-    """Describes a program's last start.  The defaults stand for a start that has left no notes."""
+class ProgramStartSettings(Struct, frozen=True):
+    """Settings that a Python program saves when it starts a run, for use by its next start.
+
+    The defaults apply if nothing was saved.
+    """
 
     counts: dict[str, int] = {}
-    """The program's own counts, by which the next start tells an edit from a `scale`."""
+    """The program's declared counts, by which the next start distinguishes an edit from `scale`."""
     leaves_nodes: bool = True
     file: str = ""
     """The shape file of `Cluster.from_file`, by which the next start notices a move."""
@@ -22,14 +25,15 @@ class ProgramNotes(Struct, frozen=True):
     """The inode of that file's directory."""
 
 
-def read_notes(folder: RunFolder) -> ProgramNotes:
-    """Return the notes in the run's folder."""
+def read_program_settings(folder: RunFolder) -> ProgramStartSettings:
+    """Return the settings that a Python program saved at the run's start, or else the defaults."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((folder.path / _FILE).read_bytes(), type=ProgramNotes)
-    return ProgramNotes()
+        return msgspec.json.decode((folder.path / _FILE).read_bytes(), type=ProgramStartSettings)
+    return ProgramStartSettings()
 
 
-def write_notes(folder: RunFolder, notes: ProgramNotes) -> None:
-    """Replace the notes in the run's folder."""
-    with suppress(OSError):  # The cluster reports a disk that cannot be written.
+def write_program_settings(folder: RunFolder, notes: ProgramStartSettings) -> None:
+    """Save a Python program's start settings in the run's folder."""
+    # Ignore write errors, because the running cluster reports an unwritable disk by itself.
+    with suppress(OSError):
         folder.write(_FILE, msgspec.json.encode(notes))

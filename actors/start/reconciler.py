@@ -1,4 +1,4 @@
-"""Takes the steps of the table for a start whose own process becomes the run's reconciler."""
+"""Carries out the steps of `table.py` when this process becomes the run's reconciler."""
 
 import os
 from pathlib import Path
@@ -6,31 +6,36 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.api.wording import arguments_with, flags_with
+from cluster_reconciler.actors.control.api.wording import (
+    cli_flags_by_resume_mode,
+    python_args_by_resume_mode,
+)
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.resume.progress import Progress, progress_of
-from cluster_reconciler.actors.resume.refusals import check_budget, checked_history
-from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
+from cluster_reconciler.actors.resume.progress import ResumeProgress, assess_progress
+from cluster_reconciler.actors.resume.refusals import check_budget, read_resumable_history
+from cluster_reconciler.actors.resume.stored_jobs import save_reused_results_to_state
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
 from cluster_reconciler.actors.service.run_results import has_jobs
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings, Start
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.endings import ENDINGS
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
-from cluster_reconciler.actors.start.loop import Actions, follow_table
-from cluster_reconciler.actors.start.table import StartStep, Way
+from cluster_reconciler.actors.start.loop import Actions, follow_start_rules
+from cluster_reconciler.actors.start.table import StartMethod, StartStep
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def open_run(
+def start_run_in_process(
     service: RunService, loaded: LoadedShape | None, start_cluster: Start
-) -> DesiredShape | RunStatus:
-    """Deal with the last run, and have `service` start the cluster, or return that run's results.
+) -> ShapeFileApplier | RunStatus:
+    """Start a run in this process, after shutting down or taking over the previous run.
+
+    If no job needs to run, return the previous run's results instead.
 
     Without `loaded`, only remove the machines of the run that `RunSettings.finish` names.  Raises
     ControlError, and whatever `start_cluster` raises.
@@ -39,46 +44,51 @@ def open_run(
     if loaded is None:
         assert settings.finish is not None, "there is neither a file nor a folder"
         try:
-            service.hold(StoredRun(RunFolder(settings.finish), create=False))
+            service.adopt_run(StoredRun(RunFolder(settings.finish), create=False))
         except OSError as error:
-            raise _unstorable(error) from None
+            raise _cannot_store_error(error) from None
         return service.start_draining(start_cluster)
     if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
-        raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
-    wording_with = arguments_with if settings.in_program else flags_with
+        raise RequestRefused(
+            f"--failed: {settings.file} has no job to run again; a job is a group with restart = "
+            '"on-failure" or "never"'
+        )
+    wording_with = python_args_by_resume_mode if settings.in_program else cli_flags_by_resume_mode
     request = StartRequest(
-        way=_way_of(settings),
+        way=_reconciler_start_method(settings),
         mode=settings.mode,
         rerun=settings.rerun,
         loaded=loaded,
         inform=service.tell,
         wording=wording_with(settings.mode, settings.rerun),
         named=settings.takes_over,
-        # The command that has launched a detached reconciler waits for a cluster.
+        # A background reconciler (`is_detached`) needs a cluster even if no job is left to run.
+        # The subcommand that launched the reconciler waits until the cluster has started.
         needs_cluster=bool(
             settings.keep or settings.watch or settings.trace or settings.is_detached
         ),
         is_once=settings.once,
     )
-    return _OwnStart(service, request, start_cluster).run()
+    return _InProcessStart(service, request, start_cluster).run()
 
 
-def _way_of(settings: RunSettings) -> Way:
+def _reconciler_start_method(settings: RunSettings) -> StartMethod:
+    """Return how this reconciler was started, such as by Slurm or in the foreground."""
     if settings.pass_of is not None:
-        return Way.SLURM
+        return StartMethod.SLURM
     if settings.in_program:
-        return Way.SERVED_FILE
-    return Way.SERVICE if settings.background else Way.FOREGROUND
+        return StartMethod.SERVED_FILE
+    return StartMethod.SERVICE if settings.background else StartMethod.FOREGROUND
 
 
-def _unstorable(error: Exception) -> RequestRefused:
+def _cannot_store_error(error: Exception) -> RequestRefused:
     return RequestRefused(
         f"the run cannot be stored: {error}; set XDG_STATE_HOME to another folder"
     )
 
 
-class _OwnStart:
-    """Locks the run, prepares its folder, and hands it to the service."""
+class _InProcessStart:
+    """Starts a run with this process as its reconciler, following the rules in `table.py`."""
 
     def __init__(self, service: RunService, request: StartRequest, start_cluster: Start) -> None:
         self._service = service
@@ -92,71 +102,96 @@ class _OwnStart:
         self._to_run = request.loaded
         """The run starts from this copy of the file, with the changes of commands like `scale`."""
 
-    def run(self) -> DesiredShape | RunStatus:
-        actions: Actions[DesiredShape | RunStatus] = {
+    def run(self) -> ShapeFileApplier | RunStatus:
+        """Start or take over the run, and return its desired shape.
+
+        If no job needs to run, return the previous run's results instead.
+        """
+        actions: Actions[ShapeFileApplier | RunStatus] = {
             **ENDINGS,
-            StartStep.LOCK: self._lock,
+            StartStep.LOCK: self._lock_run_folder,
             StartStep.DRAIN: lambda _: self._service.start_draining(self._start_cluster),
-            StartStep.RECORD: self._record,
-            StartStep.TAKE_OVER: lambda _: self._start(None),
-            StartStep.BEGIN: self._begin,
+            StartStep.RECORD: self._save_run_settings,
+            StartStep.TAKE_OVER: lambda _: self._start_with_earlier_results(None),
+            StartStep.BEGIN: self._begin_new_run,
         }
-        return follow_table(self._request, self._find_folder, actions)
+        return follow_start_rules(self._request, self._find_folder, actions)
 
     def _find_folder(self) -> RunFolder:
+        """Return the run's folder in the state directory, which need not exist yet."""
         try:
-            return self._folder or run_identity.folder_of(self._request.loaded)
-        except ProviderError:  # There is no state directory, but the records may still answer.
+            return self._folder or run_identity.run_folder_of_file(self._request.loaded)
+        except ProviderError:
+            # The state directory is unavailable.  Return a folder that cannot exist instead of
+            # failing, because the start can still reuse earlier results from the job records.
             return RunFolder(Path(os.devnull, "run"))
 
-    def _lock(self, last: LastRun) -> DesiredShape | None:
-        must_exist = self._settings.only_takes_over or self._request.way is Way.SLURM
+    def _lock_run_folder(self, last: LastRun) -> ShapeFileApplier | None:
+        """Lock the run's folder for this reconciler, and return None.
+
+        If the folder is unusable, try to start the run without saved state, and return its shape.
+        """
+        must_exist = self._settings.only_takes_over or self._request.way is StartMethod.SLURM
         try:
-            folder = self._folder or run_identity.folder_of(last.loaded)
+            folder = self._folder or run_identity.run_folder_of_file(last.loaded)
             run = StoredRun(folder, create=not must_exist)
         except (OSError, ProviderError) as error:
-            return self._start_unstored(error)
-        self._service.hold(run)
+            return self._start_without_run_folder(error)
+        self._service.adopt_run(run)
         self._folder = run.folder
         return None
 
-    def _start_unstored(self, error: Exception) -> DesiredShape:
-        """Start a run that no folder can be made for, if it can do without one."""
+    def _start_without_run_folder(self, error: Exception) -> ShapeFileApplier:
+        """Start a run whose folder cannot be created.  Only a new foreground run may do that."""
         request = self._request
-        if request.way is not Way.FOREGROUND or request.mode.resumes:
-            raise _unstorable(error) from None
+        if request.way is not StartMethod.FOREGROUND or request.mode.resumes:
+            raise _cannot_store_error(error) from None
         if not request.is_once:
-            self._service.report(
+            self._service.print_and_record(
                 f"the run cannot be stored: {error}; other terminals do not see it"
             )
-        # Nobody could take the nodes over.
+        # Turn off `unattended`, so that the nodes stop with this process.  Without a state file, no
+        # later reconciler could take them over.
         alone = replace(request.loaded, unattended=None, finishes_jobs=False)
         return self._service.start_unstored(self._start_cluster(alone, None), request.loaded)
 
-    def _record(self, last: LastRun) -> None:
+    def _save_run_settings(self, last: LastRun) -> None:
+        """Prepare the run's folder for this start, and write the settings to `run.json`."""
         settings = self._settings
         service = self._service
-        run = service.stored
-        for text in run_identity.earlier_names(last.loaded):
+        run = service.locked_run
+        for text in run_identity.renamed_run_warnings(last.loaded):
             service.tell(printable(text))
-        self._file, self._to_run = run.to_start(
-            last.loaded, settings.unattended, service.report, background=settings.background
+        self._file, self._to_run = run.prepare_start(
+            last.loaded,
+            settings.unattended,
+            service.print_and_record,
+            background=settings.background,
         )
         if settings.in_program:
             if self._file.has_passes:
-                service.report('reconciler = "job" has no effect in a `Cluster`; use `up(...)`')
+                service.print_and_record(
+                    'reconciler = "job" has no effect in a `Cluster`; use `up(...)`'
+                )
             run.update(program=str(run.folder.store))
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
 
-    def _begin(self, last: LastRun) -> DesiredShape:
+    def _begin_new_run(self, last: LastRun) -> ShapeFileApplier:
+        """Start a new run, with the earlier results if it resumes, and return its desired shape."""
         request = self._request
         self._service.is_new_run = True
-        self._service.repeats = last.why_same_budget
-        return self._start(self._progress(last) if request.mode.resumes else None)
+        self._service.repeats = last.repeated_budget_warning
+        return self._start_with_earlier_results(
+            self._assess_progress(last) if request.mode.resumes else None
+        )
 
-    def _progress(self, last: LastRun) -> Progress:
-        """Judge the earlier results, unless the look for a start without work has just done so."""
+    def _assess_progress(self, last: LastRun) -> ResumeProgress:
+        """Work out from the earlier results which jobs are done, and which must still run.
+
+        If `LastRun.results_if_no_job_left` has already done so and nothing has changed, reuse its
+        answer.
+        """
         request = self._request
         judged = last.judgement
         if judged and self._to_run.shape == request.loaded.shape and judged.is_current():
@@ -164,21 +199,25 @@ class _OwnStart:
                 request.loaded.shape, judged.progress.history, request.mode, request.wording
             )
             for line in judged.lines:
-                self._service.note(line)
+                self._service.add_to_event_log(line)
             return judged.progress
-        history = checked_history(request.loaded, request.mode, request.wording)
-        return progress_of(self._to_run, request.mode, self._service.report, history)
+        history = read_resumable_history(request.loaded, request.mode, request.wording)
+        return assess_progress(self._to_run, request.mode, self._service.print_and_record, history)
 
-    def _start(self, progress: Progress | None) -> DesiredShape:
+    def _start_with_earlier_results(self, progress: ResumeProgress | None) -> ShapeFileApplier:
+        """Write the results to keep into the state file, start the cluster, and return its shape.
+
+        `progress` says which jobs are done if a new run resumes from job records, and is else None.
+        """
         service = self._service
         request = self._request
-        folder = service.stored.folder
-        shape = with_earlier_work(
+        folder = service.locked_run.folder
+        shape = save_reused_results_to_state(
             folder,
             self._to_run,
             request.mode,
             progress,
-            service.report,
+            service.print_and_record,
             request.wording,
             rerun=request.rerun,
         )

@@ -14,8 +14,8 @@ from msgspec import Struct
 from cluster_reconciler.messages.start_mode import Mode
 
 
-class Way(Enum):
-    """Says who starts the run."""
+class StartMethod(Enum):
+    """The ways in which a run can be started, such as by `up`, `up -d` or a Python program."""
 
     FOREGROUND = "`up`"
     """The command `up` or `run` is the reconciler."""
@@ -41,8 +41,11 @@ class Way(Enum):
     """A program has made the providers, so that no other process can end its last run."""
 
 
-class Fact(Enum):
-    """Names something that may be true of the last run.  In the values, "it" is that run."""
+class PreviousRunCondition(Enum):
+    """A condition on the previous run that decides how a new run starts.
+
+    In the descriptions below, "it" means the previous run.
+    """
 
     FOREIGN = "it belongs to another project or program, or to a newer release"
     UNRELATED = "it is of another file or program, but may be replaced"
@@ -60,6 +63,8 @@ class Fact(Enum):
     CUT_OFF = "it has jobs, and has not moved, but its nodes do not outlive their reconciler"
     IDLE = "its jobs have ended, and its machines wait for `idle_timeout`"
     UNFINISHED = "it has jobs without a result"
+    AT_REST = "it has not moved, has no services, and all its jobs have ended"
+    EDIT_UNDONE = "a new run would restore results from before its failed jobs"
     ENDING = "`down` was begun"
     SPENT = "its budget has stopped it"
     DRAINING = "its state file says that all nodes are to go"
@@ -76,7 +81,7 @@ class Fact(Enum):
 
 
 class StartStep(Enum):
-    """Names what a start does next."""
+    """An action to take when starting a run.  In the values, "it" is the previous run."""
 
     END = "end it"
     GO_ON_AS_FUNCTION = "go on as `up()`"
@@ -104,7 +109,7 @@ class StartStep(Enum):
 
 
 class StartRefusal(Enum):
-    """Names a reason for which nothing is started.  `advice.py` has the texts."""
+    """A reason for refusing to start a run.  `advice.py` has the error messages."""
 
     FOREIGN = "foreign"
     STILL_UP = "still up"
@@ -119,19 +124,27 @@ class StartRefusal(Enum):
     NOT_SERVED = "not served"
 
 
-class StartRow(Struct, frozen=True):
-    """One rule of the table.  It fits the starts of `ways` and `modes` whose facts are as given."""
+class StartRule(Struct, frozen=True):
+    """A rule that says which action (`step`) to take when a run is started.
 
-    ways: frozenset[Way]
+    It matches on how the run is started (`ways`), on the resume mode (`modes`), and on facts about
+    the previous run (`all_of`, `any_of` and `none_of`).
+    """
+
+    ways: frozenset[StartMethod]
     step: StartStep | StartRefusal
     why: str
     modes: frozenset[Mode] = frozenset(Mode)
-    all_of: tuple[Fact, ...] = ()
-    any_of: tuple[Fact, ...] = ()
-    none_of: tuple[Fact, ...] = ()
+    all_of: tuple[PreviousRunCondition, ...] = ()
+    any_of: tuple[PreviousRunCondition, ...] = ()
+    none_of: tuple[PreviousRunCondition, ...] = ()
 
-    def fits(self, way: Way, mode: Mode, facts: Container[Fact]) -> bool:
-        """Return whether this row applies.  It asks for no more facts than it needs."""
+    def matches(self, way: StartMethod, mode: Mode, facts: Container[PreviousRunCondition]) -> bool:
+        """Return whether this rule applies to a request to start a run.
+
+        `way` is how the run is started, and `mode` says which results it keeps.  `facts` has the
+        conditions that hold for the previous run, which are looked up only as far as needed.
+        """
         if way not in self.ways or mode not in self.modes:
             return False
         if any(fact in facts for fact in self.none_of):
@@ -141,327 +154,353 @@ class StartRow(Struct, frozen=True):
         return not self.any_of or any(fact in facts for fact in self.any_of)
 
 
-def next_row(
-    way: Way, mode: Mode, facts: Container[Fact], after: StartRow | None = None
-) -> StartRow:
-    """Return the first row that fits, or the first one below `after`."""
+def next_start_rule(
+    way: StartMethod,
+    mode: Mode,
+    facts: Container[PreviousRunCondition],
+    after: StartRule | None = None,
+) -> StartRule:
+    """Return the first matching rule in `ROWS`, which says what to do next to start a run.
+
+    If `after` is given, only the rules below that rule are searched.
+    """
     first = 0 if after is None else ROWS.index(after) + 1
-    return next(row for row in ROWS[first:] if row.fits(way, mode, facts))
+    return next(row for row in ROWS[first:] if row.matches(way, mode, facts))
 
 
-def is_finished_first(way: Way, mode: Mode, facts: Container[Fact]) -> bool:
-    """Return whether a start would finish the last run, instead of going on with it."""
+def would_finish_last_run(
+    way: StartMethod, mode: Mode, facts: Container[PreviousRunCondition]
+) -> bool:
+    """Return whether `up` would shut down the previous run instead of continuing it."""
     steps = {StartStep.FINISH, StartStep.FINISH_AND_SHOW, StartStep.FINISH_DOWN}
-    return any(row.step in steps and row.fits(way, mode, facts) for row in ROWS)
+    return any(row.step in steps and row.matches(way, mode, facts) for row in ROWS)
 
 
-LAUNCHERS = frozenset({Way.DETACHED, Way.FOLLOWING, Way.FUNCTION})
+LAUNCHERS = frozenset({StartMethod.DETACHED, StartMethod.FOLLOWING, StartMethod.FUNCTION})
 """The ways that leave the run to a reconciler in another process."""
-RECONCILERS = frozenset({Way.FOREGROUND, Way.SERVICE, Way.SLURM, Way.SERVED_FILE})
+RECONCILERS = frozenset(
+    {StartMethod.FOREGROUND, StartMethod.SERVICE, StartMethod.SLURM, StartMethod.SERVED_FILE}
+)
 """The ways in which this process locks the folder of a shape file's run."""
-REPORTERS = LAUNCHERS | {Way.FOREGROUND, Way.SERVICE}
+REPORTERS = LAUNCHERS | {StartMethod.FOREGROUND, StartMethod.SERVICE}
 """The ways that can answer with the results of an ended run."""
-NEWCOMERS = REPORTERS | {Way.SERVED_FILE}
-"""The ways that have to look for the last run, which a pass is given."""
+SEARCHING_WAYS = REPORTERS | {StartMethod.SERVED_FILE}
+"""The ways that must find the last run themselves.  A Slurm pass is given its run."""
 
-_PROGRAM = frozenset({Way.PROGRAM})
+_PROGRAM = frozenset({StartMethod.PROGRAM})
 
 _PLAIN = frozenset({Mode.PLAIN})
 _RESUMING = frozenset(Mode) - _PLAIN
-_BY_RECORDS = frozenset({Mode.RESUME, Mode.STALE})
-_ON_ITS_WAY_OUT = (Fact.ENDING, Fact.SPENT)
+_RECORD_BASED_MODES = frozenset({Mode.RESUME, Mode.STALE})
+_SHUTDOWN_FACTS = (PreviousRunCondition.ENDING, PreviousRunCondition.SPENT)
 
 ROWS = (
-    StartRow(
-        frozenset({Way.EXECUTOR}),
+    StartRule(
+        frozenset({StartMethod.EXECUTOR}),
         StartRefusal.UNFINISHED,
         "the calls of the earlier script would be stopped",
         modes=_PLAIN,
-        all_of=(Fact.UNFINISHED,),
-        none_of=(Fact.ENDING,),
+        all_of=(PreviousRunCondition.UNFINISHED,),
+        none_of=(PreviousRunCondition.ENDING,),
     ),
-    StartRow(
-        frozenset({Way.EXECUTOR}),
+    StartRule(
+        frozenset({StartMethod.EXECUTOR}),
         StartStep.END,
         "its results must not answer the new calls",
         modes=_PLAIN,
-        none_of=(Fact.ENDING,),
+        none_of=(PreviousRunCondition.ENDING,),
     ),
-    StartRow(
-        frozenset({Way.EXECUTOR}),
+    StartRule(
+        frozenset({StartMethod.EXECUTOR}),
         StartStep.GO_ON_AS_FUNCTION,
         "a run that is still there gets the new shape",
     ),
-    StartRow(
-        NEWCOMERS,
+    StartRule(
+        SEARCHING_WAYS,
         StartRefusal.FOREIGN,
         "its machines and results are somebody else's",
-        all_of=(Fact.FOREIGN,),
+        all_of=(PreviousRunCondition.FOREIGN,),
     ),
-    StartRow(
+    StartRule(
         LAUNCHERS,
         StartStep.REUSE,
         "the machines were kept for this",
-        all_of=(Fact.IDLE,),
+        all_of=(PreviousRunCondition.IDLE,),
     ),
-    StartRow(
-        frozenset({Way.FOREGROUND}),
+    StartRule(
+        frozenset({StartMethod.FOREGROUND}),
         StartStep.END_IDLE,
         "this process has to be the reconciler",
-        all_of=(Fact.IDLE,),
+        all_of=(PreviousRunCondition.IDLE,),
     ),
-    StartRow(
-        frozenset({Way.FUNCTION}),
+    StartRule(
+        frozenset({StartMethod.FUNCTION}),
         StartRefusal.CANNOT_MOVE,
         "a move would repeat the running jobs",
-        all_of=(Fact.ALIVE, Fact.OTHER_PROVIDER),
-        none_of=_ON_ITS_WAY_OUT,
+        all_of=(PreviousRunCondition.ALIVE, PreviousRunCondition.OTHER_PROVIDER),
+        none_of=_SHUTDOWN_FACTS,
     ),
-    StartRow(
-        frozenset({Way.FUNCTION}),
+    StartRule(
+        frozenset({StartMethod.FUNCTION}),
         StartRefusal.OTHER_SHAPE,
         "even a takeover would apply the new shape",
-        all_of=(Fact.ALIVE, Fact.OTHER_SHAPE),
-        none_of=_ON_ITS_WAY_OUT,
+        all_of=(PreviousRunCondition.ALIVE, PreviousRunCondition.OTHER_SHAPE),
+        none_of=_SHUTDOWN_FACTS,
     ),
-    StartRow(
-        frozenset({Way.FUNCTION}),
+    StartRule(
+        frozenset({StartMethod.FUNCTION}),
         StartStep.ATTACH,
         "a script may be run again at any time",
-        all_of=(Fact.RECORDED, Fact.UP),
-        none_of=(*_ON_ITS_WAY_OUT, Fact.RERUNS),
+        all_of=(PreviousRunCondition.RECORDED, PreviousRunCondition.UP),
+        none_of=(*_SHUTDOWN_FACTS, PreviousRunCondition.RERUNS),
     ),
-    StartRow(
-        NEWCOMERS,
+    StartRule(
+        SEARCHING_WAYS,
         StartRefusal.STILL_UP,
         "`restart` and `apply` do this for a run that is up",
         modes=_RESUMING,
-        all_of=(Fact.UP,),
-        none_of=_ON_ITS_WAY_OUT,
+        all_of=(PreviousRunCondition.UP,),
+        none_of=_SHUTDOWN_FACTS,
     ),
-    StartRow(
+    StartRule(
         REPORTERS,
         StartStep.FINISH_AND_SHOW,
         "a restart after a kill must neither repeat the jobs nor spend the budget again",
         modes=_PLAIN,
-        any_of=(Fact.SPENT, Fact.FINISHED),
-        none_of=(Fact.UNRELATED,),
+        any_of=(PreviousRunCondition.SPENT, PreviousRunCondition.FINISHED),
+        none_of=(PreviousRunCondition.UNRELATED,),
     ),
-    StartRow(
-        NEWCOMERS,
+    StartRule(
+        SEARCHING_WAYS,
         StartStep.FINISH,
         "its outputs and records must be complete before they are judged",
         modes=_RESUMING,
-        any_of=(Fact.SPENT, Fact.SEALED),
-        none_of=(Fact.UNRELATED,),
+        any_of=(PreviousRunCondition.SPENT, PreviousRunCondition.SEALED),
+        none_of=(PreviousRunCondition.UNRELATED,),
     ),
-    StartRow(
-        NEWCOMERS,
+    StartRule(
+        SEARCHING_WAYS,
         StartStep.FINISH,
         "a takeover would count the jobs that died with the reconciler as failed",
-        modes=_BY_RECORDS,
-        all_of=(Fact.CUT_OFF,),
-        none_of=(Fact.UNRELATED,),
+        modes=_RECORD_BASED_MODES,
+        all_of=(PreviousRunCondition.CUT_OFF,),
+        none_of=(PreviousRunCondition.UNRELATED,),
     ),
-    StartRow(
+    StartRule(
+        SEARCHING_WAYS,
+        StartStep.FINISH,
+        "a takeover would repeat the jobs whose earlier results count again",
+        modes=frozenset({Mode.STALE}),
+        all_of=(
+            PreviousRunCondition.STORED,
+            PreviousRunCondition.AT_REST,
+            PreviousRunCondition.EDIT_UNDONE,
+        ),
+        none_of=(
+            PreviousRunCondition.UNRELATED,
+            PreviousRunCondition.UP,
+            PreviousRunCondition.ENDING,
+        ),
+    ),
+    StartRule(
         REPORTERS,
         StartStep.SHOW_UNREPORTED,
         "the command that was to print them was killed",
         modes=_PLAIN,
-        all_of=(Fact.UNREPORTED,),
+        all_of=(PreviousRunCondition.UNREPORTED,),
     ),
-    StartRow(
+    StartRule(
         REPORTERS,
         StartStep.SHOW_RECORDS,
         "no cluster is needed; `--failed` still starts one, for its notification",
-        modes=_BY_RECORDS,
-        all_of=(Fact.ALL_DONE,),
-        none_of=(Fact.NEEDS_CLUSTER, Fact.RERUNS),
+        modes=_RECORD_BASED_MODES,
+        all_of=(PreviousRunCondition.ALL_DONE,),
+        none_of=(PreviousRunCondition.NEEDS_CLUSTER, PreviousRunCondition.RERUNS),
     ),
-    StartRow(
-        NEWCOMERS - {Way.SERVICE},
+    StartRule(
+        SEARCHING_WAYS - {StartMethod.SERVICE},
         StartStep.FINISH_DOWN,
         "the user wants a new run; what cannot be removed is taken over",
-        any_of=_ON_ITS_WAY_OUT,
+        any_of=_SHUTDOWN_FACTS,
     ),
-    StartRow(
-        NEWCOMERS,
+    StartRule(
+        SEARCHING_WAYS,
         StartStep.WARN,
         "a new run begins with no results",
         modes=_PLAIN,
-        none_of=(Fact.RECORDED, Fact.STORED),
+        none_of=(PreviousRunCondition.RECORDED, PreviousRunCondition.STORED),
     ),
-    StartRow(
-        NEWCOMERS - {Way.DETACHED, Way.FUNCTION},
+    StartRule(
+        SEARCHING_WAYS - {StartMethod.DETACHED, StartMethod.FUNCTION},
         StartRefusal.IN_SLURM,
         "the lock is free between two passes",
-        all_of=(Fact.IN_SLURM,),
+        all_of=(PreviousRunCondition.IN_SLURM,),
     ),
-    StartRow(
+    StartRule(
         LAUNCHERS,
         StartStep.LAUNCH,
         "the service goes down this table too; if another one is faster, the start goes on",
-        none_of=(Fact.UP,),
+        none_of=(PreviousRunCondition.UP,),
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartStep.LOCK,
         "a run has one reconciler, so a second one is refused here",
     ),
-    StartRow(
+    StartRule(
         LAUNCHERS | RECONCILERS,
         StartRefusal.FOREIGN,
         "another start may have come in between",
-        all_of=(Fact.FOREIGN,),
+        all_of=(PreviousRunCondition.FOREIGN,),
     ),
-    StartRow(
-        frozenset({Way.FOLLOWING}),
+    StartRule(
+        frozenset({StartMethod.FOLLOWING}),
         StartRefusal.UP_ALREADY,
         "Ctrl-C would end a run that this command has not started",
     ),
-    StartRow(
-        frozenset({Way.DETACHED}),
+    StartRule(
+        frozenset({StartMethod.DETACHED}),
         StartRefusal.CANNOT_MOVE,
         "the option would be ignored",
-        all_of=(Fact.OTHER_PROVIDER,),
+        all_of=(PreviousRunCondition.OTHER_PROVIDER,),
     ),
-    StartRow(
-        frozenset({Way.DETACHED, Way.FUNCTION}),
+    StartRule(
+        frozenset({StartMethod.DETACHED, StartMethod.FUNCTION}),
         StartRefusal.STILL_UP,
         "another start was faster, and its old results would pass for the new ones",
-        modes=_BY_RECORDS,
-        all_of=(Fact.RERUNS,),
+        modes=_RECORD_BASED_MODES,
+        all_of=(PreviousRunCondition.RERUNS,),
     ),
-    StartRow(
-        frozenset({Way.DETACHED, Way.FUNCTION}),
+    StartRule(
+        frozenset({StartMethod.DETACHED, StartMethod.FUNCTION}),
         StartStep.JOIN,
         "the run is up, as was asked",
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartStep.DRAIN,
         "`down` outlasts a kill and a reboot",
-        all_of=(Fact.ENDING,),
+        all_of=(PreviousRunCondition.ENDING,),
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartRefusal.WOULD_END_NODES,
         "the nodes were meant to stay",
-        all_of=(Fact.ONCE, Fact.BACKGROUND),
+        all_of=(PreviousRunCondition.ONCE, PreviousRunCondition.BACKGROUND),
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartRefusal.STARTED_ELSEWHERE,
         "only the other modes carry results to another provider",
-        modes=frozenset(Mode) - _BY_RECORDS,
-        all_of=(Fact.OTHER_PROVIDER,),
-        none_of=(Fact.UNRELATED, Fact.DRAINING),
+        modes=frozenset(Mode) - _RECORD_BASED_MODES,
+        all_of=(PreviousRunCondition.OTHER_PROVIDER,),
+        none_of=(PreviousRunCondition.UNRELATED, PreviousRunCondition.DRAINING),
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartStep.RECORD,
         "`down` must be able to find every machine that is made from now on",
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartStep.TAKE_OVER,
         "its nodes and results are still there",
-        all_of=(Fact.STORED,),
+        all_of=(PreviousRunCondition.STORED,),
     ),
-    StartRow(
-        frozenset({Way.SERVED_FILE}),
+    StartRule(
+        frozenset({StartMethod.SERVED_FILE}),
         StartRefusal.SAME_BUDGET,
         "the other ways ask with the price, which a program cannot",
-        all_of=(Fact.SAME_BUDGET,),
+        all_of=(PreviousRunCondition.SAME_BUDGET,),
     ),
-    StartRow(
+    StartRule(
         RECONCILERS,
         StartStep.BEGIN,
         "the mode says which recorded results the new run keeps",
     ),
-    StartRow(
-        frozenset({Way.UNSERVED_FILE}),
+    StartRule(
+        frozenset({StartMethod.UNSERVED_FILE}),
         StartRefusal.NOT_SERVED,
         "a second cluster would duplicate its nodes",
-        all_of=(Fact.STORED,),
+        all_of=(PreviousRunCondition.STORED,),
     ),
-    StartRow(
-        frozenset({Way.UNSERVED_FILE}),
+    StartRule(
+        frozenset({StartMethod.UNSERVED_FILE}),
         StartStep.GO_ON_AS_PROGRAM,
         "the last run is now the one in the program's own store, if it has one",
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.SET_ASIDE,
         "attempt numbers may repeat, so the new output must not go on in the old",
         modes=_PLAIN,
-        all_of=(Fact.RECORDED,),
-        any_of=(Fact.ENDING, Fact.UNRELATED),
+        all_of=(PreviousRunCondition.RECORDED,),
+        any_of=(PreviousRunCondition.ENDING, PreviousRunCondition.UNRELATED),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.LOCK,
         "a state file has one cluster, so a second one is refused here",
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.FOLLOW_MOVE,
         "other paths would make other specs, and repeat the jobs",
-        all_of=(Fact.MOVED,),
+        all_of=(PreviousRunCondition.MOVED,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.MEND,
         "the records may prove successes that the state file has lost",
         modes=_RESUMING,
-        all_of=(Fact.STORED,),
+        all_of=(PreviousRunCondition.STORED,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.FINISH,
         "as above, but with the program's own providers",
         modes=_RESUMING,
-        all_of=(Fact.STORED,),
-        any_of=(Fact.CUT_OFF, Fact.ENDING),
-        none_of=(Fact.DAMAGED,),
+        all_of=(PreviousRunCondition.STORED,),
+        any_of=(PreviousRunCondition.CUT_OFF, PreviousRunCondition.ENDING),
+        none_of=(PreviousRunCondition.DAMAGED,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.FINISH,
         "a new run would forget those machines",
         modes=_RESUMING,
-        all_of=(Fact.DRAINING, Fact.HAS_MACHINES),
+        all_of=(PreviousRunCondition.DRAINING, PreviousRunCondition.HAS_MACHINES),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.WARN,
         "a new run begins with no results",
         modes=_PLAIN,
-        all_of=(Fact.OVER,),
+        all_of=(PreviousRunCondition.OVER,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.WARN_OF_BUDGET,
         "a program cannot be asked; a state file that is spent stops the cluster by itself",
-        all_of=(Fact.OVER, Fact.SAME_BUDGET),
-        none_of=(Fact.SPENT,),
+        all_of=(PreviousRunCondition.OVER, PreviousRunCondition.SAME_BUDGET),
+        none_of=(PreviousRunCondition.SPENT,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.BEGIN,
         "the folder must stay while machines may be left",
         modes=_PLAIN,
-        all_of=(Fact.OVER,),
-        none_of=(Fact.HAS_MACHINES,),
+        all_of=(PreviousRunCondition.OVER,),
+        none_of=(PreviousRunCondition.HAS_MACHINES,),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.BEGIN,
         "the mode says which recorded results the new run keeps",
         modes=_RESUMING,
-        any_of=(Fact.OVER, Fact.NEVER_BEGUN),
+        any_of=(PreviousRunCondition.OVER, PreviousRunCondition.NEVER_BEGUN),
     ),
-    StartRow(
+    StartRule(
         _PROGRAM,
         StartStep.TAKE_OVER,
         "its nodes and results are still there",

@@ -15,28 +15,29 @@ from cluster_reconciler.messages.spec_changes import COPY, with_moved_files
 _Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)
 
 
-def moved(stored: Stored, move: Move) -> Stored:
+def with_moved_paths(stored: Stored, move: Move) -> Stored:
     """Return the run's saved state with its paths updated for a move of the project's folder.
 
     An existing machine keeps its mounts and its remote `workdir`.  If these have moved, its job no
     longer matches the shape file, so it restarts unless it has succeeded by now.
     """
     shift = max(stored.specs, default=0) + 1
-    specs = {key: _with_local_paths(spec, move) for key, spec in stored.specs.items()}
+    specs = {key: _with_local_paths_moved(spec, move) for key, spec in stored.specs.items()}
 
-    def attempt(entry: StoredAttempt, *, has_machine: bool) -> StoredAttempt:
+    def with_moved_attempt_paths(entry: StoredAttempt, *, has_machine: bool) -> StoredAttempt:
+        """Return a saved attempt with its paths updated for the project folder's new location."""
         if (life := entry.life) is None:
             return entry
         if life.stands_for or life.may_run:
             spec = stored.spec_of(entry)
-            wanted = _with_all_paths(life.stands_for or spec, move)
+            wanted = _with_all_paths_moved(life.stands_for or spec, move)
             life = replace(
                 life,
-                stands_for=None if wanted == _with_local_paths(spec, move) else wanted,
+                stands_for=None if wanted == _with_local_paths_moved(spec, move) else wanted,
                 move=Move((life.move or move).old, move.new),
             )
         if life.is_done or not has_machine:
-            specs[entry.spec + shift] = _with_all_paths(stored.specs[entry.spec], move)
+            specs[entry.spec + shift] = _with_all_paths_moved(stored.specs[entry.spec], move)
             entry = replace(entry, spec=entry.spec + shift)
         life = replace(
             life,
@@ -49,49 +50,61 @@ def moved(stored: Stored, move: Move) -> Stored:
         )
         return replace(entry, life=life)
 
-    attempts = tuple(attempt(entry, has_machine=True) for entry in stored.attempts)
-    resting = tuple(attempt(entry, has_machine=False) for entry in stored.resting)
-    groups = tuple(_moved_group(group, move) for group in stored.shape.groups)
-    pinned = tuple(replace(pin, group=_moved_group(pin.group, move)) for pin in stored.shape.pinned)
+    attempts = tuple(with_moved_attempt_paths(entry, has_machine=True) for entry in stored.attempts)
+    resting = tuple(with_moved_attempt_paths(entry, has_machine=False) for entry in stored.resting)
+    groups = tuple(_with_moved_group_paths(group, move) for group in stored.shape.groups)
+    pinned = tuple(
+        replace(pin, group=_with_moved_group_paths(pin.group, move)) for pin in stored.shape.pinned
+    )
     former = {
-        name: FormerProviders(_moved_entries(old.entries, move), _moved_entries(old.beside, move))
+        name: FormerProviders(
+            _with_moved_entry_paths(old.entries, move), _with_moved_entry_paths(old.beside, move)
+        )
         for name, old in stored.shape.former.items()
     }
     shape = replace(stored.shape, groups=groups, pinned=pinned, former=former)
     return replace(stored, shape=shape, specs=specs, attempts=attempts, resting=resting)
 
 
-def _moved_group(group: RunNodeGroupSpec, move: Move) -> RunNodeGroupSpec:
-    return group.changed_on_each_provider(lambda alone: _with_all_paths(alone, move))
+def _with_moved_group_paths(group: RunNodeGroupSpec, move: Move) -> RunNodeGroupSpec:
+    """Return the group with its paths updated for the project folder's new location."""
+    return group.changed_on_each_provider(lambda alone: _with_all_paths_moved(alone, move))
 
 
-def _moved_entries(entries: Entries, move: Move) -> Entries:
-    return {name: _with_all_paths(entry, move) for name, entry in entries.items()}
+def _with_moved_entry_paths(entries: Entries, move: Move) -> Entries:
+    """Return the entries of a provider list, with their paths updated for the project's move."""
+    return {name: _with_all_paths_moved(entry, move) for name, entry in entries.items()}
 
 
-def _with_local_paths(spec: _Spec, move: Move) -> _Spec:
-    """Return `spec` with those paths moved that can change while its command runs."""
+def _with_local_paths_moved(spec: _Spec, move: Move) -> _Spec:
+    """Return `spec` with its local paths, such as `outputs_to`, updated for the project's move.
+
+    Mounts and a remote `workdir` stay, because they cannot change while the command runs.
+    """
     if (lifecycle := spec.boot.lifecycle) is None:
         return spec
     lifecycle = replace(lifecycle, outputs_to=move.path(lifecycle.outputs_to))
     spec = replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
     if not lifecycle.is_job:
         return spec
-    spec = _with_option(replace(spec, boot=with_moved_files(spec.boot, move)), COPY, move)
+    spec = _with_moved_option_path(
+        replace(spec, boot=with_moved_files(spec.boot, move)), COPY, move
+    )
     is_remote = spec.shape.options.get("workdir", "").endswith(SAME_FOLDER)
-    return spec if is_remote else _with_option(spec, "workdir", move)
+    return spec if is_remote else _with_moved_option_path(spec, "workdir", move)
 
 
-def _with_all_paths(spec: _Spec, move: Move) -> _Spec:
-    """Return `spec` with all of a job's paths moved, including its mounts."""
-    local = _with_local_paths(spec, move)
+def _with_all_paths_moved(spec: _Spec, move: Move) -> _Spec:
+    """Return `spec` with all paths updated for the project's move, including a job's mounts."""
+    local = _with_local_paths_moved(spec, move)
     if not spec.boot.is_job:
         return local
     mounts = tuple(replace(m, host_path=move.path(m.host_path)) for m in spec.boot.mounts)
-    spec = _with_option(_with_option(spec, COPY, move), "workdir", move)
+    spec = _with_moved_option_path(_with_moved_option_path(spec, COPY, move), "workdir", move)
     return replace(spec, boot=replace(local.boot, mounts=mounts))
 
 
-def _with_option(spec: _Spec, key: str, move: Move) -> _Spec:
+def _with_moved_option_path(spec: _Spec, key: str, move: Move) -> _Spec:
+    """Return `spec` with the path in its provider option `key` updated for the project's move."""
     options = {k: move.path(v) if k == key else v for k, v in spec.shape.options.items()}
     return replace(spec, shape=replace(spec.shape, options=options))

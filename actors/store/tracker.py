@@ -7,14 +7,19 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
-from cluster_reconciler.actors.store.first_state import FirstState
+from cluster_reconciler.actors.store.file import (
+    RESERVED_IDS,
+    Stored,
+    StoredAttempt,
+    without_node_identity,
+)
+from cluster_reconciler.actors.store.first_state import TakeoverState
 from cluster_reconciler.decider import Life, ManagedNode
-from cluster_reconciler.decider.lives.backlog import vain_requests
+from cluster_reconciler.decider.lives.backlog import backoffs_and_moves_to_save
 from cluster_reconciler.decider.state import (
     ATTEMPT_ID_MAX,
     DESTROYED,
-    VainRequests,
+    UnsuccessfulRequests,
     is_live,
     lifecycle_of,
 )
@@ -25,10 +30,10 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     NotFetched,
 )
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.money import RENTALS_MAX
 
-BILLED_EVERY = timedelta(seconds=20)
+BILL_SAVE_INTERVAL = timedelta(seconds=20)
 
 
 class StoredStateTracker:
@@ -40,7 +45,7 @@ class StoredStateTracker:
     def __init__(
         self,
         view: DriverView,
-        first: FirstState,
+        first: TakeoverState,
         to_wall_time: Callable[[datetime], datetime] = lambda moment: moment,
         *,
         keeps_pauses: bool = False,
@@ -73,16 +78,16 @@ class StoredStateTracker:
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._lost_outputs: dict[LogicalNodeId, str] = {}
         self._restarts = view.restarts()
-        self._gatherings = view.gatherings()
+        self._gatherings = view.waiting_gangs()
         self._waits_since: dict[NodeGroupId, datetime] = {}
-        self._vain_requests: dict[NodeGroupId, VainRequests] = {}
+        self._vain_requests: dict[NodeGroupId, UnsuccessfulRequests] = {}
         self._shape = view.desired.shape
         self._draining = view.draining
         self._without_provider = tuple(
             StoredAttempt(
                 earlier.identity.node,
                 earlier.node.attempt,
-                self._key(earlier.node.spec),
+                self._intern_spec(earlier.node.spec),
                 earlier.lease,
                 earlier.node.attach_time is not None,
                 earlier.node.ending,
@@ -102,27 +107,28 @@ class StoredStateTracker:
         """For each node, the value of the change counter `version` when the node last changed.  It
         shows whether that change has been written to disk.
         """
-        self.look(view.nodes())
+        self.track_changes(view.nodes())
 
     @property
-    def active(self) -> int:
+    def active_node_count(self) -> int:
         """Return the number of nodes that have a machine, or are about to get one."""
         return len(self._attempts)
 
-    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+    def track_changes(self, touched: Iterable[LogicalNodeId]) -> None:
         """Update the data for the state file with any changes to the shape, the costs and the nodes
         in `touched`.
 
         Call this in the driver's thread.
         """
-        self._look_at_shape()
-        self._look_at_account()
-        self._look_at_backlogs()
-        self._look_at_gangs()
+        self._track_shape()
+        self._track_spend()
+        self._track_waits_for_providers()
+        self._track_gangs()
         for slot in touched:
-            self._look_at_node(slot)
+            self._track_node(slot)
 
-    def _look_at_shape(self) -> None:
+    def _track_shape(self) -> None:
+        """Copy the desired shape, and whether the run is shutting down, into the state to save."""
         shape = self._view.desired.shape
         draining = self._view.draining
         if shape is self._shape and draining == self._draining:
@@ -133,92 +139,109 @@ class StoredStateTracker:
         if shape.groups:
             self._lost_outputs.clear()
 
-    def _look_at_account(self) -> None:
+    def _track_spend(self) -> None:
+        """Copy the run's spend into the state to save, if it has changed or a save is due."""
         account = self._view.account
-        if account is self._account and not self._is_billing_due():
+        if account is self._account and not self._is_spend_save_due():
             return
         now = self._view.now
         self._account = account
         self._billed_at = max(now, account.at or now)
         self.version += 1
 
-    def _is_billing_due(self) -> bool:
-        """Return whether the bills must be stored again, although the account is the same.
+    def _is_spend_save_due(self) -> bool:
+        """Return whether it is time for the periodic save of the rented machines' costs.
 
-        The next process must know how long this one has lived: the machines' timers began then.
+        The saved time tells the next reconciler roughly when this one died.  The machines' shutdown
+        timers count from that moment.
         """
         if not self._account.prices or self._billed_at is None:
             return False
-        return self._view.now - self._billed_at >= BILLED_EVERY
+        return self._view.now - self._billed_at >= BILL_SAVE_INTERVAL
 
-    def _look_at_backlogs(self) -> None:
+    def _track_waits_for_providers(self) -> None:
+        """Update the state to save for the groups that have a list of providers.
+
+        That state says since when their nodes have lacked machines, and has the providers' backoffs
+        and the moves between providers.
+        """
         backlogs = self._view.backlogs
         if not (backlogs or self._waits_since):
             return
         since = {name: backlog.since for name, backlog in backlogs.items() if backlog.since}
-        vain = {name: vain_requests(b) for name, b in backlogs.items() if b.rests or b.visits}
+        vain = {
+            name: backoffs_and_moves_to_save(b)
+            for name, b in backlogs.items()
+            if b.rests or b.visits
+        }
         if (since, vain) != (self._waits_since, self._vain_requests):
             self._waits_since = since
             self._vain_requests = vain
             self.version += 1
 
-    def _look_at_gangs(self) -> None:
-        gatherings = self._view.gatherings()
+    def _track_gangs(self) -> None:
+        """Update the state to save for the gangs that are waiting to get all their machines."""
+        gatherings = self._view.waiting_gangs()
         if gatherings != self._gatherings:
             self.version += 1
-        # Equal ones are kept too: the next comparison then finds the same objects, and skips them.
+        # Assign even if nothing has changed.  That speeds up the next `!=` above, because Python
+        # does not compare two values in depth if they are the same object.
         self._gatherings = gatherings
 
-    def _look_at_node(self, slot: LogicalNodeId) -> None:
+    def _track_node(self, slot: LogicalNodeId) -> None:
+        """Update the state to save with any change to the node whose id is `slot`."""
         node = self._view.node(slot)
         restarts = self._view.restarts_of(slot)
         if node is None:
             self._seen.pop(slot, None)
-            self._drop(slot, restarts)
+            self._keep_only_restart_count(slot, restarts)
             return
         seen, seen_restarts = self._seen.get(slot, (None, 0))
         if seen is node and seen_restarts == restarts:
             return
         self._seen[slot] = node, restarts
         if node.record.stage is not DESTROYED:
-            self._keep_active(slot, self._entry(slot, node, seen), restarts)
+            self._store_active_node(slot, self._build_stored_attempt(slot, node, seen), restarts)
         elif node.life is not None:
-            self._keep_resting(slot, self._entry(slot, node, seen), restarts)
+            self._store_destroyed_node(slot, self._build_stored_attempt(slot, node, seen), restarts)
         elif node.trial_time:
-            # Keep a rolling update's trial period for the next attempt, so that a killed reconciler
-            # does not let a broken update continue.
-            self._keep_active(slot, self._entry(slot, node, seen), restarts)
+            # A rolling update waits until this node has been ready for `trial_time`.  Store the
+            # node although it is destroyed, so that the update still waits after a takeover.
+            self._store_active_node(slot, self._build_stored_attempt(slot, node, seen), restarts)
         else:
-            # The next process inserts a destroyed node, which it does not count as a restart.
-            self._drop(slot, restarts + 1)
+            # Count the node's coming restart in advance.  After a takeover, a node without an entry
+            # looks new, so its start would not count as a restart.
+            self._keep_only_restart_count(slot, restarts + 1)
 
-    def _keep_active(self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int) -> None:
+    def _store_active_node(self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int) -> None:
         """Store the entry of a node that has a machine, or is about to get one."""
         if entry == self._attempts.get(slot) and restarts == self._restarts.get(slot, 0):
             return
-        self._reset(slot, restarts)
+        self._clear_node_entry(slot, restarts)
         self._attempts[slot] = entry
-        self._note_entry(slot, entry)
+        self._track_version_and_loss(slot, entry)
 
-    def _keep_resting(self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int) -> None:
-        """Store the entry of a node whose machine is gone, but whose life must be remembered."""
+    def _store_destroyed_node(
+        self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int
+    ) -> None:
+        """Keep a node whose machine is gone in the state to save, so that a job's result lasts."""
         if entry == self._resting.get(slot) and restarts == self._restarts.get(slot, 0):
             return
-        self._reset(slot, restarts)
+        self._clear_node_entry(slot, restarts)
         self._resting[slot] = entry
         self._resting_specs[entry.spec] += 1
         if self._new_resting is not None:
             self._new_resting[slot] = entry
-        self._note_entry(slot, entry)
+        self._track_version_and_loss(slot, entry)
 
-    def _drop(self, slot: LogicalNodeId, restarts: int) -> None:
-        """Store nothing of the node but its number of restarts."""
+    def _keep_only_restart_count(self, slot: LogicalNodeId, restarts: int) -> None:
+        """Remove the node from the state to be saved, except for its number of restarts."""
         has_entry = slot in self._attempts or slot in self._resting
         if has_entry or restarts != self._restarts.get(slot, 0):
-            self._reset(slot, restarts)
+            self._clear_node_entry(slot, restarts)
 
-    def _reset(self, slot: LogicalNodeId, restarts: int) -> None:
-        """Begin a new version, in which the node has this number of restarts and no entry."""
+    def _clear_node_entry(self, slot: LogicalNodeId, restarts: int) -> None:
+        """Remove the node's entry, set its restart count, and mark the state as changed."""
         self.version += 1
         if rested := self._resting.get(slot):
             self._resting_specs[rested.spec] -= 1
@@ -229,28 +252,38 @@ class StoredStateTracker:
         if restarts:
             self._restarts[slot] = restarts
 
-    def _note_entry(self, slot: LogicalNodeId, entry: StoredAttempt) -> None:
-        """Note the version of a new entry, and whether a shutdown has given up its outputs."""
+    def _track_version_and_loss(self, slot: LogicalNodeId, entry: StoredAttempt) -> None:
+        """Note which write must save this node's change, and whether a shutdown lost its outputs.
+
+        `version` counts the changes to the state, so that a caller can wait until one is on disk.
+        """
         self.versions[slot] = self.version
-        self._lost_outputs.pop(slot, None)  # An abandoned fetch may still have completed.
+        # Recompute whether the node's outputs are lost.  A fetch may complete even after the
+        # shutdown has abandoned it.
+        self._lost_outputs.pop(slot, None)
         if entry.life and type(entry.life.fetch) is NotFetched and not self._shape.groups:
             self._lost_outputs[slot] = entry.life.fetch.reason
 
-    def take_new_resting(self) -> tuple[StoredAttempt, ...] | None:
-        """Return the results that are new since the last call, or None if an older one changed."""
+    def take_new_results(self) -> tuple[StoredAttempt, ...] | None:
+        """Return the job results that were added since the last call.
+
+        Return None if an older result has changed, so that the whole state file must be rewritten.
+        """
         new, self._new_resting = self._new_resting, {}
         return None if new is None else tuple(new.values())
 
-    def stored(
+    def file_content(
         self, resting: tuple[StoredAttempt, ...] | None = None, *, is_last: bool = False
     ) -> Stored:
-        """Return the content to write to the state file, with the results `resting`, or else all.
+        """Return the content to write to the state file.
+
+        It includes all job results, unless `resting` gives the ones to include.
 
         Each new machine for a node gets an attempt id from a counter.  The counter is saved with
         some headroom, so that ids handed out just before a crash are not reused.  Pass
         `is_last=True` for the final write, which saves the exact value.
         """
-        attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
+        attempts = (*map(self._with_current_bill, self._attempts.values()), *self._without_provider)
         self._resting_specs = +self._resting_specs
         used = {attempt.spec for attempt in attempts} | self._resting_specs.keys()
         self._specs = {
@@ -285,13 +318,14 @@ class StoredStateTracker:
             lost_outputs=dict(self._lost_outputs),
         )
 
-    def _billed(self, entry: StoredAttempt) -> StoredAttempt:
+    def _with_current_bill(self, entry: StoredAttempt) -> StoredAttempt:
+        """Return the entry with its machine's cost brought up to date, in wall-clock time."""
         if entry.bill is None or self._billed_at is None:
             return entry
-        bill = entry.bill.at_rate(entry.bill.rate, self._billed_at)
+        bill = entry.bill.with_hourly_rate(entry.bill.rate, self._billed_at)
         return replace(entry, bill=replace(bill, since=self._to_wall_time(bill.since)))
 
-    def timeout_for(self, slot: LogicalNodeId) -> timedelta | None:
+    def destroy_delay_if_unsaved(self, slot: LogicalNodeId) -> timedelta | None:
         """Return how long to postpone destroying the machine of the node `slot` if the state file
         cannot be written.
 
@@ -303,9 +337,13 @@ class StoredStateTracker:
             return None
         return lifecycle_of(node).fetch_timeout if entry.life.has_succeeded else None
 
-    def _entry(
+    def _build_stored_attempt(
         self, slot: LogicalNodeId, node: ManagedNode, seen: ManagedNode | None
     ) -> StoredAttempt:
+        """Return the state file's entry for the current attempt of `node`, whose id is `slot`.
+
+        `seen` is the node as it was at the previous update, which lets unchanged parts be reused.
+        """
         record, before = node.record, self._attempts.get(slot)
         life = node.life
         if life is not None and life.peers and life.runs:
@@ -314,8 +352,8 @@ class StoredStateTracker:
         if before is not None and before.attempt == node.attempt and has_same_spec:
             node_id, key = before.node, before.spec
         else:
-            node_id = identity_in(record.run_id, slot, node.attempt).node
-            key = self._key(record.desired)
+            node_id = attempt_identity(record.run_id, slot, node.attempt).node
+            key = self._intern_spec(record.desired)
         inherited_lease = self._found.get(node.attempt) if node.retry.ambiguous_operation else None
         ready = record.ready or node.attach_until is not None
         return StoredAttempt(
@@ -328,24 +366,37 @@ class StoredStateTracker:
             node.addresses,
             node.started_at,
             node.trial_time,
-            life and self._stored_life(node, life, seen, before),
+            life and self._life_to_store(node, life, seen, before),
             node.bill,
             cost=self._view.cost_of(slot),
             values=record.desired.values,
-            unusable=node.failed_rentals % RENTALS_MAX,  # A takeover ends the pause after those.
+            # A node stops renting for a while after `RENTALS_MAX` unusable machines.  The modulo
+            # stores that count as 0, so that the node can rent again right after a takeover.
+            unusable=node.failed_rentals % RENTALS_MAX,
         )
 
-    def _stored_life(
+    def _life_to_store(
         self, node: ManagedNode, life: Life, seen: ManagedNode | None, before: StoredAttempt | None
     ) -> Life | None:
-        """Return what is stored of `life`.  `before` is the entry of the earlier state `seen`."""
+        """Return the command's state `life` without the fields that are not saved.
+
+        `seen` is the node as it was last tracked, and `before` is the entry that was built from it.
+        That entry's value is reused if `life` has not changed.
+        """
         if self._keeps_pauses:
             pause = max(filter(None, (life.next_at, node.retry.restart_at)), default=None)
-            return replace(_lasting(life), next_at=pause)
-        return before.life if before and seen and seen.life is life else _lasting(life)
+            return replace(_without_transient_fields(life), next_at=pause)
+        return (
+            before.life
+            if before and seen and seen.life is life
+            else _without_transient_fields(life)
+        )
 
-    def _key(self, spec: LogicalNodeSpec) -> int:
-        shared, known = shared_part(spec), self._specs.setdefault(spec.group_id, {})
+    def _intern_spec(self, spec: LogicalNodeSpec) -> int:
+        """Return the key under which the state file stores this spec, adding the spec if it is
+        new.
+        """
+        shared, known = without_node_identity(spec), self._specs.setdefault(spec.group_id, {})
         for key, other in known.items():
             if other == shared:
                 return key
@@ -354,7 +405,7 @@ class StoredStateTracker:
         return self._keys
 
 
-def _lasting(life: Life) -> Life:
+def _without_transient_fields(life: Life) -> Life:
     """Return a command's state without the fields that are not saved to disk, such as its next
     retry time and download progress.
     """

@@ -2,18 +2,18 @@
 
 from pathlib import Path
 
-VERSION = 9
+VERSION = 10
 """The newest format version of the state file that this release can read.  Each file is written
 with the lowest version that can express its content.
 """
 
 
-def changes_of(store: Path) -> Path:
+def change_log_path(store: Path) -> Path:
     """Return the path of the file that holds what has changed since `store` was last written."""
     return Path(f"{store}.changes")
 
 
-def too_new(file: object, found: int, known: int) -> str:
+def format_too_new_message(file: object, found: int, known: int) -> str:
     """Return the error message for a file whose format is newer than this release can read."""
     return (
         f"{file} was written by a newer release (format {found}; this one reads format {known}), "

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RunStore, Stored
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
-from cluster_reconciler.executors.node.reasons import disk_advice
+from cluster_reconciler.executors.node.reasons import full_disk_advice
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
@@ -25,9 +25,9 @@ from cluster_reconciler.messages import (
     PlannedEffect,
 )
 
-WAIT_S = 3.0
+WRITE_TIMEOUT_S = 3.0
 """The number of seconds to wait for a write before the disk counts as unresponsive."""
-GATHER_S = 0.2
+BATCH_S = 0.2
 """The number of seconds for which changes are collected into one write of the state file, unless a
 caller is waiting for that write.
 """
@@ -38,7 +38,7 @@ sweep of short tasks, the other nodes soon wait too, and one sync then serves th
 RETRY_S = 1.0
 
 
-def must_be_stored(effect: PlannedEffect) -> bool:
+def needs_saved_state(effect: PlannedEffect) -> bool:
     """Return whether the provider operation `effect` must wait until its node's latest state is
     saved to disk.
     """
@@ -78,20 +78,20 @@ class StoreWriter:
 
     def start(self) -> None:
         """Start the writer thread, and wait until the initial state is written."""
-        self._store.noted = self._noted
+        self._store.noted = self._flush_notes
         self._store.begin_anew()
         self._thread.start()
         self.flush()
 
-    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+    def schedule_write_if_changed(self, touched: Iterable[LogicalNodeId]) -> None:
         """Check the `touched` nodes for changes, and schedule a state file write if needed."""
         with self._lock:
             was_idle = self._record.version == self._written
-            self._record.look(touched)
+            self._record.track_changes(touched)
             if was_idle and self._record.version > self._written:
                 self._work.notify()
 
-    def before(self, effect: PlannedEffect) -> None:
+    def wait_until_stored(self, effect: PlannedEffect) -> None:
         """Wait until a node's latest state is saved to disk.  Call this before running `effect`, a
         provider operation on that node.
 
@@ -99,13 +99,13 @@ class StoreWriter:
         machine of a job that succeeded, for which this raises CallFailed.  With the machine gone
         and the success unsaved, a crash would make the job run again.
         """
-        if not must_be_stored(effect):
+        if not needs_saved_state(effect):
             return
         with self._lock:
-            self._wait_for(version := self._record.versions.get(effect.node, 0))
+            self._wait_for_version(version := self._record.versions.get(effect.node, 0))
             if version <= self._written or not isinstance(effect.command, DestroyLease):
                 return
-            timeout = self._record.timeout_for(effect.node)
+            timeout = self._record.destroy_delay_if_unsaved(effect.node)
             if timeout is not None and monotonic() - self._failing_since < timeout.total_seconds():
                 cause = f"its machine stays until its success is stored in {self._store.path}"
                 raise CallFailed(EffectError(f"{cause}; check that disk", is_held=True))
@@ -113,12 +113,12 @@ class StoreWriter:
     def flush(self) -> None:
         """Wait until all changes so far are in the state file, unless writing fails or hangs."""
         with self._lock:
-            self._wait_for(self._record.version)
+            self._wait_for_version(self._record.version)
 
-    def is_stored_within(self, seconds: float) -> bool:
-        """Wait until all changes so far are in the state file, and return whether they are."""
+    def flush_within(self, seconds: float) -> bool:
+        """Wait for all changes so far to reach the state file.  Return False on a timeout."""
         with self._lock:
-            self._wait_for(version := self._record.version)
+            self._wait_for_version(version := self._record.version)
             return self._done.wait_for(lambda: self._written >= version, seconds)
 
     def close(self, seconds: float) -> None:
@@ -133,64 +133,76 @@ class StoreWriter:
         if self._thread.is_alive():
             self._thread.join(seconds)
 
-    def _noted(self) -> None:
+    def _flush_notes(self) -> None:
+        """Save the extra values that were set with `RunStore.note`, and wait for the write."""
         with self._lock:
             self._record.version += 1
             self.flush()
 
-    def _wait_for(self, version: int) -> None:
+    def _wait_for_version(self, version: int) -> None:
+        """Wait until the changes up to number `version` are on disk, or writing fails or hangs."""
         if version <= self._written or self._is_closed:
             return
-        if self._awaited <= self._written:  # Otherwise the writer knows that somebody waits.
+        # Wake the writer thread, unless an earlier waiter has already done so.
+        if self._awaited <= self._written:
             self._work.notify()
         self._awaited = max(self._awaited, version)
-        if not self._done.wait_for(lambda: self._written >= version or self._is_failing, WAIT_S):
-            self._failed(f"the disk has not answered within {WAIT_S:g} s")
+        if not self._done.wait_for(
+            lambda: self._written >= version or self._is_failing, WRITE_TIMEOUT_S
+        ):
+            self._report_failure(f"the disk has not answered within {WRITE_TIMEOUT_S:g} s")
 
-    def _failed(self, why: str) -> None:
+    def _report_failure(self, why: str) -> None:
+        """Warn that the state file cannot be written, and wake the threads that wait for it."""
         if not self._is_failing:
             self._is_failing, self._failing_since = True, monotonic()
         self._done.notify_all()
         self._warn(
-            f"{self._store.path} cannot be written: {why}; check the disk.  The nodes go on, and "
-            f"the file is written as soon as possible{disk_advice(why)}"
+            f"{self._store.path} cannot be written: {why}; check the disk.  The nodes keep "
+            f"running, and the file is written as soon as possible{full_disk_advice(why)}"
         )
 
-    def _is_urgent(self) -> bool:
+    def _must_write_now(self) -> bool:
+        """Return whether to write the state file at once instead of collecting more changes."""
         return self._is_closed or (self._awaited > self._written and not self._is_failing)
 
     def _run(self) -> None:
+        """Write changes to the state file in batches, in the writer thread, until it is closed."""
         is_last = False
         while not is_last:
             with self._lock:
                 self._work.wait_for(lambda: self._is_closed or self._record.version > self._written)
-                self._work.wait_for(self._is_urgent, RETRY_S if self._is_failing else GATHER_S)
-                if (others := self._record.active - 1) > 0:
+                self._work.wait_for(self._must_write_now, RETRY_S if self._is_failing else BATCH_S)
+                if (others := self._record.active_node_count - 1) > 0:
                     self._work.wait_for(lambda: self._is_closed, min(others * SHARE_S, SHARE_MAX_S))
                 is_last, version = self._is_closed, self._record.version
                 if is_last:
                     self._store.begin_anew(is_last=True)
-                # Listing all results for each write would slow down a large sweep.
-                new = self._record.take_new_resting()
+                # Append only the new job results if possible.  Rewriting all results each time
+                # would slow down a large sweep.
+                new = self._record.take_new_results()
                 appends = new is not None and self._store.can_append
-                stored = self._record.stored(new if appends else None, is_last=is_last)
+                stored = self._record.file_content(new if appends else None, is_last=is_last)
             self.before_write(stored)
             began = monotonic()
             try:
                 self._write(stored, appends=appends)
             except Exception as error:  # noqa: BLE001 - the next write must still come
                 with self._lock:
-                    self._failed(getattr(error, "strerror", None) or repr(error))
+                    self._report_failure(getattr(error, "strerror", None) or repr(error))
                 continue
             with self._lock:
                 self._written = version
                 self._done.notify_all()
-                # A disk that stays slow must not delay each operation anew.
-                if monotonic() - began < WAIT_S or version == self._record.version:
+                # While `_is_failing` is set, provider operations do not wait for the disk.  Keep it
+                # set until a write is quick or nothing is left to write, so that a slow disk cannot
+                # delay them.
+                if monotonic() - began < WRITE_TIMEOUT_S or version == self._record.version:
                     self._is_failing = False
                     self._warn(None)
 
     def _write(self, stored: Stored, *, appends: bool) -> None:
+        """Write the state file, first moving a damaged old file out of the way if there is one."""
         if self._aside is not None:
             with suppress(FileNotFoundError):
                 self._store.move_to(self._aside)

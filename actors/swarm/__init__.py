@@ -1,4 +1,7 @@
-"""Tracks which nodes have joined the cluster, and which are lost."""
+"""Tracks which nodes have joined the cluster, and which are lost.
+
+Read `listener.py` first.  It applies the rules of `members.py` to the nodes' heartbeats.
+"""
 
 from typing import TYPE_CHECKING
 

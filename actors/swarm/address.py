@@ -14,7 +14,7 @@ class SwarmListenError(Exception):
     """
 
 
-def open_listening(
+def open_listening_socket(
     listen: str, *, allow_remote: bool, advertise: str | None
 ) -> tuple[socket.socket, str]:
     """Open a listening socket, and return it with the address that nodes should connect to.
@@ -28,18 +28,20 @@ def open_listening(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, UnicodeError) as error:
-        raise SwarmListenError(f"swarm listen {listen!r}: no such host: {error}") from error
+        raise SwarmListenError(
+            f"cannot listen for nodes on {listen!r}: no such host: {error}"
+        ) from error
     family, _, _, _, address = candidates[0]
     ip = ipaddress.ip_address(str(address[0]).partition("%")[0])
     if not ip.is_loopback and not allow_remote:
         raise SwarmListenError(
-            f"swarm listen {listen!r}: {ip} can be reached from other machines; listen on "
-            "127.0.0.1 or [::1], or allow remote nodes explicitly (allow_remote=True)"
+            f"cannot listen for nodes on {listen!r}: {ip} can be reached from other machines; "
+            "listen on 127.0.0.1 or [::1], or allow remote nodes explicitly (allow_remote=True)"
         )
     if ip.is_unspecified and advertise is None:
         raise SwarmListenError(
-            f"swarm listen {listen!r}: {ip} is every address of this machine and none that a node "
-            "could connect to; say which one nodes are to use (advertise='host')"
+            f"cannot listen for nodes on {listen!r}: {ip} is a wildcard address, which nodes "
+            "cannot connect to; specify the address that nodes should use (advertise='host')"
         )
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -52,12 +54,13 @@ def open_listening(
         listening.close()
         if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
             raise SwarmListenError(
-                f"swarm listen {listen!r}: no address of this machine; listen on 127.0.0.1 or "
-                "[::1] for nodes on this machine, or on one that `ip address` shows"
+                f"cannot listen for nodes on {listen!r}: not an address of this machine; listen "
+                "on 127.0.0.1 or [::1] for nodes on this machine, or on one that `ip address` "
+                "shows"
             ) from error
         raise SwarmListenError(
-            f"swarm listen {listen!r}: {error}; if another program (or another reconciler) has the "
-            "port, choose another one, or port 0 for any that is free"
+            f"cannot listen for nodes on {listen!r}: {error}; if another program (or another "
+            "reconciler) has the port, choose another one, or port 0 for any that is free"
         ) from error
     bound = int(listening.getsockname()[1])
     return listening, format_address(advertise or str(ip), bound)
@@ -70,12 +73,13 @@ def parse_address(text: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         raise SwarmListenError(
-            f"swarm listen {text!r}: an IPv6 address stands in brackets, such as '[::1]:0'"
+            f"cannot listen for nodes on {text!r}: an IPv6 address must be in brackets, such as "
+            "'[::1]:0'"
         )
     if not colon or not host or not port.isascii() or not port.isdecimal() or int(port) > 65535:
         raise SwarmListenError(
-            f"swarm listen {text!r}: expected host:port with a port from 0 to 65535, "
-            "such as '127.0.0.1:0'"
+            f"cannot listen for nodes on {text!r}: expected host:port with a port from 0 to "
+            "65535, such as '127.0.0.1:0'"
         )
     return host, int(port)
 

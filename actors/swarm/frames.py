@@ -84,12 +84,14 @@ ClientMessage = Hello | Heartbeat | Leave
 ServerMessage = Welcome | Refused
 
 
-class _Versioned(Struct):
+class _FrameVersion(Struct):
+    """Decodes only the protocol version from a node's message, ignoring its other fields."""
+
     version: int
 
 
 _decode = msgspec.json.Decoder(ClientMessage).decode
-_decode_versioned = msgspec.json.Decoder(_Versioned).decode
+_decode_versioned = msgspec.json.Decoder(_FrameVersion).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -102,7 +104,7 @@ def decode(frame: bytes) -> ClientMessage:
         reason = f"not a message of the swarm: {one_line(str(error), 200)}"
         raise FrameError("message", reason) from error
     if isinstance(message, Hello) and message.version != SWARM_VERSION:
-        raise _other_version(message.version)
+        raise _version_error(message.version)
     return message
 
 
@@ -116,10 +118,10 @@ def _refuse_other_version(frame: bytes) -> None:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return
     if version != SWARM_VERSION:
-        raise _other_version(version)
+        raise _version_error(version)
 
 
-def _other_version(version: int) -> FrameError:
+def _version_error(version: int) -> FrameError:
     return FrameError(
         "version",
         f"it speaks version {version} of the swarm protocol, this listener speaks {SWARM_VERSION}",
@@ -156,7 +158,8 @@ class FrameBuffer:
             if not 0 < length <= FRAME_BYTES_MAX:
                 raise FrameError(
                     "length",
-                    f"a frame of {length} bytes is announced, expected 1 to {FRAME_BYTES_MAX}",
+                    f"protocol error on a node's connection: invalid frame length {length}; "
+                    f"expected 1 to {FRAME_BYTES_MAX} bytes",
                 )
             if len(pending) - body < length:
                 break

@@ -14,7 +14,7 @@
   has reconnected.  Another swactor in the same session is refused, because it is another node.
 - A later session of the attempt replaces the earlier one without a loss, because the attempt goes
   on.  Earlier and ended sessions are refused.
-- Only `judge` compares times, after all messages that have arrived were handled.
+- Only `check_timeouts` compares times, after all messages that have arrived were handled.
 
 An outage of any length therefore costs at most one healthy node, unless it cuts off half of the
 members or fewer, or lets new nodes connect: then all that it cuts off are replaced.  Until some
@@ -58,16 +58,14 @@ class Lost(Struct, frozen=True):
     """The member's open connection, if any, which the caller must close."""
 
 
-class Suspected(Struct, frozen=True):
-    """An event saying that a node has sent no heartbeat for longer than its grace period.  The node
-    is not yet considered dead.
-    """
+class NodeSuspected(Struct, frozen=True):
+    """The event that a node's heartbeats are overdue, though it is not yet considered dead."""
 
     identity: AttemptIdentity
     reason: str
 
 
-class Admitted(Struct, frozen=True):
+class JoinAcceptance(Struct, frozen=True):
     """The result of accepting a node's request to join or reconnect."""
 
     joined: Joined | None
@@ -76,13 +74,15 @@ class Admitted(Struct, frozen=True):
     """The member's earlier connection, to be closed."""
 
 
-class NotAdmitted(Struct, frozen=True):
+class JoinRefusal(Struct, frozen=True):
     """The reason for refusing a node's request to join or reconnect."""
 
     reason: str
 
 
 class _Member(Struct):
+    """The connection and heartbeat times of a node that has joined the swarm."""
+
     session_id: BootstrapSessionId
     swactor_id: SwactorId
     connection: ConnectionId | None
@@ -98,10 +98,13 @@ class _Member(Struct):
 
     @property
     def is_suspected(self) -> bool:
+        """Return whether the node's heartbeats are overdue, though it is not yet declared lost."""
         return self.suspected_at is not None
 
 
 class _EndedMember(Struct, frozen=True):
+    """Remembers a node that has left or was declared lost, so that it cannot reconnect."""
+
     session_id: BootstrapSessionId
     """The id of the node's latest ended session.  Connections with this or a lower id are refused.
     """
@@ -148,7 +151,7 @@ class SwarmMembers:
 
     def expect(self, identity: AttemptIdentity) -> None:
         """Allow a node to join with this identity, unless `retire()` has revoked the identity."""
-        if not self._is_retired(identity):
+        if not self._has_attempt_ended(identity):
             self._expected.add(identity)
 
     def retire(self, identity: AttemptIdentity) -> ConnectionId | None:
@@ -175,22 +178,21 @@ class SwarmMembers:
         """
         return identity in self._members and not self._members[identity].is_suspected
 
-    def suspected(self) -> list[AttemptIdentity]:
+    def nodes_with_overdue_heartbeats(self) -> list[AttemptIdentity]:
         """Return the nodes whose heartbeats are overdue, but that have not been declared lost
         yet.
         """
         return sorted(identity for identity, member in self._members.items() if member.is_suspected)
 
-    def is_outage(self) -> bool:
-        """Return whether nodes are being spared their heartbeat timeout because of a suspected
-        network outage.
+    def is_network_outage_suspected(self) -> bool:
+        """Return whether heartbeat timeouts are suspended because the network seems to be down.
 
         An outage is suspected when many nodes go silent at once.
         """
         may_go = 0 if self._open_since is None else 1
         return sum(member.cut_off for member in self._members.values()) > may_go
 
-    def expects(self, identity: AttemptIdentity) -> bool:
+    def may_join(self, identity: AttemptIdentity) -> bool:
         """Return whether a node with this identity may connect, meaning that it was issued a token
         that is still valid.
         """
@@ -203,7 +205,7 @@ class SwarmMembers:
         swactor_id: SwactorId,
         connection: ConnectionId,
         now: datetime,
-    ) -> Admitted | NotAdmitted:
+    ) -> JoinAcceptance | JoinRefusal:
         """Decide whether a node may join or reconnect, and register its connection if so.  The
         caller has already checked its token.
 
@@ -211,21 +213,21 @@ class SwarmMembers:
         `swactor_id` identifies the connecting process, and must stay the same within a session.
         """
         if identity not in self._expected:
-            over = "is over" if self._is_retired(identity) else "is not known here"
-            return NotAdmitted(f"{identity} {over}: its token is stale")
+            over = "is over" if self._has_attempt_ended(identity) else "is not known here"
+            return JoinRefusal(f"{identity} {over}: its token is stale")
         ended = self._ended.get(identity)
         if ended is not None and session_id <= ended.session_id:
-            return NotAdmitted(f"session {session_id} of {identity} has ended: {ended.reason}")
+            return JoinRefusal(f"session {session_id} of {identity} has ended: {ended.reason}")
         member = self._members.get(identity)
         replaced = None
         if member is not None:
             if session_id < member.session_id:
-                return NotAdmitted(
+                return JoinRefusal(
                     f"session {session_id} of {identity} has given way to session "
                     f"{member.session_id}"
                 )
             if session_id == member.session_id and swactor_id != member.swactor_id:
-                return NotAdmitted(
+                return JoinRefusal(
                     f"session {session_id} of {identity} is alive as another swactor"
                 )
             replaced = member.connection
@@ -236,9 +238,9 @@ class SwarmMembers:
         self._open_since = self._open_since or now
         self._of_connection[connection] = identity
         joined = None if is_reconnect else Joined(identity, session_id, swactor_id)
-        return Admitted(joined, replaced)
+        return JoinAcceptance(joined, replaced)
 
-    def heard(self, connection: ConnectionId, now: datetime) -> None:
+    def record_heartbeat(self, connection: ConnectionId, now: datetime) -> None:
         """Record a heartbeat on this connection.  If its node was overdue, it is healthy again."""
         identity = self._of_connection.get(connection)
         if identity is not None:
@@ -248,14 +250,17 @@ class SwarmMembers:
                 member.arrived_at, member.suspected_at, member.cut_off = now, None, False
                 self._open_since = self._open_since or now
 
-    def left(self, connection: ConnectionId, reason: str) -> Lost | None:
-        """Remove the member that has sent a leave message, and return its `Lost` event."""
+    def handle_leave(self, connection: ConnectionId, reason: str) -> Lost | None:
+        """Remove a node that says it is going away, and return the `Lost` event to publish.
+
+        Return None if the connection belongs to no node.
+        """
         identity = self._of_connection.get(connection)
         if identity is None:
             return None
-        return self._lose(identity, reason or "it left")
+        return self._declare_lost(identity, reason or "it left")
 
-    def disconnected(self, connection: ConnectionId, now: datetime) -> None:
+    def record_disconnect(self, connection: ConnectionId, now: datetime) -> None:
         """Record that a node's connection closed at `now`.  The node has a limited time from then
         to reconnect.
         """
@@ -264,13 +269,14 @@ class SwarmMembers:
             member = self._members[identity]
             member.connection, member.disconnected_at = None, now
 
-    def process_dead(self, identity: AttemptIdentity, reason: str) -> Lost | None:
-        """Remove a node whose process has exited, and return the `Lost` event to publish.  Return
-        None if the node is not a current member.
-        """
-        return self._lose(identity, reason) if identity in self._members else None
+    def handle_process_exit(self, identity: AttemptIdentity, reason: str) -> Lost | None:
+        """Remove a node whose process has exited, and return the `Lost` event to publish.
 
-    def begin_anew(self, now: datetime) -> None:
+        Return None if the node has not joined the swarm, or was already removed.
+        """
+        return self._declare_lost(identity, reason) if identity in self._members else None
+
+    def reset_timeouts(self, now: datetime) -> None:
         """Reset every node's heartbeat timeout, as if each had been heard from at `now`.
 
         Call this after the listener itself was paused, because the silence was then not the nodes'
@@ -281,39 +287,39 @@ class SwarmMembers:
             if member.disconnected_at is not None:
                 member.disconnected_at = now
 
-    def judge(self, now: datetime) -> list[Lost | Suspected]:
-        """Check all nodes for overdue heartbeats, and return a `Suspected` or `Lost` event for each
-        that has newly timed out.  Lost nodes are removed.
+    def check_timeouts(self, now: datetime) -> list[Lost | NodeSuspected]:
+        """Check all nodes for overdue heartbeats, and return a `NodeSuspected` or `Lost` event for
+        each that has newly timed out.  Lost nodes are removed.
         """
         reasons = {
             identity: reason
             for identity, member in self._members.items()
             if member.connection is None or now - member.heard_at >= self._grace
-            if (reason := self._verdict(member, now))
+            if (reason := self._timeout_reason(member, now))
         }
         if not reasons:
             return []
-        silence_is_conclusive = self._local and not self._most_are_silent(now)
-        proven_at = self._way_proven_at()
-        events: list[Lost | Suspected] = []
+        silence_is_conclusive = self._local and not self._are_most_nodes_silent(now)
+        proven_at = self._network_last_worked_at()
+        events: list[Lost | NodeSuspected] = []
         for identity, reason in sorted(reasons.items()):
             member = self._members[identity]
             hangs = silence_is_conclusive and member.connection is not None
             if member.cut_off:
-                if self._gives_up(member, proven_at, now):
-                    events.append(self._lose(identity, reason))
+                if self._decide_loss_in_outage(member, proven_at, now):
+                    events.append(self._declare_lost(identity, reason))
             elif hangs or member.is_suspected or not self.timeout:
-                events.append(self._lose(identity, reason))
+                events.append(self._declare_lost(identity, reason))
             else:
                 member.suspected_at = now
-                events.append(Suspected(identity, reason))
+                events.append(NodeSuspected(identity, reason))
         suspected = [member for member in self._members.values() if member.is_suspected]
         if len(suspected) > len(self._members) // 2:
             for member in suspected:
                 member.cut_off = True
         return events
 
-    def _way_proven_at(self) -> datetime | None:
+    def _network_last_worked_at(self) -> datetime | None:
         """Return when a node last made a connection that turned out to be stable, or None if no
         healthy node has.
 
@@ -324,7 +330,9 @@ class SwarmMembers:
         stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.timeout)
         return max(stayed, default=None)
 
-    def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
+    def _decide_loss_in_outage(
+        self, member: _Member, proven_at: datetime | None, now: datetime
+    ) -> bool:
         """Decide whether to declare a silent node lost during a suspected network outage.
 
         `proven_at` is when the network was last known to work.  If that was after the node went
@@ -340,7 +348,7 @@ class SwarmMembers:
         self._open_since = None
         return True
 
-    def _most_are_silent(self, now: datetime) -> bool:
+    def _are_most_nodes_silent(self, now: datetime) -> bool:
         """Return whether most nodes have stopped sending heartbeats.  That points to a broken
         tunnel or an overload, rather than to dead nodes.
 
@@ -351,7 +359,7 @@ class SwarmMembers:
         silent = sum(now - member.heard_at >= half for member in self._members.values())
         return silent > max(1, len(self._members) // 2)
 
-    def _verdict(self, member: _Member, now: datetime) -> str | None:
+    def _timeout_reason(self, member: _Member, now: datetime) -> str | None:
         """Return a message that says how the node has timed out, or None if it has not.
 
         It compares elapsed times, since adding a very long grace period to a date could overflow.
@@ -365,13 +373,14 @@ class SwarmMembers:
             return f"no heartbeat for {(self._grace + more).total_seconds():g} s"
         return None
 
-    def _lose(self, identity: AttemptIdentity, reason: str) -> Lost:
+    def _declare_lost(self, identity: AttemptIdentity, reason: str) -> Lost:
         member = self._members.pop(identity)
         if member.connection is not None:
             del self._of_connection[member.connection]
         self._ended[identity] = _EndedMember(member.session_id, reason)
         return Lost(identity, reason, member.connection)
 
-    def _is_retired(self, identity: AttemptIdentity) -> bool:
+    def _has_attempt_ended(self, identity: AttemptIdentity) -> bool:
+        """Return whether this or a later attempt of the node has ended, so that it may not join."""
         retired = self._retired.get((identity.run_id, identity.node))
         return retired is not None and identity.attempt <= retired

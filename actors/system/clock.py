@@ -28,14 +28,15 @@ class SystemClock:
         wall: Callable[[], datetime] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._start = _utc(wall() if wall is not None else datetime.now(UTC))
+        self._start = _to_utc(wall() if wall is not None else datetime.now(UTC))
         self._monotonic = monotonic
         self._zero = monotonic()
 
     def now(self) -> datetime:
         """Return the current time, capped at `END_OF_TIME`."""
         try:
-            # This runs for every message, and calling `timedelta` takes a third longer.
+            # This runs for every message, so speed matters.  Calling `timedelta(...)` takes a third
+            # longer than multiplying `timedelta.resolution` (one microsecond).
             return self._start + timedelta.resolution * round(
                 (self._monotonic() - self._zero) * 1e6
             )
@@ -47,7 +48,7 @@ class ManualClock:
     """A clock for tests that moves only when it is advanced or set."""
 
     def __init__(self, start: datetime) -> None:
-        self._now = _utc(start)
+        self._now = _to_utc(start)
 
     def now(self) -> datetime:
         """Return the time to which the clock was last moved."""
@@ -60,7 +61,7 @@ class ManualClock:
             ValueError: the span is negative.
         """
         if by < timedelta(0):
-            raise ValueError(f"a clock cannot go back: advance by at least 0, asked for {by}")
+            raise ValueError(f"cannot advance the clock by a negative duration: {by}")
         try:
             self._now = self._now + by
         except OverflowError:
@@ -73,20 +74,21 @@ class ManualClock:
         Raises:
             ValueError: the moment is naive, or earlier than now.
         """
-        moment = _utc(to)
+        moment = _to_utc(to)
         if moment < self._now:
             raise ValueError(
-                f"a clock cannot go back: it is {self._now.isoformat()}, asked for "
-                f"{moment.isoformat()}; make a new clock for an earlier time"
+                f"cannot move the clock back from {self._now.isoformat()} to {moment.isoformat()}; "
+                "create a new clock instead"
             )
         self._now = moment
         return moment
 
 
-def _utc(moment: datetime) -> datetime:
+def _to_utc(moment: datetime) -> datetime:
+    """Convert a datetime to UTC.  Raises ValueError if it has no time zone."""
     if moment.tzinfo is None:
         raise ValueError(
-            f"a clock needs an aware time, found the naive {moment.isoformat()}; "
-            "give it a time zone, such as tzinfo=UTC"
+            f"a clock needs a timezone-aware datetime, found the naive {moment.isoformat()}; give "
+            "it a time zone, such as tzinfo=UTC"
         )
     return moment.astimezone(UTC)

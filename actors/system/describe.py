@@ -97,14 +97,14 @@ OPERATIONS: Mapping[OperationKind, str] = {
 }
 """The phrase that logs and events show to the user for each provider operation."""
 
-_FAILED = {
+_FAILURE_PHRASES = {
     Disposition.DEFINITE: "failed",
     Disposition.AMBIGUOUS: "may have worked",
     Disposition.ATTEMPT_ENDING: "refused for good",
 }
 
 
-def described(message: object) -> str:
+def describe_message_safely(message: object) -> str:
     """Summarise an actor message for logs.  A malformed message gives a note, not an exception."""
     try:
         return describe(message)
@@ -120,14 +120,14 @@ def describe(message: object) -> str:
     """
     match message:
         case UpdateDesired():
-            return _update(message)
+            return _describe_shape_change(message)
         case ExecutorResult():
-            return _result(message)
+            return _describe_result(message)
         case PlannedEffect(_, operation, command):
             only = ", only if it exists already" if is_adopt_only(command) else ""
             return f"{operation} {kind_of(command)}{only}"
         case NodeObserved():
-            return _observation(message.observation)
+            return _describe_observation(message.observation)
         case DeadlineDue(judged):
             return "behind the results that had come" if judged else ""
     if "message" in getattr(type(message), "__struct_fields__", ()):
@@ -137,7 +137,8 @@ def describe(message: object) -> str:
     return ""
 
 
-def _update(message: UpdateDesired) -> str:
+def _describe_shape_change(message: UpdateDesired) -> str:
+    """Summarise a change of the shape for logs, such as "generation 2, 1 group, 3 nodes"."""
     shape = message.shape
     nodes = sum(group.count for group in shape.groups)
     groups = counted(len(shape.groups), "group")
@@ -146,21 +147,22 @@ def _update(message: UpdateDesired) -> str:
     return f"{generation}, {groups}, {counted(nodes, 'node')}"
 
 
-def _result(message: ExecutorResult) -> str:
+def _describe_result(message: ExecutorResult) -> str:
+    """Summarise a provider call's result for logs: the call's id, and its outcome or error."""
     parts = []
     if message.outcome is not None:
-        parts.append(_outcome(message.outcome))
+        parts.append(_describe_outcome(message.outcome))
     if message.error is not None:
-        parts.append(_error(message.error))
+        parts.append(_describe_error(message.error))
     return f"{message.operation} {' and '.join(parts) or 'without outcome or error'}"
 
 
-def _observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case for each kind
+def _describe_observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case for each kind
     match observation:
         case OperationSucceeded(operation, outcome):
-            return f"{operation} {_outcome(outcome)}"
+            return f"{operation} {_describe_outcome(outcome)}"
         case OperationFailed(operation, error):
-            return f"{operation} {_error(error)}"
+            return f"{operation} {_describe_error(error)}"
         case BootstrapObserved(_, stage, out, err, marker):
             lines = "".join(
                 f", {name} line {number}"
@@ -192,7 +194,8 @@ def _observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case
             assert_never(observation)
 
 
-def _outcome(outcome: OperationOutcome) -> str:  # noqa: PLR0912 - a case for each kind
+def _describe_outcome(outcome: OperationOutcome) -> str:  # noqa: PLR0912 - a case for each kind
+    """Describe what a provider call returned, for logs, such as "its machine is gone"."""
     match outcome:
         case LeaseCreated(lease, endpoint):
             reached = "" if endpoint is None else " and can be reached"
@@ -225,7 +228,7 @@ def _outcome(outcome: OperationOutcome) -> str:  # noqa: PLR0912 - a case for ea
             assert_never(outcome)
 
 
-def _error(error: EffectError) -> str:
-    meant = "not started" if error.not_run else _FAILED[error.disposition]
+def _describe_error(error: EffectError) -> str:
+    meant = "not started" if error.not_run else _FAILURE_PHRASES[error.disposition]
     later = "" if error.retry_after is None else f", again after {error.retry_after}"
     return f"{one_line(error.reason)} ({meant}{later})"

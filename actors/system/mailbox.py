@@ -1,29 +1,44 @@
 """Metadata about the messages that actors handle, including the node that each concerns."""
 
 import re
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple, final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from cluster_reconciler.actors.system.orders import OrderName, order_in, unwrapped
+from cluster_reconciler.actors.system.orders import RequestName, request_name_of, unwrap_request
+from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    BootstrapObserved,
+    CommandEnded,
+    CreateDeferred,
+    EffectError,
+    EndpointLookup,
     ExecutorResult,
+    LeaseDestroyed,
     LogicalNodeId,
     NodeAttemptId,
     NodeObserved,
     OperationFailed,
     OperationId,
+    OperationKind,
     OperationSucceeded,
     OrderNodes,
     PlannedEffect,
+    RateObserved,
+    RoomSeen,
+    kind_of,
 )
+from cluster_reconciler.messages.money import dollars
 
 _NODE_NAME = re.compile(r"[^=]+-\d+")
 
 
-class Correlation(NamedTuple):
+class MessageIds(NamedTuple):
     """The node, attempt and operation that a message concerns, each None if it does not apply."""
 
     node: LogicalNodeId | None = None
@@ -31,9 +46,16 @@ class Correlation(NamedTuple):
     operation: OperationId | None = None
 
 
+class ProviderCallInfo(NamedTuple):
+    """The provider and the kind of provider call that a message concerns, for the mailbox log."""
+
+    provider: str | None = None
+    call: OperationKind | None = None
+
+
 class MailboxRecord(Struct, frozen=True, gc=False):
-    """A log entry saying that an actor handled a message.  The message's content is left out,
-    because it may contain secrets.
+    """A log entry saying that an actor handled a message.  It has only names, codes and numbers,
+    because any text in the message may contain secrets.
     """
 
     sequence: int
@@ -51,9 +73,29 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     latency: float
     """The seconds between sending and handling the message, or 0.0 if unknown."""
     order: str = ""
-    """The method that gives this order, such as "report_ready", or empty for other messages."""
+    """The cluster method that sent this request, such as "report_ready", or else empty."""
     names: tuple[str, ...] = ()
-    """The nodes, groups or hosts that the order names.  Settings, as in "lr=0.1", are left out."""
+    """The nodes, groups or hosts that the request names, without settings such as "lr=0.1"."""
+    provider: str | None = None
+    """The provider of the attempt, or the provider whose capacity was checked."""
+    call: OperationKind | None = None
+    """What `operation` asks of the provider, such as "create_lease"."""
+    outcome: str = ""
+    """What the message reports, such as "LeaseCreated" or "CommandEnded (exit code 1)"."""
+
+    @property
+    def text(self) -> str:
+        """Return the line that the mailbox log prints."""
+        words = [self.order, *self.names] if self.order else [self.node or ""]
+        if self.attempt is not None:
+            words.append(f"attempt {self.attempt}")
+        if self.provider:
+            words.append(f"on {self.provider}")
+        operation = f"{self.call or ''} {self.operation or ''}"
+        facts = [" ".join(map(str, words)), operation, self.outcome]
+        about = ", ".join(filter(None, map(str.strip, facts)))
+        head = f"{self.actor} handles {self.message_type} #{self.sequence}"
+        return f"{head}: {one_line(about)}" if about else head
 
 
 @final
@@ -70,44 +112,102 @@ class Delivery(Struct, frozen=True):
 
     def record(self) -> MailboxRecord:
         """Return the message's metadata without its content, so that it is safe to log."""
-        order = order_in(self.message) or OrderName("")
+        order = request_name_of(self.message) or RequestName("")
         return MailboxRecord(
             self.sequence,
             self.at,
             self.actor,
-            type(unwrapped(self.message)).__name__,
+            type(unwrap_request(self.message)).__name__,
             self.sender,
-            *correlate(self.message),
+            *message_ids(self.message),
             self.depth,
             self.latency,
             order.method,
             tuple(name for name in order.names if "=" not in name),
         )
 
+    def full_record(self, context_of: Callable[[MessageIds], ProviderCallInfo]) -> MailboxRecord:
+        """Return this message's log entry, including its provider, provider call and outcome.
 
-def correlate(message: object) -> Correlation:
-    """Extract the node, attempt and operation ids from an actor message, for logging.  Ids that do
-    not apply are None.
+        `context_of` looks up the provider and the kind of call from the ids in the message.
+        """
+        record = self.record()
+        message = unwrap_request(self.message)
+        # Ignore errors in describing a malformed message, so that logging cannot stop its delivery.
+        with suppress(Exception):
+            provider, call = context_of(message_ids(self.message))
+            if isinstance(message, RoomSeen):
+                provider = message.provider
+            elif isinstance(message, PlannedEffect):
+                call = kind_of(message.command)
+            record = replace(record, provider=provider, call=call, outcome=_outcome_of(message))
+        return record
 
-    If the message has an `effect` or `identity` field, the ids are taken from that field.  An order
-    has ids if it names exactly one node.
+
+def _outcome_of(message: object) -> str:
+    """Return what a message reports, for the mailbox log, such as "CommandEnded (exit code 1)"."""
+    report: object
+    match message:
+        case RoomSeen(group, _, room):
+            return f"capacity for {group} ({room})"
+        case ExecutorResult():
+            report = message.error or message.outcome
+        case NodeObserved(observation=OperationSucceeded(_, result)):
+            report = result
+        case NodeObserved(observation=OperationFailed(_, error)):
+            report = error
+        case NodeObserved():
+            report = message.observation
+        case _:
+            return ""
+    detail = _log_detail_of_report(report)
+    return type(report).__name__ + (f" ({detail})" if detail else "")
+
+
+def _log_detail_of_report(report: object) -> str:
+    """Return the main detail of a provider call's result or of news about a node, or else "".
+
+    The mailbox log shows this text.  An example is "exit code 1".
+    """
+    match report:
+        case EffectError():
+            return report.disposition
+        case BootstrapObserved(_, stage):
+            return stage
+        case CommandEnded(_, end):
+            return end.cause if end.exit_code is None else f"exit code {end.exit_code}"
+        case CreateDeferred(_, _, True):
+            return "no capacity"
+        case CreateDeferred(_, price) | RateObserved(price) if price:
+            return f"{dollars(price)}/h"
+        case EndpointLookup(None) | LeaseDestroyed(False):
+            return "not yet"
+    return ""
+
+
+def message_ids(message: object) -> MessageIds:
+    """Extract the node, attempt and operation ids from an actor message, for logging.
+
+    Ids that do not apply are None.  If the message has an `effect` or `identity` field, the ids are
+    taken from that field.  A request such as `restart` has ids if it names exactly one node.
     """
     fields = getattr(type(message), "__struct_fields__", ())
-    about = unwrapped(message)
+    about = unwrap_request(message)
     if "effect" in fields or "identity" in fields:
         about = getattr(message, "effect" if "effect" in fields else "identity")
     try:
         match about:
             case ExecutorResult() | PlannedEffect():
-                return Correlation(about.node, about.operation.attempt, about.operation)
+                return MessageIds(about.node, about.operation.attempt, about.operation)
             case NodeObserved(observation=OperationSucceeded() | OperationFailed() as result):
-                return Correlation(about.node, about.attempt, result.operation)
+                return MessageIds(about.node, about.attempt, result.operation)
             case NodeObserved() | AttemptIdentity():
-                return Correlation(about.node, about.attempt)
+                return MessageIds(about.node, about.attempt)
             case OrderNodes(verb, [str() as name]) if verb not in ("resume", "close"):
                 if _NODE_NAME.fullmatch(name):
                     attempt = None if about.attempt is None else NodeAttemptId(about.attempt)
-                    return Correlation(LogicalNodeId(name), attempt)
-    except AttributeError:  # A malformed message, which its receiver will refuse.
+                    return MessageIds(LogicalNodeId(name), attempt)
+    except AttributeError:
+        # Return no ids for a malformed message.  Its receiver will refuse it.
         pass
-    return Correlation()
+    return MessageIds()

@@ -1,4 +1,4 @@
-"""Names the order that a message carries, for the mailbox log and the nodes' stories."""
+"""Names the request that a message carries, for the mailbox log and the nodes' histories."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,26 +28,29 @@ _METHOD_OF_TYPE = {
     "AddRows": "add_rows",
     "Drain": "drain",
 }
-"""The method that sends each other order.  Some of these types belong to the driver, which imports
-this package, so they are known by name.
+"""The method that sends each other type of request.  The keys are type names, because some of the
+types belong to the driver, which imports this package.
 """
 
 
-class OrderName(NamedTuple):
-    """Names an order as its sender knows it: the method that gave it, and what that call named."""
+class RequestName(NamedTuple):
+    """Describes a request by the cluster method that sent it, and the names passed to it."""
 
     method: str
     names: tuple[str, ...] = ()
-    """The nodes, groups or hosts.  An order without any concerns the whole cluster."""
+    """The nodes, groups or hosts.  A request without any concerns the whole cluster."""
 
 
-current_order: ContextVar[OrderName | None] = ContextVar("current_order", default=None)
-"""The order that the caller is giving through another method, as `scale` does."""
+current_order: ContextVar[RequestName | None] = ContextVar("current_order", default=None)
+"""The request that the caller is making through another method, as `scale` does."""
 
 
 @contextmanager
-def giving(order: OrderName) -> Iterator[None]:
-    """Let the orders that this thread sends within the block appear as `order`."""
+def label_requests(order: RequestName) -> Iterator[None]:
+    """Attribute this thread's requests within the block to one cluster method, in the log.
+
+    `order` has the method's name, such as `restart`, and the names that were passed to it.
+    """
     token = current_order.set(order)
     try:
         yield
@@ -55,23 +58,23 @@ def giving(order: OrderName) -> Iterator[None]:
         current_order.reset(token)
 
 
-def unwrapped(message: object) -> object:
+def unwrap_request(message: object) -> object:
     """Return the request inside a message whose sender waits for a reply, or else the message."""
     is_request = "reply" in getattr(type(message), "__struct_fields__", ())
     return getattr(message, "message", message) if is_request else message
 
 
-def order_in(message: object) -> OrderName | None:
-    """Return the order that a message carries, or None if it is no order or is malformed."""
-    request = unwrapped(message)
+def request_name_of(message: object) -> RequestName | None:
+    """Return which cluster method sent this message, or None if it is no valid request."""
+    request = unwrap_request(message)
     match request:
         case OrderNodes(str() as verb, tuple() | list() as names):
-            order = OrderName(_METHOD_OF_VERB.get(verb, verb), tuple(map(str, names)))
+            order = RequestName(_METHOD_OF_VERB.get(verb, verb), tuple(map(str, names)))
         case NodeObserved(node, observation=OutputsAbandoned()):
-            order = OrderName("abandon_outputs", (node,))
+            order = RequestName("abandon_outputs", (node,))
         case _ if method := _METHOD_OF_TYPE.get(type(request).__name__):
             group = getattr(request, "group", None)
-            order = OrderName(method, (group,) if isinstance(group, str) else ())
+            order = RequestName(method, (group,) if isinstance(group, str) else ())
         case _:
             return None
     return getattr(message, "given_as", None) or order

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Literal
 
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
+from cluster_reconciler.actors.system.mailbox import MessageIds, ProviderCallInfo
 from cluster_reconciler.executors.provider import ActorHandle, Behaviour
 
 THREAD_STACK_BYTES = 4 * 1024 * 1024
@@ -33,8 +34,12 @@ class BehaviourActor(ContainedActor):
         """Pass the message to the `handle()` method of the object that this actor wraps."""
         self._behaviour.handle(message)
 
+    def context_of(self, _about: MessageIds, /) -> ProviderCallInfo:
+        """Return the name of the provider that this actor calls, if any, for the mailbox log."""
+        return ProviderCallInfo(getattr(self._behaviour, "provider_name", None))
 
-def _free_name(system: ActorSystem, wanted: str) -> str:
+
+def _unused_actor_name(system: ActorSystem, wanted: str) -> str:
     """Return `wanted`, with a number added if an actor of that name has not ended yet."""
     name, number = wanted, 1
     while system.find(name) is not None:
@@ -57,7 +62,7 @@ class ThreadSpawner:
             ActorStartFailed: the system is stopping, or no thread could be started.
         """
         with self._lock:
-            actor = BehaviourActor(self._system, _free_name(self._system, name), behaviour)
+            actor = BehaviourActor(self._system, _unused_actor_name(self._system, name), behaviour)
         actor.start_contained(partial(self._system.threads.run, stack_bytes=THREAD_STACK_BYTES))
         actor.watch(died)
         return actor
@@ -72,11 +77,13 @@ class _SteppedActor(BehaviourActor):
     """Whether the actor will die on its next message."""
 
     def on_receive(self, message: object) -> None:
+        """Handle the message, or crash instead if the test has killed this actor."""
         if self.doomed:
             raise SystemExit("killed")
         super().on_receive(message)
 
     def tell(self, message: object) -> None:
+        """Queue the message, and add this actor to the spawner's queue of actors to run."""
         super().tell(message)
         self.turns.append(self)
 
@@ -99,25 +106,25 @@ class SteppingSpawner:
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> ActorHandle:
         """Create an actor without a thread.  If `name` is in use, a number is appended to it."""
-        actor = _SteppedActor(self._system, _free_name(self._system, name), behaviour)
+        actor = _SteppedActor(self._system, _unused_actor_name(self._system, name), behaviour)
         actor.turns = self._turns
         actor.watch(died)
         return actor
 
     @property
     def queued(self) -> int:
-        """Return the number of messages that are waiting for `pump`."""
-        return len(self._waiting())
+        """Return the number of queued messages that the actors could handle now."""
+        return len(self._waiting_actors())
 
     def pump(self) -> bool:
-        """Let one actor handle one message, and return False if none is waiting.
+        """Let one actor handle one queued message.  Return False if there is no such message.
 
         A handler may call this too.  Actors that are in the middle of a message are skipped.
         """
-        while (actor := self._next()) is not None:
+        while (actor := self._pop_next_actor()) is not None:
             self._handling.add(actor)
             try:
-                if actor.pump_one():
+                if actor.handle_one_message():
                     return True
             finally:
                 self._handling.discard(actor)
@@ -128,15 +135,17 @@ class SteppingSpawner:
 
         `nth` is taken modulo the number of queued messages.  Return False if there are none.
         """
-        waiting = self._waiting()
+        waiting = self._waiting_actors()
         if waiting:
             waiting[nth % len(waiting)].doomed = True
         return bool(waiting)
 
-    def _waiting(self) -> list[_SteppedActor]:
+    def _waiting_actors(self) -> list[_SteppedActor]:
+        """Return the recipient of each queued message, except actors that are busy or ended."""
         return [a for a in self._turns if not a.ended.is_set() and a not in self._handling]
 
-    def _next(self) -> _SteppedActor | None:
+    def _pop_next_actor(self) -> _SteppedActor | None:
+        """Dequeue the actor that handles a message next, or return None.  Skip busy actors."""
         positions = range(len(self._turns))
         for position in positions if self._order == "fifo" else reversed(positions):
             actor = self._turns[position]

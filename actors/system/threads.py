@@ -6,7 +6,7 @@ from queue import Empty, SimpleQueue
 
 LINGER_S = 0.5
 """The number of seconds that an idle pool thread waits for more work before it exits."""
-FREE_NAME = "executor-free"
+IDLE_THREAD_NAME = "executor-free"
 
 _stack_size_lock = threading.Lock()
 """The lock for changing the thread stack size, which is a process-wide setting."""
@@ -14,7 +14,7 @@ _stack_size_lock = threading.Lock()
 _Work = tuple[str, Callable[[], object]]
 
 
-class ReusedThreads:
+class UnboundedThreadPool:
     """An unbounded, thread-safe pool whose idle threads exit after a short time.
 
     Unlike in a `ThreadPoolExecutor`, work never queues behind other work.
@@ -29,12 +29,12 @@ class ReusedThreads:
         """Run `work` in a daemon thread with this name.  Raises RuntimeError if none can start."""
         with self._lock:
             if self._free:
-                # Reuse the most recently freed thread, so that the others time out.
+                # Reuse the most recently freed thread, so that surplus threads stay idle and exit.
                 self._free.popitem()[1].put((name, work))
                 return
         inbox: SimpleQueue[_Work | None] = SimpleQueue()
         inbox.put((name, work))
-        thread = threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True)
+        thread = threading.Thread(target=self._worker_loop, args=[inbox], name=name, daemon=True)
         with _stack_size_lock:
             before = threading.stack_size(stack_bytes)
             try:
@@ -52,22 +52,25 @@ class ReusedThreads:
         for thread in free:
             thread.join(1.0)
 
-    def _serve(self, inbox: SimpleQueue[_Work | None]) -> None:
+    def _worker_loop(self, inbox: SimpleQueue[_Work | None]) -> None:
         thread = threading.current_thread()
-        while (given := self._next(thread, inbox)) is not None:
+        while (given := self._wait_for_work(thread, inbox)) is not None:
             thread.name, work = given
             work()
-            thread.name = FREE_NAME
+            thread.name = IDLE_THREAD_NAME
             with self._lock:
                 if self._is_closed:
                     return
                 self._free[thread] = inbox
 
-    def _next(self, thread: threading.Thread, inbox: SimpleQueue[_Work | None]) -> _Work | None:
+    def _wait_for_work(
+        self, thread: threading.Thread, inbox: SimpleQueue[_Work | None]
+    ) -> _Work | None:
         try:
             return inbox.get(timeout=LINGER_S)
         except Empty:
             with self._lock:
                 if self._free.pop(thread, None) is not None:
                     return None
-        return inbox.get()  # It was chosen at the last moment.
+        # `run` picked this thread just as its wait timed out, so there is work in the inbox.
+        return inbox.get()

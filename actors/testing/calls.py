@@ -59,14 +59,14 @@ _current = threading.local()
 """
 
 
-def _end(idle: list[_Worker]) -> None:
+def _stop_workers(idle: list[_Worker]) -> None:
     while idle:
         worker = idle.pop()
         worker.work = None
         worker.go.release()
 
 
-class PausedCalls:
+class PausableCallRunner:
     """Runs functions on worker threads, so that they can sleep in a test's simulated time.
 
     A function sleeps by calling `pause`.  All other methods are for the test's own thread.
@@ -78,14 +78,14 @@ class PausedCalls:
         """The paused workers, in the order in which they paused."""
         self._idle: list[_Worker] = []
         self._begun = 0
-        weakref.finalize(self, _end, self._idle)
+        weakref.finalize(self, _stop_workers, self._idle)
 
     def run(self, work: Callable[[], object]) -> None:
         """Run `work` in a worker thread until it returns or calls `pause`.  Re-raise its errors."""
         self._begun += 1
         worker = self._idle.pop() if self._idle else _Worker()
         worker.number, worker.work = self._begun, work
-        self._step(worker)
+        self._run_until_pause(worker)
 
     def pause(self, seconds: float) -> None:
         """Block the calling worker thread for `seconds` of simulated time.
@@ -113,22 +113,26 @@ class PausedCalls:
             self._resume(worker)
         return bool(due)
 
-    def release(self) -> None:
+    def finish_all(self) -> None:
         """Wake every function that is sleeping in `pause`, let it finish, and end the threads."""
         while self._workers:
             self._resume(next(iter(self._workers.values())))
-        _end(self._idle)
+        _stop_workers(self._idle)
 
     def _resume(self, worker: _Worker) -> None:
+        """Wake a thread that sleeps in `pause`, and wait until its work ends or pauses again."""
         del self._workers[worker.number]
         worker.until = None
-        self._step(worker)
+        self._run_until_pause(worker)
 
-    def _step(self, worker: _Worker) -> None:
+    def _run_until_pause(self, worker: _Worker) -> None:
         """Let the worker run until its work ends or pauses."""
         worker.go.release()
         if not worker.back.acquire(timeout=HAND_OVER_LIMIT):
-            raise AssertionError(f"a stepped call neither ended nor paused in {HAND_OVER_LIMIT} s")
+            raise AssertionError(
+                f"a provider call in the simulated cluster timed out after {HAND_OVER_LIMIT} s of "
+                "real time; check whether it blocks on something other than the simulated clock"
+            )
         if not worker.ended:
             return
         error, worker.error, worker.ended, worker.work = worker.error, None, False, None

@@ -13,7 +13,7 @@ HANDLING_MAX_S = 120
 
 
 class Events(tuple[ClusterEvent, ...]):  # noqa: SLOT001  # a tuple cannot have slots
-    """The events so far, as a tuple that can also be called like `Cluster.events`.
+    """A tuple of a test cluster's past events.  Calling it gives an iterator over new events.
 
     The name `events` was released as a tuple on test clusters, and as a method on real ones.
     """
@@ -25,13 +25,15 @@ class Events(tuple[ClusterEvent, ...]):  # noqa: SLOT001  # a tuple cannot have 
         return self.follow(past)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return tuple, (tuple(self),)  # A copy or pickle must not take the cluster along.
+        # Copy and pickle as a plain tuple, because `follow` refers to the whole cluster.
+        return tuple, (tuple(self),)
 
 
-class SteppedDelivery:
-    """Passes events to `on_event` between steps, and waits until each is handled.
+class SteppedEventDelivery:
+    """Passes a test cluster's events to its `on_event` receiver, between the driver's messages.
 
-    The test and an actor thus take turns, and both may call the cluster.
+    It waits until each event is handled.  The test and a receiving actor therefore never run at the
+    same time, and both may call the cluster.
     """
 
     def __init__(self, receiver: Receiver | None) -> None:
@@ -45,7 +47,10 @@ class SteppedDelivery:
             self._waiting.append(event)
 
     def deliver(self) -> None:
-        """Deliver the waiting events, unless the caller is the receiver.  Raises its errors."""
+        """Pass the queued events to the receiver, and re-raise any error from its handler.
+
+        Do nothing if the receiver itself is calling.
+        """
         receiver = self._receiver
         if receiver is None or self._is_delivering or is_calling_actor(receiver):
             return
@@ -56,14 +61,15 @@ class SteppedDelivery:
                 if not isinstance(receiver, pykka.ActorRef):
                     receiver(event)
                 elif receiver.is_alive():
-                    _ask(receiver, event)
+                    _deliver_to_actor(receiver, event)
         finally:
             self._is_delivering = False
 
 
-def _ask(actor: pykka.ActorRef[pykka.Actor], event: ClusterEvent) -> None:
+def _deliver_to_actor(actor: pykka.ActorRef[pykka.Actor], event: ClusterEvent) -> None:
     try:
         actor.ask(event, timeout=HANDLING_MAX_S)
     except pykka.ActorDeadError:
-        if actor.is_alive():  # Its handler has called another actor.
+        # If the receiver is alive, the error came from another actor that its handler called.
+        if actor.is_alive():
             raise

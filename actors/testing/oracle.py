@@ -13,7 +13,7 @@ from cluster_reconciler.decider import (
     check_state,
 )
 from cluster_reconciler.messages import AttemptIdentity, NodeStage, OperationKind, RunId
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 
 
 def check_world(
@@ -64,13 +64,13 @@ def accounted(state: ClusterState, run_id: RunId) -> frozenset[AttemptIdentity]:
     creation is unconfirmed.  Any other machine of the run has leaked.
     """
     return frozenset(
-        identity_in(run_id, node_id, node.attempt)
+        attempt_identity(run_id, node_id, node.attempt)
         for node_id, node in state.nodes.items()
-        if _accounts_for_a_machine(node)
+        if _may_have_machine(node)
     )
 
 
-def _accounts_for_a_machine(node: ManagedNode) -> bool:
+def _may_have_machine(node: ManagedNode) -> bool:
     if node.record.stage is NodeStage.DESTROYED:
         return False
     creating = node.pending is not None and node.pending.kind is OperationKind.CREATE_LEASE

@@ -32,7 +32,7 @@ class Witness(Protocol):
         """Return a counter that changes whenever the provider's machines may have changed."""
 
 
-class _Listing:
+class _ListingWitness:
     """Tells a test which machines really exist, by asking the provider.  Implements `Witness`."""
 
     def __init__(self, provider: Provider, run_id: RunId) -> None:
@@ -43,14 +43,16 @@ class _Listing:
 
     @property
     def live(self) -> AbstractSet[AttemptIdentity]:
-        return self._listed()
+        """Return the identities of the machines that the provider lists now."""
+        return self._list_machines()
 
     @property
     def doubles(self) -> AbstractSet[AttemptIdentity]:
-        self._listed()
+        """Return the identities for which the provider has ever listed several machines at once."""
+        self._list_machines()
         return frozenset(self._doubles)
 
-    def _listed(self) -> AbstractSet[AttemptIdentity]:
+    def _list_machines(self) -> AbstractSet[AttemptIdentity]:
         listed = Counter(entry.identity for entry in self._provider.list_leases(self._run_id))
         self._doubles |= {identity for identity, count in listed.items() if count > 1}
         return frozenset(listed)
@@ -73,4 +75,4 @@ def witness_of(provider: Provider, run_id: RunId) -> Witness:
     object calls `provider.list_leases`.
     """
     account = getattr(provider, "world", None)
-    return account if isinstance(account, Witness) else _Listing(provider, run_id)
+    return account if isinstance(account, Witness) else _ListingWitness(provider, run_id)

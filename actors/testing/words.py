@@ -44,7 +44,7 @@ G0 = LogicalNodeId("g-0")
 
 
 def at(seconds: float) -> datetime:
-    """Return the time this many seconds after `T0`."""
+    """Return the time this many seconds after `T0`, the default start of a test's fake clock."""
     return T0 + timedelta(seconds=seconds)
 
 
@@ -78,7 +78,7 @@ def version(number: int) -> ClusterShape:
 
 
 def op(attempt: int, sequence: int) -> OperationId:
-    """Build the id of a provider call."""
+    """Return the id of a provider call: `op(4, 2)` is the second call of attempt 4."""
     return OperationId(NodeAttemptId(attempt), sequence)
 
 
@@ -119,8 +119,9 @@ def refuse(c: SteppingCluster, effect: PlannedEffect, reason: str) -> list[Plann
 
 
 def seen(c: SteppingCluster, observation: NodeObservation, attempt: int = 1) -> list[PlannedEffect]:
-    """Send an observation about node `g-0`, run the cluster until it is idle, and return the
-    operations that it started.
+    """Report news about the test node `g-0` to the driver, and return the resulting operations.
+
+    For example, `observation` may say that the node has joined.  The cluster runs until it is idle.
     """
     c.observe("g-0", attempt, observation)
     return c.drive()
@@ -135,7 +136,7 @@ def bootstrapping(c: SteppingCluster) -> None:
 
 
 def ready(c: SteppingCluster) -> None:
-    """Advance node `g-0` until it is ready."""
+    """Simulate a successful startup of `g-0`, the default test cluster's only node."""
     bootstrapping(c)
     [hand_over] = seen(c, JOINED)
     after_hand_over = answer(c, hand_over, BootstrapConvergenceAccepted())

@@ -1,4 +1,7 @@
-"""The file of all messages that the driver handled, and its replay."""
+"""The file of all messages that the driver handled, and its replay.
+
+Read `format.py` first.  `recording.py` and `writer.py` make a trace, and `replay.py` checks one.
+"""
 
 from typing import TYPE_CHECKING
 

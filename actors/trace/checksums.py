@@ -56,17 +56,17 @@ _MISSING = ManagedNode.__struct_fields__.index("missing")
 _DESIRED = NodeRecord.__struct_fields__.index("desired")
 
 
-class _Scratch(threading.local):
+class _EncodingBuffer(threading.local):
     """A per-thread buffer for encoding the values to hash.  Reuse saves a quarter of the time."""
 
     def __init__(self) -> None:
         self.buffer = bytearray(1024)
 
 
-_scratch = _Scratch()
+_scratch = _EncodingBuffer()
 
 
-def _sum_of(value: object) -> int:
+def _checksum(value: object) -> int:
     """Return the checksum of a value.  Raises TypeError if msgspec cannot encode it."""
     buffer = _scratch.buffer
     _encode_into(value, buffer)
@@ -107,22 +107,27 @@ _SummedLifecycle = msgspec.defstruct(
 
 
 @cache
-def _older_type(table: type[Struct], field: str) -> type[Struct]:
+def _older_struct_type(table: type[Struct], field: str) -> type[Struct]:
+    """Return the struct type as older releases had it, without `field` and later fields."""
     fields, tag = table.__struct_fields__, table.__struct_config__.tag
     return msgspec.defstruct(table.__name__, fields[: fields.index(field)], gc=False, tag=tag)
 
 
-def _unless_set(value: Struct, field: str) -> Struct:
+def _drop_empty_trailing_fields(value: Struct, field: str) -> Struct:
     """Drop `field` and all later fields from a struct, provided that they are all empty.
 
     Otherwise return the struct unchanged.  This is done before hashing, so that adding fields to a
     struct does not invalidate the checksums in old trace files.
     """
     values, known = astuple(value), value.__struct_fields__.index(field)
-    return value if any(values[known:]) else _older_type(type(value), field)(*values[:known])
+    return value if any(values[known:]) else _older_struct_type(type(value), field)(*values[:known])
 
 
-def _summed_boot(boot: BootSpec) -> object:
+def _boot_for_checksum(boot: BootSpec) -> object:
+    """Return a node's startup settings for hashing, without newer fields that are unset.
+
+    Leaving those fields out keeps the checksums in older releases' traces valid.
+    """
     values = astuple(boot)
     summed = replace(
         _SummedBoot(*values[:_ENV_FILE]),
@@ -133,18 +138,29 @@ def _summed_boot(boot: BootSpec) -> object:
     if boot.lifecycle and not any((settings := astuple(boot.lifecycle))[_SCALARS:]):
         summed = replace(summed, lifecycle=_SummedLifecycle(*settings[:_SCALARS]))
     if boot.ready or boot.mounts:
-        mounts = [_unless_set(mount, "options") for mount in boot.mounts]
+        mounts = [_drop_empty_trailing_fields(mount, "options") for mount in boot.mounts]
         summed = replace(
-            summed, ready=boot.ready and _unless_set(boot.ready, "http"), mounts=mounts
+            summed,
+            ready=boot.ready and _drop_empty_trailing_fields(boot.ready, "http"),
+            mounts=mounts,
         )
-    # msgspec omits a default by its identity, which a copied duration has lost.
+    # Leave the default `stop_time` out of the hash by setting it to None. msgspec omits only the
+    # default object itself, and would encode an equal `timedelta`.
     if boot.stop_time == DEFAULT_STOP_TIME:
         summed = replace(summed, stop_time=None)
-    return (summed, *values[_ENV_FILE:]) if any(values[_ENV_FILE:]) else summed
+    later = [*values[_ENV_FILE:]]
+    # Drop trailing empty fields, because older traces were hashed before those fields existed.
+    while later and not later[-1]:
+        later.pop()
+    return (summed, *later) if later else summed
 
 
-def _summed_spec(spec: LogicalNodeSpec) -> Struct:
-    return _unless_set(replace(spec, boot=_summed_boot(spec.boot)), "values")
+def _spec_for_checksum(spec: LogicalNodeSpec) -> Struct:
+    """Return a node's spec for hashing, without newer fields that are unset.
+
+    Leaving those fields out keeps the checksums in older releases' traces valid.
+    """
+    return _drop_empty_trailing_fields(replace(spec, boot=_boot_for_checksum(spec.boot)), "values")
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
@@ -160,16 +176,17 @@ class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
     place: Place | None = None
 
 
-def _effect_sum(effect: PlannedEffect) -> int:
+def _hash_effect(effect: PlannedEffect) -> int:
+    """Return the CRC-32 of a planned provider call, which a trace stores to verify a replay."""
     command = effect.command
     if type(command) is CreateLease:
-        spec, price = _summed_spec(command.spec), command.price_max or None
+        spec, price = _spec_for_checksum(command.spec), command.price_max or None
         summed = _SummedCreate(spec, command.adopt_only, price, command.place)
         effect = replace(effect, command=summed)
     elif type(command) is StartBootstrap:
-        session = replace(command.session, boot=_summed_boot(command.session.boot))
+        session = replace(command.session, boot=_boot_for_checksum(command.session.boot))
         effect = replace(effect, command=replace(command, session=session))
-    return _sum_of(effect)
+    return _checksum(effect)
 
 
 class EffectChecksum(Struct, frozen=True, gc=False):
@@ -181,12 +198,12 @@ class EffectChecksum(Struct, frozen=True, gc=False):
     sum: int
 
 
-def effect_mark(effect: PlannedEffect) -> EffectChecksum:
+def effect_checksum(effect: PlannedEffect) -> EffectChecksum:
     """Pair a planned provider call with its checksum, for the trace.
 
     Raises TypeError if msgspec cannot encode the call.
     """
-    return EffectChecksum(effect, _effect_sum(effect))
+    return EffectChecksum(effect, _hash_effect(effect))
 
 
 class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
@@ -235,27 +252,27 @@ def change_checksums(
 
     Return one digest of all the arguments, and a separate checksum for each changed node.
     """
-    combined = _begin(next_attempt, generation)
+    combined = _counters_checksum(next_attempt, generation)
     marks: NodeChecksums = {}
     for node_id in sorted(changed) if len(changed) > 1 else changed:
         node = changed[node_id]
-        checksum = _node_sum(node_id, node)
+        checksum = _hash_node(node_id, node)
         combined = crc32(checksum.to_bytes(4), combined)
-        marks[node_id] = None if node is None else _node_mark(node, checksum)
+        marks[node_id] = None if node is None else _summarize_node(node, checksum)
     return combined.to_bytes(4).hex(), marks
 
 
 @lru_cache(maxsize=16)
-def _begin(next_attempt: int, generation: int) -> int:
+def _counters_checksum(next_attempt: int, generation: int) -> int:
     """Hash the cluster's two counters, as the starting value for a checksum of its state.
 
     `next_attempt` is the id for the next node to start, and `generation` is the version of the
     configuration.  They rarely change, so the result is cached.
     """
-    return _sum_of((next_attempt, generation))
+    return _checksum((next_attempt, generation))
 
 
-def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
+def _hash_node(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     """Return a CRC-32 of a node's state, for the trace.
 
     Fields that older releases lacked are hashed only if set, so that old traces stay valid.
@@ -264,12 +281,12 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     Field names are skipped too, which halves the work.
     """
     if node is None:
-        return _sum_of((node_id, None))
+        return _checksum((node_id, None))
     record = node.record
     spec = record.desired
     known = _spec_sums.get(id(spec))
     fields, facts = [*astuple(node)], [*astuple(record)]
-    facts[_DESIRED] = _spec_sum(spec) if known is None else known[1]
+    facts[_DESIRED] = _hash_and_cache_spec(spec) if known is None else known[1]
     fields[_RECORD] = facts
     del fields[_MISSING + (node.missing is not None) :]
     if node.addresses:
@@ -278,8 +295,9 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
         fields.append(node.trial_time)
     if (life := node.life) is not None:
         if type(life.fetch) is Fetching:
-            life = replace(life, fetch=_unless_set(life.fetch, "files"))
-        if life.copies or life.suspect:  # The traces of 0.4.0 were summed without these.
+            life = replace(life, fetch=_drop_empty_trailing_fields(life.fetch, "files"))
+        # Leave out `copies` and `suspect`, because traces of 0.4.0 were hashed without them.
+        if life.copies or life.suspect:
             life = replace(life, copies=(), suspect="")
         fields.append(life)
     if node.bill is not None:
@@ -295,16 +313,17 @@ that Python cannot reuse its `id`.
 """
 
 
-def _spec_sum(spec: LogicalNodeSpec) -> int:
+def _hash_and_cache_spec(spec: LogicalNodeSpec) -> int:
     """Compute a node spec's checksum, add it to the cache and return it."""
     if len(_spec_sums) >= SPECS_MAX:
         _spec_sums.clear()
-    checksum = _sum_of(_summed_spec(spec))
+    checksum = _checksum(_spec_for_checksum(spec))
     _spec_sums[id(spec)] = spec, checksum
     return checksum
 
 
-def _node_mark(node: ManagedNode, checksum: int) -> NodeChecksum:
+def _summarize_node(node: ManagedNode, checksum: int) -> NodeChecksum:
+    """Return what a trace stores about a node: its main fields, and the `checksum` of its state."""
     record, pending, retry, progress = node.record, node.pending, node.retry, node.progress
     lease = record.lease
     return NodeChecksum(
@@ -353,7 +372,7 @@ class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
     allocator_exhausted: bool = False
 
 
-def plan_mark(
+def plan_checksum(
     plan: ReconcilePlan,
     submitted: Sequence[EffectChecksum],
     wake_at: datetime | None,
@@ -369,7 +388,7 @@ def plan_mark(
     Raises TypeError if msgspec cannot encode one of the plan's actions.
     """
     number, names = (held_back, ()) if isinstance(held_back, int) else (len(held_back), held_back)
-    actions_sum, actions = _actions(plan.actions, submitted) if plan.actions else (0, {})
+    actions_sum, actions = _summarize_actions(plan.actions, submitted) if plan.actions else (0, {})
     return PlanChecksum(
         actions_sum,
         actions,
@@ -377,12 +396,12 @@ def plan_mark(
         wake_at,
         plan.observed_generation,
         number,
-        _sum_of(sorted(names)) if 0 < number <= NAMED_MAX else 0,
+        _checksum(sorted(names)) if 0 < number <= NAMED_MAX else 0,
         plan.allocator_exhausted,
     )
 
 
-def _actions(
+def _summarize_actions(
     actions: Sequence[NodeAction], submitted: Sequence[EffectChecksum]
 ) -> tuple[int, dict[str, int]]:
     """Return one checksum over all planned actions, and a count of the actions by class name.
@@ -397,11 +416,11 @@ def _actions(
         if type(action) is Dispatch:
             checksum = known.get(id(action.effect))
             if checksum is None:
-                checksum = _effect_sum(action.effect)
+                checksum = _hash_effect(action.effect)
         elif type(action) is Insert or type(action) is Restart or type(action) is Amend:
-            checksum = _sum_of(replace(action, desired=_summed_spec(action.desired)))
+            checksum = _checksum(replace(action, desired=_spec_for_checksum(action.desired)))
         else:
-            checksum = _sum_of(action)
+            checksum = _checksum(action)
         combined = crc32(checksum.to_bytes(4), combined)
         name = type(action).__name__
         counts[name] = counts.get(name, 0) + 1

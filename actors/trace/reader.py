@@ -9,22 +9,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.trace.format import (
-    BEGINS,
-    ENDED,
+    CUT_OFF_MARKER,
+    TRACE_PREFIX,
     TRACE_VERSION,
     UNREADABLE,
+    BadLineChecksum,
     ChecksumChain,
-    TraceAltered,
+    IncompleteLastLine,
     TraceError,
     TraceHeader,
     TraceLine,
-    TraceTorn,
     TraceVersionError,
     decode_line,
 )
 from cluster_reconciler.messages import ClusterShape, UpdateDesired
 
-TraceItem = TraceHeader | TraceLine | TraceTorn | TraceAltered
+TraceItem = TraceHeader | TraceLine | IncompleteLastLine | BadLineChecksum
 
 LINE_BYTES_MAX = 256 * 2**20
 """The size limit of a trace line, so that a file without newlines cannot exhaust the memory.  A
@@ -33,7 +33,7 @@ cycle over 100 000 nodes needs far less.
 
 
 class NoTrace(TraceError):
-    """The file is not a trace."""
+    """Raised when a file that should be a recording of a run (a trace) is something else."""
 
 
 class UnreadableLine(TraceError):
@@ -59,8 +59,8 @@ _decode_header = msgspec.json.Decoder(TraceHeader).decode
 def read_trace(path: Path) -> Iterator[TraceItem]:
     """Yield the header of a trace file, and then each recorded message.
 
-    Two kinds of damage are yielded rather than raised: `TraceAltered` after a line with a wrong
-    checksum, and `TraceTorn` if the file ends in the middle of a line.
+    Two kinds of damage are yielded rather than raised: `BadLineChecksum` after a line with a wrong
+    checksum, and `IncompleteLastLine` if the file ends in the middle of a line.
 
     Raises:
         TraceVersionError: the trace was written in another version of the format.
@@ -68,10 +68,10 @@ def read_trace(path: Path) -> Iterator[TraceItem]:
         OSError: the file cannot be read.
     """
     with path.open("rb") as file:
-        yield from read_lines(path, iter(lambda: next_line(path, file), b""))
+        yield from parse_trace_lines(path, iter(lambda: read_trace_line(path, file), b""))
 
 
-def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
+def read_trace_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
     """Read the next line, or the rest of the partial line `begun`.
 
     Raises TraceError if the line is too long.
@@ -79,11 +79,11 @@ def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
     line = begun + file.readline(LINE_BYTES_MAX + 1 - len(begun))
     if len(line) > LINE_BYTES_MAX:
         found = f"it has a line of more than {LINE_BYTES_MAX // 2**20} MiB"
-        raise NoTrace(f"{path} is no trace of cluster-reconciler: {found}")
+        raise NoTrace(f"{path} is not a trace of cluster-reconciler: {found}")
     return line
 
 
-def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
+def parse_trace_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
     """Parse the lines of a trace, and yield its header, its messages and markers for any damage.
 
     `path` is only for error messages.
@@ -93,29 +93,31 @@ def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
     try:
         header = _read_header(path, first)
     except UNREADABLE as error:
-        begun = first and BEGINS.startswith(first[: len(BEGINS)])
+        begun = first and TRACE_PREFIX.startswith(first[: len(TRACE_PREFIX)])
         if begun and not first.endswith(b"\n"):
-            yield TraceTorn(1, f"{path} breaks off in its first line")
+            yield IncompleteLastLine(1, f"{path} breaks off in its first line")
             return
-        found = f"its first line is no header: {error}" if first else "it is empty"
-        raise NoTrace(f"{path} is no trace of cluster-reconciler: {found}") from error
+        found = f"its first line is not a header: {error}" if first else "it is empty"
+        raise NoTrace(f"{path} is not a trace of cluster-reconciler: {found}") from error
     yield header
-    if not chain.fits(first):
-        yield TraceAltered(1)
+    if not chain.verify_line(first):
+        yield BadLineChecksum(1)
     for number, raw in enumerate(rest, 2):
         try:
             line = decode_line(raw)
         except UNREADABLE as error:
             if raw.endswith(b"\n"):
                 raise UnreadableLine(path, number, error) from error
-            reason = ENDED.decode().strip('"') if raw == ENDED else error
-            yield TraceTorn(number, f"{path} breaks off in line {number}: {reason}")
+            reason = CUT_OFF_MARKER.decode().strip('"') if raw == CUT_OFF_MARKER else error
+            yield IncompleteLastLine(number, f"{path} breaks off in line {number}: {reason}")
             return
         if isinstance(line.message, UpdateDesired):
-            line = replace(line, message=UpdateDesired(_as_it_ran(line.message.shape, raw)))
+            line = replace(
+                line, message=UpdateDesired(_with_legacy_repair_share(line.message.shape, raw))
+            )
         yield line
-        if not chain.fits(raw):
-            yield TraceAltered(number)
+        if not chain.verify_line(raw):
+            yield BadLineChecksum(number)
 
 
 def _read_header(path: Path, raw: bytes) -> TraceHeader:
@@ -123,10 +125,10 @@ def _read_header(path: Path, raw: bytes) -> TraceHeader:
     if version != TRACE_VERSION:
         raise TraceVersionError(path, version)
     header = _decode_header(raw)
-    return replace(header, shape=_as_it_ran(header.shape, raw))
+    return replace(header, shape=_with_legacy_repair_share(header.shape, raw))
 
 
-def _as_it_ran(shape: ClusterShape, raw: bytes) -> ClusterShape:
+def _with_legacy_repair_share(shape: ClusterShape, raw: bytes) -> ClusterShape:
     """Adjust a cluster configuration from an old trace, so that its replay matches the recording.
 
     `raw` is the trace line that `shape` was decoded from.  If it has no `repair_share`, it comes

@@ -13,29 +13,29 @@ from datetime import datetime
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.driver.carry_out import carry_out
+from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.system.mailbox import correlate
-from cluster_reconciler.actors.trace.checksums import effect_mark, plan_mark
+from cluster_reconciler.actors.system.mailbox import message_ids
+from cluster_reconciler.actors.trace.checksums import effect_checksum, plan_checksum
 from cluster_reconciler.actors.trace.differences import (
     Difference,
-    Unlike,
-    unlike_calls,
-    unlike_effects,
-    unlike_plan,
-    unlike_raised,
-    unlike_state,
+    Mismatch,
+    compare_calls,
+    compare_effects,
+    compare_exceptions,
+    compare_plan,
+    compare_state,
 )
 from cluster_reconciler.actors.trace.format import (
+    BadLineChecksum,
     ExecutorCall,
+    IncompleteLastLine,
     OpaqueMessage,
     SubmitAnswer,
-    TraceAltered,
     TraceHeader,
     TraceLine,
-    TraceTorn,
 )
 from cluster_reconciler.actors.trace.old_lists.policy import OldListPolicy
 from cluster_reconciler.actors.trace.reader import TraceItem
@@ -58,7 +58,7 @@ class NodeChange(Struct, frozen=True, gc=False):
     after: ManagedNode | None
 
 
-class OperationStep(Struct, frozen=True, gc=False):
+class OperationEvent(Struct, frozen=True, gc=False):
     """One event in the history of a provider call, such as being sent or being answered."""
 
     what: str
@@ -70,14 +70,14 @@ class OperationStep(Struct, frozen=True, gc=False):
     """The seconds since the operation was dispatched."""
 
 
-class Replayed(Struct, frozen=True):
-    """The events, effects and changes that replaying one trace line produced."""
+class ReplayedLine(Struct, frozen=True):
+    """The events, provider calls and node changes from replaying one recorded message."""
 
     line: TraceLine
     events: tuple[ClusterEvent, ...] = ()
     effects: tuple[PlannedEffect, ...] = ()
     """The effects that the driver submitted to the executor."""
-    steps: tuple[OperationStep, ...] = ()
+    steps: tuple[OperationEvent, ...] = ()
     """The dispatches, answers and cancellations of operations, in order."""
     changes: tuple[NodeChange, ...] = ()
     """The nodes that changed, sorted by id."""
@@ -112,8 +112,8 @@ class Replay:
             providers=header.providers,
             check_invariants=header.check_invariants,
             check_plans=not quick,
-            rules=header.rules,
-            lists=None if header.rules.fails_over else OldListPolicy(),
+            rules=header.decider_rules,
+            lists=None if header.decider_rules.fails_over else OldListPolicy(),
             paid=header.paid,
             host_judges=header.host_judges,
         )
@@ -140,7 +140,7 @@ class Replay:
         """Return the cluster's status after the most recently replayed trace line."""
         return self._driver.status(self._host.at)
 
-    def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[Replayed]:
+    def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[ReplayedLine]:
         """Replay the trace's lines, yield the result of each, and record any damage to the file.
 
         Stop after message number `until`.  Also stop at the first difference from the recorded run,
@@ -153,37 +153,39 @@ class Replay:
                 yield self.feed(item)
                 if self.difference is not None and not self._quick:
                     return
-            elif isinstance(item, TraceAltered):
+            elif isinstance(item, BadLineChecksum):
                 self.altered_line = self.altered_line or item.line
-            elif isinstance(item, TraceTorn):
+            elif isinstance(item, IncompleteLastLine):
                 self.torn = item.reason
 
-    def feed(self, line: TraceLine) -> Replayed:
+    def feed(self, line: TraceLine) -> ReplayedLine:
         """Give one recorded message to the reconciler again, and return what it caused."""
-        raised = self._handle(line)
-        changes = self._changes()
+        raised = self._replay_message(line)
+        changes = self._collect_node_changes()
         self.sequence = line.sequence
         self.messages += 1
         self.passes += isinstance(line.message, RunPass)
         self.effects += len(self._host.effects)
         self.defects += raised is not None
-        self._check(line, changes, raised)
+        self._compare_with_recording(line, changes, raised)
         events, effects, steps = self._host.events, self._host.effects, self._host.steps
-        return Replayed(line, tuple(events), tuple(effects), tuple(steps), changes, raised)
+        return ReplayedLine(line, tuple(events), tuple(effects), tuple(steps), changes, raised)
 
-    def _handle(self, line: TraceLine) -> str | None:
+    def _replay_message(self, line: TraceLine) -> str | None:
+        """Give a recorded message to the driver, and return the text of any exception."""
         self._host.begin(line)
         if isinstance(line.message, OpaqueMessage):
             self._driver.touched.clear()
             return None
         try:
             outputs = self._driver.handle(line.message, line.at)
-            carry_out(outputs, self._driver, line.at, self._host)
+            execute_driver_outputs(outputs, self._driver, line.at, self._host)
         except Exception as error:  # noqa: BLE001 - the run went on after it, and so does its replay
             return f"{type(error).__name__}: {error}"
         return None
 
-    def _changes(self) -> tuple[NodeChange, ...]:
+    def _collect_node_changes(self) -> tuple[NodeChange, ...]:
+        """Return the old and new state of each node that the last replayed message touched."""
         changes = []
         for node_id in sorted(self._driver.touched):
             after = self._driver.state.nodes.get(node_id)
@@ -194,44 +196,50 @@ class Replay:
                 self._seen[node_id] = after
         return tuple(changes)
 
-    def _check(self, line: TraceLine, changes: tuple[NodeChange, ...], raised: str | None) -> None:
+    def _compare_with_recording(
+        self, line: TraceLine, changes: tuple[NodeChange, ...], raised: str | None
+    ) -> None:
+        """Check a replayed message against its trace line, and keep the first `difference`."""
         if self.difference is not None:
             return
-        unlike = self._unlike(line, changes, raised)
+        unlike = self._find_mismatch(line, changes, raised)
         if unlike is not None:
-            self.difference = unlike.located(self.messages + 1, line)
+            self.difference = unlike.with_location(self.messages + 1, line)
             return
         self.compared += bool(line.digest)
         self.plans_compared += line.plan is not None
         self.effects_compared += sum(answer.effect is not None for answer in line.answers)
 
-    def _unlike(
+    def _find_mismatch(
         self, line: TraceLine, changes: tuple[NodeChange, ...], raised: str | None
-    ) -> Unlike | None:
+    ) -> Mismatch | None:
         """Return the first difference between a recorded trace line and its replay, or None.
 
         Exceptions and executor calls are compared before the state, since they may explain why it
         differs.
         """
-        unlike = unlike_raised(line.raised, raised) or unlike_calls(self._host.calls, line.answers)
+        unlike = compare_exceptions(line.raised, raised) or compare_calls(
+            self._host.calls, line.answers
+        )
         if unlike is not None:
             return unlike
         touched = [change.node for change in changes]
         if self._quick:
-            return unlike_state(line, self._driver.state, touched)
+            return compare_state(line, self._driver.state, touched)
         return (
-            unlike_effects(self._host.effects, line.answers)
-            or unlike_state(line, self._driver.state, touched)
-            or self._unlike_plan(line)
+            compare_effects(self._host.effects, line.answers)
+            or compare_state(line, self._driver.state, touched)
+            or self._compare_latest_plan(line)
         )
 
-    def _unlike_plan(self, line: TraceLine) -> Unlike | None:
+    def _compare_latest_plan(self, line: TraceLine) -> Mismatch | None:
+        """Return how the driver's latest plan differs from the one recorded in `line`, or None."""
         planning = self._driver.planning
         if line.plan is None or planning.latest is None:
-            return unlike_plan(line.plan, None)
-        marks = [effect_mark(effect) for effect in self._host.effects]
-        replayed = plan_mark(planning.latest, marks, self._host.woken_at, planning.waiting)
-        return unlike_plan(line.plan, replayed)
+            return compare_plan(line.plan, None)
+        marks = [effect_checksum(effect) for effect in self._host.effects]
+        replayed = plan_checksum(planning.latest, marks, self._host.woken_at, planning.waiting)
+        return compare_plan(line.plan, replayed)
 
 
 class _ReplayHost:
@@ -247,7 +255,7 @@ class _ReplayHost:
         self._answers: deque[SubmitAnswer] = deque()
         self.calls: list[tuple[ExecutorCall, OperationId]] = []
         self.events: list[ClusterEvent] = []
-        self.steps: list[OperationStep] = []
+        self.steps: list[OperationEvent] = []
         self._began: dict[OperationId, tuple[datetime, PlannedEffect]] = {}
         """The start time and content of each provider operation that has no result yet."""
         self.effects: list[PlannedEffect] = []
@@ -256,21 +264,25 @@ class _ReplayHost:
         """The time to which the driver set its timer while replaying the current line."""
 
     def begin(self, line: TraceLine) -> None:
-        """Prepare to replay `line`: load its stored answers, and forget the last line's results."""
+        """Prepare to replay one recorded message, and clear what the previous one produced.
+
+        This sets the clock, and loads the executor's recorded replies from `line`.
+        """
         self.at = line.at
         self._answers = deque(line.answers)
         self.calls, self.events, self.effects, self.woken_at = [], [], [], None
         self.steps = []
-        answered = correlate(line.message).operation
+        answered = message_ids(line.message).operation
         if answered is not None:
-            self._over("answered", answered)
+            self._record_operation_end("answered", answered)
             self._began.pop(answered, None)
 
-    def _over(self, step: str, operation: OperationId) -> None:
+    def _record_operation_end(self, step: str, operation: OperationId) -> None:
+        """Record how long a provider call took, and how it ended (`step`), such as "expired"."""
         if operation in self._began:
             began, effect = self._began[operation]
             seconds = round((self.at - began).total_seconds(), 6)
-            self.steps.append(OperationStep(step, effect, seconds))
+            self.steps.append(OperationEvent(step, effect, seconds))
 
     # -- what the driver wants done ---------------------------------------------------------------
 
@@ -278,8 +290,8 @@ class _ReplayHost:
         """Pretend to start a provider call, and return or raise the answer stored in the trace."""
         self.effects.append(effect)
         self._began[effect.operation] = self.at, effect
-        self.steps.append(OperationStep("dispatched", effect))
-        recorded = self._answer(ExecutorCall.SUBMIT, effect.operation)
+        self.steps.append(OperationEvent("dispatched", effect))
+        recorded = self._next_recorded_answer(ExecutorCall.SUBMIT, effect.operation)
         if recorded is None:
             return None
         if recorded.raised is not None:
@@ -287,19 +299,20 @@ class _ReplayHost:
         return recorded.result
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Pretend to cancel a queued provider call.  Return whether that worked originally."""
-        withdrawn = self._asked(ExecutorCall.WITHDRAW, operation)
+        """Pretend to cancel a queued provider call.  Return whether the recorded run could."""
+        withdrawn = self._replay_cancellation(ExecutorCall.WITHDRAW, operation)
         if withdrawn:
-            self._over("withdrawn", operation)
+            self._record_operation_end("withdrawn", operation)
         return withdrawn
 
     def expire(self, operation: OperationId) -> bool:
-        """Pretend to cancel a timed-out provider call.  Return whether that worked originally."""
-        self._over("expired", operation)
-        return self._asked(ExecutorCall.EXPIRE, operation)
+        """Pretend to cancel a timed-out provider call.  Return whether the recorded run could."""
+        self._record_operation_end("expired", operation)
+        return self._replay_cancellation(ExecutorCall.EXPIRE, operation)
 
-    def _asked(self, call: ExecutorCall, operation: OperationId) -> bool:
-        recorded = self._answer(call, operation)
+    def _replay_cancellation(self, call: ExecutorCall, operation: OperationId) -> bool:
+        """Return whether cancelling this call worked in the recorded run, or raise its error."""
+        recorded = self._next_recorded_answer(call, operation)
         if recorded is not None and recorded.raised is not None:
             raise RuntimeError(recorded.raised)
         return recorded is not None and recorded.withdrawn
@@ -307,7 +320,13 @@ class _ReplayHost:
     def retire(self, identity: AttemptIdentity) -> None:
         """Do nothing, since a replay has no resources to free when a node's machine is gone."""
 
-    def _answer(self, call: ExecutorCall, operation: OperationId) -> SubmitAnswer | None:
+    def _next_recorded_answer(
+        self, call: ExecutorCall, operation: OperationId
+    ) -> SubmitAnswer | None:
+        """Note a request to the executor, and return the reply that it got in the recorded run.
+
+        Return None if the recorded run made no request at this point, or a different one.
+        """
         self.calls.append((call, operation))
         if not self._answers:
             return None

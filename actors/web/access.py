@@ -15,9 +15,9 @@ from time import monotonic
 from aiohttp import web
 
 CONNECTIONS_MAX = 128
-STRANGER_S = 10.0
+UNAUTHENTICATED_TIMEOUT_S = 10.0
 """The seconds that a connection to the dashboard may stay open without sending the access token."""
-OWNER_S = 120.0
+AUTHENTICATED_TIMEOUT_S = 120.0
 """The seconds after its latest request at which a logged-in browser's connection to the dashboard
 is closed.
 """
@@ -46,7 +46,7 @@ class Refusal(Exception):
         self.status, self.text = status, text
 
 
-def check_site(headers: Mapping[str, str]) -> None:
+def check_host_and_origin(headers: Mapping[str, str]) -> None:
     """Raise Refusal unless the request's Host is loopback and its Origin is the dashboard.
 
     This blocks DNS rebinding and cross-site requests.
@@ -66,7 +66,7 @@ def check_token(headers: Mapping[str, str], token: str) -> None:
         raise Refusal(401, f"the token is missing or wrong; {remedy}")
 
 
-class Connections:
+class HttpConnectionTracker:
     """Tracks the dashboard's HTTP connections, and closes those that have expired.
 
     If there are too many, the excess is closed as well, starting with the unauthenticated
@@ -81,17 +81,18 @@ class Connections:
     def accept(self) -> asyncio.Protocol:
         """Register a new connection, and return its protocol handler."""
         new = self._server()
-        self._open[new] = False, monotonic() + STRANGER_S
-        if not self._is_due:  # Schedule one sweep for all connections that arrive together.
+        self._open[new] = False, monotonic() + UNAUTHENTICATED_TIMEOUT_S
+        # Schedule one check of the connection limit for all connections that arrive together.
+        if not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self.sweep)
+            asyncio.get_running_loop().call_soon(self.close_expired_and_excess)
         return new
 
-    def trust(self, request: web.BaseRequest) -> None:
+    def mark_authenticated(self, request: web.BaseRequest) -> None:
         """Mark the request's connection as authenticated, and extend its lifetime."""
-        self._open[request.protocol] = True, monotonic() + OWNER_S
+        self._open[request.protocol] = True, monotonic() + AUTHENTICATED_TIMEOUT_S
 
-    def sweep(self) -> None:
+    def close_expired_and_excess(self) -> None:
         """Close the connections that have expired or exceed the limit."""
         self._is_due, now = False, monotonic()
         live = sorted(

@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.web.access import Refusal
-from cluster_reconciler.actors.web.logs import Query
-from cluster_reconciler.actors.web.runs import DashboardRuns, Watched
+from cluster_reconciler.actors.web.logs import LogRequest
+from cluster_reconciler.actors.web.runs import DashboardRuns, WatchedRun
 
 NAMES_MAX = 200
 EVENTS_TAIL, TAIL_MAX = 200, 1000
@@ -22,7 +22,7 @@ T = TypeVar("T")
 _Name = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
-class Problem(Struct, frozen=True, omit_defaults=True):
+class ErrorResponseBody(Struct, frozen=True, omit_defaults=True):
     """The JSON body of an error response."""
 
     error: str
@@ -30,19 +30,25 @@ class Problem(Struct, frozen=True, omit_defaults=True):
     """The price quote that the user must accept before the rejected request can succeed, if any."""
 
 
-class _Empty(Struct, frozen=True, forbid_unknown_fields=True):
-    pass
+class _EmptyBody(Struct, frozen=True, forbid_unknown_fields=True):
+    """A request's JSON body with no fields.  Other bodies extend it, to reject unknown fields."""
 
 
-class _Rerun(_Empty, frozen=True):
+class _RerunBody(_EmptyBody, frozen=True):
+    """The JSON body of a request to run failed jobs again.  No names means all failed jobs."""
+
     names: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
 
 
-class _Named(_Empty, frozen=True):
+class _NamesBody(_EmptyBody, frozen=True):
+    """The JSON body of a request to restart, cancel or start the named nodes or groups."""
+
     names: Annotated[tuple[_Name, ...], Meta(min_length=1, max_length=NAMES_MAX)]
 
 
-class _Scale(_Empty, frozen=True):
+class _ScaleBody(_EmptyBody, frozen=True):
+    """The JSON body of a request to change the groups' node counts, or to price that change."""
+
     counts: Annotated[
         dict[_Name, Annotated[int, Meta(ge=0, lt=10**18)]], Meta(min_length=1, max_length=NAMES_MAX)
     ]
@@ -50,7 +56,7 @@ class _Scale(_Empty, frozen=True):
     """The price quote that the user has seen and accepted."""
 
 
-class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
+class _QueryParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of a GET request."""
 
     node: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
@@ -65,13 +71,13 @@ class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
     number: Annotated[str, Meta(max_length=1000)] = ""
 
 
-def as_response(answer: object, status: int = 200) -> web.Response:
+def as_json_response(answer: object, status: int = 200) -> web.Response:
     """Return an HTTP response with `answer` encoded as JSON."""
     body = msgspec.json.encode(answer)
     return web.Response(body=body, status=status, content_type="application/json")
 
 
-def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
+def _compressible_response(request: web.Request, json: bytes, packed: bytes) -> web.Response:
     """Return a response with the body `json`, or its gzipped form `packed` if the client accepts
     gzip.
 
@@ -105,77 +111,96 @@ class DashboardApi:
             ),
         ]
 
-    async def _run(self, request: web.Request) -> Watched:
+    async def _find_run(self, request: web.Request) -> WatchedRun:
         return await self._runs.find(request.match_info["run"])
 
     async def _list(self, _request: web.Request) -> web.Response:
-        return as_response(await self._runs.listing())
+        """Handle `GET /api/runs`, which lists the active and ended runs."""
+        return as_json_response(await self._runs.listing())
 
     async def _status(self, request: web.Request) -> web.Response:
-        seen = await (await self._run(request)).status()
-        return _large(request, seen.json, seen.packed)
+        """Respond with the status of the run and its nodes, as JSON."""
+        seen = await (await self._find_run(request)).status()
+        return _compressible_response(request, seen.json, seen.packed)
 
     async def _results(self, request: web.Request) -> web.Response:
-        asked, run = _query(request), await self._run(request)
+        """Respond with the table of the jobs' results, sorted as the query asks."""
+        asked, run = _parse_query(request), await self._find_run(request)
         wanted = ("*.min", "*.max") if asked.extremes else ()
         table = await run.results(asked.sort, wanted, descending=asked.descending, of_all=asked.all)
-        return _large(request, *table)
+        return _compressible_response(request, *table)
 
     async def _curves(self, request: web.Request) -> web.Response:
-        asked, run = _query(request), await self._run(request)
-        return _large(request, *await run.curves(asked.node, asked.number))
+        """Respond with the points for plotting one metric, such as the loss, of the given jobs."""
+        asked, run = _parse_query(request), await self._find_run(request)
+        return _compressible_response(request, *await run.curves(asked.node, asked.number))
 
     async def _timeline(self, request: web.Request) -> web.Response:
-        asked, run = _query(request), await self._run(request)
-        return as_response(await run.timeline(asked.node))
+        """Respond with the requested nodes' phases over time, such as booting and running."""
+        asked, run = _parse_query(request), await self._find_run(request)
+        return as_json_response(await run.timeline(asked.node))
 
     async def _events(self, request: web.Request) -> web.Response:
-        asked, run = _query(request), await self._run(request)
-        return as_response({"events": await run.events(asked.node, asked.tail or EVENTS_TAIL)})
+        """Respond with the latest events of the requested nodes, or of the whole run."""
+        asked, run = _parse_query(request), await self._find_run(request)
+        return as_json_response({"events": await run.events(asked.node, asked.tail or EVENTS_TAIL)})
 
     async def _logs(self, request: web.Request) -> web.Response:
-        asked, run = _query(request), await self._run(request)
-        query = Query(asked.node, asked.search, asked.previous, asked.tail)
-        return as_response(await run.logs(query, asked.after))
+        """Respond with the requested nodes' log lines, filtered as the query asks."""
+        asked, run = _parse_query(request), await self._find_run(request)
+        query = LogRequest(asked.node, asked.search, asked.previous, asked.tail)
+        return as_json_response(await run.logs(query, asked.after))
 
     async def _restart(self, request: web.Request) -> web.Response:
-        names = (await _body(request, _Named)).names
-        return await self._order(request, lambda run: run.restart(*names, wait=False))
+        """Handle a request to restart the named nodes or groups, without waiting for them."""
+        names = (await _parse_body(request, _NamesBody)).names
+        return await self._send_command(request, lambda run: run.restart(*names, wait=False))
 
     async def _rerun(self, request: web.Request) -> web.Response:
-        names = (await _body(request, _Rerun)).names
-        return await self._order(request, lambda run: run.rerun_failed(*names, wait=False))
+        """Handle a request to run failed jobs again, without waiting for them."""
+        names = (await _parse_body(request, _RerunBody)).names
+        return await self._send_command(request, lambda run: run.rerun_failed(*names, wait=False))
 
     async def _cancel(self, request: web.Request) -> web.Response:
-        names = (await _body(request, _Named)).names
-        return await self._order(request, lambda run: run.cancel(*names, wait=False))
+        """Handle a request to cancel the named jobs, without waiting for them to stop."""
+        names = (await _parse_body(request, _NamesBody)).names
+        return await self._send_command(request, lambda run: run.cancel(*names, wait=False))
 
     async def _start(self, request: web.Request) -> web.Response:
-        names = (await _body(request, _Named)).names
-        return await self._order(request, lambda run: run.start(*names, wait=False))
+        """Handle a request to start stopped nodes again."""
+        names = (await _parse_body(request, _NamesBody)).names
+        return await self._send_command(request, lambda run: run.start(*names, wait=False))
 
-    async def _order(self, request: web.Request, call: Callable[[Run], object]) -> web.Response:
-        await (await self._run(request)).order(call)
-        return as_response(_ACCEPTED)
+    async def _send_command(
+        self, request: web.Request, call: Callable[[Run], object]
+    ) -> web.Response:
+        """Apply `call` to the run that the URL names, and respond that it was accepted."""
+        await (await self._find_run(request)).send_command(call)
+        return as_json_response(_ACCEPTED)
 
     async def _quote(self, request: web.Request) -> web.Response:
-        counts, run = (await _body(request, _Scale)).counts, await self._run(request)
-        return as_response(await run.order(lambda run: run.quote(counts)))
+        """Respond with the expected hourly cost of the requested node counts, without scaling."""
+        counts, run = (await _parse_body(request, _ScaleBody)).counts, await self._find_run(request)
+        return as_json_response(await run.send_command(lambda run: run.quote(counts)))
 
     async def _scale(self, request: web.Request) -> web.Response:
-        asked, run = await _body(request, _Scale), await self._run(request)
-        if (quote := await run.order(partial(_scale_if_agreed, asked))) is None:
-            return as_response(_ACCEPTED)
+        """Handle a request to change node counts.  Respond 409 if the price must be confirmed."""
+        asked, run = await _parse_body(request, _ScaleBody), await self._find_run(request)
+        if (quote := await run.send_command(partial(_scale_if_agreed, asked))) is None:
+            return as_json_response(_ACCEPTED)
         cause = "the price has changed" if asked.quote else "this rents machines"
-        return as_response(Problem(f"{cause}, so nothing was done; confirm the price", quote), 409)
+        return as_json_response(
+            ErrorResponseBody(f"{cause}, so nothing was done; confirm the price", quote), 409
+        )
 
     async def _down(self, request: web.Request) -> web.Response:
-        await _body(request, _Empty)
-        await (await self._run(request)).down()
-        return as_response(_ACCEPTED)
+        """Handle a request to end the run, like the subcommand `down`."""
+        await _parse_body(request, _EmptyBody)
+        await (await self._find_run(request)).down()
+        return as_json_response(_ACCEPTED)
 
 
-def _scale_if_agreed(asked: _Scale, run: Run) -> Quote | None:
+def _scale_if_agreed(asked: _ScaleBody, run: Run) -> Quote | None:
     """Change the node counts of the run's groups as `asked`, unless the user must confirm first.
 
     Confirmation is needed to rent machines or to repeat finished jobs.  If `asked.quote`, which the
@@ -183,13 +208,18 @@ def _scale_if_agreed(asked: _Scale, run: Run) -> Quote | None:
     None.
     """
     quote = run.quote(asked.counts)
-    if quote and (quote.machines or quote.repeats) and not _covers(asked.quote, quote):
+    if (
+        quote
+        and (quote.machines or quote.repeats)
+        and not _is_within_accepted_quote(asked.quote, quote)
+    ):
         return quote
     run.scale(asked.counts, wait=False)
     return None
 
 
-def _covers(agreed: Quote | None, now: Quote) -> bool:
+def _is_within_accepted_quote(agreed: Quote | None, now: Quote) -> bool:
+    """Return whether the current quote `now` asks for no more than the user has `agreed` to."""
     if agreed is None or now.machines > agreed.machines or now.repeats != agreed.repeats:
         return False
     if agreed.per_hour is None or now.per_hour is None:
@@ -197,17 +227,19 @@ def _covers(agreed: Quote | None, now: Quote) -> bool:
     return now.per_hour <= agreed.per_hour
 
 
-def _query(request: web.Request) -> _Reading:
+def _parse_query(request: web.Request) -> _QueryParameters:
     values = {**request.query, "node": request.query.getall("node", [])}
     try:
-        return msgspec.convert(values, _Reading, strict=False)
+        return msgspec.convert(values, _QueryParameters, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, f"the query is not valid: {error}") from None
 
 
-async def _body(request: web.Request, kind: type[T]) -> T:
-    if request.content_type != "application/json":  # The form of another site cannot send this.
-        raise Refusal(415, "expected the content type application/json")
+async def _parse_body(request: web.Request, kind: type[T]) -> T:
+    # Require JSON to block cross-site request forgery: another site's HTML form cannot send this
+    # content type.
+    if request.content_type != "application/json":
+        raise Refusal(415, "the request's Content-Type must be application/json")
     try:
         return msgspec.json.decode(await request.read(), type=kind)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:

@@ -1,4 +1,4 @@
-"""Reduces the jobs' series to what the dashboard's plot draws: one number, in a bounded size."""
+"""Reduces the jobs' series to what the dashboard's plot draws: one metric, in a bounded size."""
 
 from collections.abc import Sequence
 from math import ceil
@@ -6,14 +6,14 @@ from math import ceil
 from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.job_series import JobSeries
-from cluster_reconciler.actors.control.api.result_table import Cell, spelled
+from cluster_reconciler.actors.control.api.result_table import Cell, non_finite_as_text
 from cluster_reconciler.actors.numbers.series import NAMES_MAX
 
 POINTS_MAX = 20_000
 """The most points of all curves together, besides the last point of each."""
 
 
-class Curve(Struct, frozen=True, gc=False):
+class PlotCurve(Struct, frozen=True, gc=False):
     """One job's line in the plot.  NaN and infinities are strings, as in the table."""
 
     node: str
@@ -21,16 +21,22 @@ class Curve(Struct, frozen=True, gc=False):
     values: tuple[Cell, ...]
 
 
-class Curves(Struct, frozen=True):
-    """The curves of one `number`, and the `names` of all numbers that have curves."""
+class MetricPlotData(Struct, frozen=True):
+    """The data for the dashboard's plot of one metric, with one curve per job.
+
+    `number` is the name of that metric.  `names` lists all metrics that can be plotted.
+    """
 
     number: str
     names: list[str]
-    curves: list[Curve]
+    curves: list[PlotCurve]
 
 
-def curves_of(jobs: Sequence[JobSeries], number: str) -> Curves:
-    """Return the curves of `number`, thinned evenly.  Each keeps its first and last point."""
+def downsampled_curves(jobs: Sequence[JobSeries], number: str) -> MetricPlotData:
+    """Return each job's curve of the metric named `number`, downsampled for plotting.
+
+    Each curve keeps its first and last point.
+    """
     names = {name: None for job in jobs for name, series in job.series.items() if series.steps}
     curves = []
     for job in jobs:
@@ -39,5 +45,5 @@ def curves_of(jobs: Sequence[JobSeries], number: str) -> Curves:
             stride = ceil(len(series.steps) / max(1, POINTS_MAX // len(jobs)))
             steps = *series.steps[:-1:stride], series.steps[-1]
             values = *series.values[:-1:stride], series.values[-1]
-            curves.append(Curve(job.node, steps, tuple(map(spelled, values))))
-    return Curves(number, [*names][:NAMES_MAX], curves)
+            curves.append(PlotCurve(job.node, steps, tuple(map(non_finite_as_text, values))))
+    return MetricPlotData(number, [*names][:NAMES_MAX], curves)

@@ -23,7 +23,7 @@ reached in that time are read for the next response.
 READERS_MAX = 16
 
 
-class Query(Struct, frozen=True):
+class LogRequest(Struct, frozen=True):
     """The dashboard's request for log lines.  By default it covers each node's output since its
     last restart.
     """
@@ -41,7 +41,10 @@ class Query(Struct, frozen=True):
 
 
 class LogLines(Struct, frozen=True):
-    """The newest log lines since a cursor, with the cursor for the next request."""
+    """The dashboard's response with the log lines that are new since its previous request.
+
+    `cursor` is a token that the next request passes back, to continue from here.
+    """
 
     lines: list[LogLine]
     cursor: str
@@ -56,7 +59,9 @@ class LogLines(Struct, frozen=True):
 
 
 class _LogReader:
-    def __init__(self, query: Query, folder: Path, kept: dict[str, Path]) -> None:
+    """Reads the nodes' logs for one dashboard query, and remembers how far it has read."""
+
+    def __init__(self, query: LogRequest, folder: Path, kept: dict[str, Path]) -> None:
         self.query, self._output = query, OutputReader(folder)
         self._output.elsewhere = kept
         self._starts: dict[str, tuple[int, int] | None] = {}
@@ -66,6 +71,10 @@ class _LogReader:
         self._round: deque[str] = deque()
 
     def read(self, folder: Path, nodes: Sequence[str], *, reset: bool) -> LogLines:
+        """Read new log lines node by node for up to `READ_S` seconds, and return the newest.
+
+        If time runs out, the next call continues with the remaining nodes.
+        """
         self._output.folder, deadline = folder, monotonic() + READ_S
         self._round = self._round or deque(nodes)
         kept, count = list[LogLine](), 0
@@ -75,15 +84,17 @@ class _LogReader:
             kept += new[-LINES_MAX:]
             if monotonic() > deadline:
                 break
-        kept = _fitting(kept, self.query.tail or LINES_MAX)
+        kept = _newest_lines_within_limits(kept, self.query.tail or LINES_MAX)
         unread = sum(node not in self._starts for node in self._round)
         return LogLines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
 
     def _new_lines(self, node: str) -> list[LogLine]:
-        # The lines come first, because a start may be added between the two looks.
+        """Return the node's log lines that match the query and have not been read before."""
+        # Call `read` before `command_starts`.  In the other order, a restart between the two calls
+        # would give us lines from a start that is missing from `starts`.
         query, lines = self.query, self._output.read(node)
         if node not in self._starts:
-            starts = self._output.starts(node)[::-1][query.previous :]
+            starts = self._output.command_starts(node)[::-1][query.previous :]
             self._starts[node] = starts[0] if starts else None
         start = self._starts[node]
         if query.previous:
@@ -95,7 +106,7 @@ class _LogReader:
         return lines
 
 
-def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
+def _newest_lines_within_limits(lines: list[LogLine], most: int) -> list[LogLine]:
     """Return the newest log lines, sorted oldest first.
 
     The result is limited to `most` lines, and to `TEXT_MAX` characters in total.
@@ -120,7 +131,7 @@ class DashboardLogs:
         recently used first.
         """
 
-    def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> LogLines:
+    def read(self, folder: Path, query: LogRequest, cursor: str, status: RunStatus) -> LogLines:
         """Return the log lines that match `query` and are new since the previous call.
 
         Each result has a cursor to pass to the next call.  A cursor works only once.  With a used

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import with_counts
+from cluster_reconciler.actors.control.api.jobs import with_job_counts
 from cluster_reconciler.actors.control.api.reports import (
     DownReport,
     NodeView,
@@ -22,25 +22,36 @@ from cluster_reconciler.actors.control.api.reports import (
     RunInfo,
     RunStatus,
 )
-from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
+from cluster_reconciler.actors.control.api.stale_jobs import (
+    copy_staleness,
+    mark_staleness_unchecked,
+)
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.live import reader_of
-from cluster_reconciler.actors.control.client.reader import judged_by_records
+from cluster_reconciler.actors.control.client.live import create_run_reader
+from cluster_reconciler.actors.control.client.reader import mark_stale_from_records
 from cluster_reconciler.actors.control.client.run import Run
-from cluster_reconciler.actors.control.client.selection import find_run, is_exactly, past_runs
-from cluster_reconciler.actors.control.client.waiting import kept_lines
+from cluster_reconciler.actors.control.client.selection import (
+    find_run,
+    matches_ended_run_id,
+    past_runs,
+)
+from cluster_reconciler.actors.control.client.waiting import unfetched_output_lines
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
-from cluster_reconciler.actors.control.run_dir.experiments import experiments_table
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, kept_logs
-from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
-from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.control.run_dir.archive import (
+    ended_runs,
+    is_archived,
+    run_id_from_folder,
+)
+from cluster_reconciler.actors.control.run_dir.experiments import all_runs_result_table
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, saved_log_folders
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_status_source
+from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader
 from cluster_reconciler.actors.web.access import Refusal
-from cluster_reconciler.actors.web.curves import curves_of
+from cluster_reconciler.actors.web.curves import downsampled_curves
 from cluster_reconciler.actors.web.history import EventHistory, Timeline
-from cluster_reconciler.actors.web.logs import DashboardLogs, LogLines, Query
-from cluster_reconciler.actors.web.thread_pools import Lane, Shared, in_thread
+from cluster_reconciler.actors.web.logs import DashboardLogs, LogLines, LogRequest
+from cluster_reconciler.actors.web.thread_pools import CachedCall, SerialQueue, run_in_daemon_thread
 
 INTERVAL_S, INTERVAL_MAX_S, PAUSE_FACTOR = 0.9, 30.0, 15
 """The settings for how often the dashboard polls a run's status.
@@ -66,19 +77,19 @@ DOWN_S = 2.0
 accepted.
 """
 
-_SLOW = "the reconciler has not answered yet; it may be busy or paused"
+_SLOW_WARNING = "the reconciler has not answered yet; it may be busy or paused"
 
-RECENT = timedelta(seconds=60)
+RECENT_FAILURE = timedelta(seconds=60)
 """How long after a failure the dashboard flags a node as restarted, so that a node which keeps
 crashing does not look healthy between crashes.
 """
 
-_AT_REST = {"queued", "stopped", "unknown"}
+_INACTIVE_STATES = {"queued", "stopped", "unknown"}
 
 T = TypeVar("T")
 
 
-class Trouble(Struct, frozen=True):
+class ProblemNodeCounts(Struct, frozen=True):
     """Counts the nodes of a run that may need attention, for the dashboard's overview of runs.
 
     Finished jobs are not included, even if they failed.  `RunInfo` counts those.
@@ -90,36 +101,36 @@ class Trouble(Struct, frozen=True):
     idle_per_hour: float = 0.0
 
 
-def trouble_of(status: RunStatus) -> Trouble:
+def count_problem_nodes(status: RunStatus) -> ProblemNodeCounts:
     """Count the run's failing, recently restarted and idle nodes.
 
     Each node counts once, in the most urgent category.  `assets/health.js` has the same rules.
     """
     failing, restarted, idle = 0, 0, []
     for node in status.nodes:
-        if node.result or node.state in _AT_REST:
+        if node.result or node.state in _INACTIVE_STATES:
             continue
         if node.error or node.state in {"failed", "unreachable"}:
             failing += 1
-        elif node.last_failure_at and status.at - node.last_failure_at < RECENT:
+        elif node.last_failure_at and status.at - node.last_failure_at < RECENT_FAILURE:
             restarted += 1
         elif node.is_idle:
             idle.append(node.price or 0.0)
-    return Trouble(failing, restarted, len(idle), sum(idle))
+    return ProblemNodeCounts(failing, restarted, len(idle), sum(idle))
 
 
-class Seen(Struct, frozen=True):
+class EncodedStatus(Struct, frozen=True):
     """A run's status with its JSON and gzip encodings, which all requests share."""
 
     status: RunStatus
     json: bytes
     packed: bytes
-    trouble: Trouble
+    trouble: ProblemNodeCounts
 
     @classmethod
-    def of(cls, status: RunStatus) -> "Seen":
+    def of(cls, status: RunStatus) -> "EncodedStatus":
         """Encode and compress a status.  This is slow, so call it outside the event loop."""
-        return cls(status, *_encoded(status), trouble_of(status))
+        return cls(status, *_json_and_gzip(status), count_problem_nodes(status))
 
 
 class ListedRuns(Struct, frozen=True, omit_defaults=True):
@@ -130,18 +141,21 @@ class ListedRuns(Struct, frozen=True, omit_defaults=True):
     """The id of the run that the dashboard shows first: the one named with `--run`, or else the
     current project's, if any.
     """
-    troubles: dict[str, Trouble] = {}
+    troubles: dict[str, ProblemNodeCounts] = {}
     """The counts of nodes that need attention, by run id."""
 
 
-class _Findings(Struct, frozen=True):
-    """A run's status as its records complete it, and the stored nodes from which that was made."""
+class _StalenessCheck(Struct, frozen=True):
+    """The cached result of checking which of a run's results are stale.
+
+    `stored_nodes` was the check's input.  `judged` is the status with the stale results marked.
+    """
 
     stored_nodes: tuple[NodeView, ...]
     judged: RunStatus
 
 
-class _End(Struct, frozen=True):
+class _DownOutcome(Struct, frozen=True):
     """The outcome of shutting down a run from the dashboard."""
 
     notes: tuple[str, ...] = ()
@@ -152,130 +166,162 @@ class _End(Struct, frozen=True):
     """
 
 
-class Watched:
+class WatchedRun:
     """Serves the dashboard's requests about one active or ended run.  Call its methods only from
     the event loop's thread.
     """
 
     def __init__(self, folder: RunFiles) -> None:
         self._folder = folder
-        self._seen = Shared(self._look)
-        self._detailed = Shared(self._look_closely)
+        self._seen = CachedCall(self._poll_status)
+        self._detailed = CachedCall(self._poll_detailed_status)
         self._shape: object = None
-        self._findings = Shared(self._judge)
-        self._ending: asyncio.Future[_End] | None = None
-        self._end = _End()
+        self._findings = CachedCall(self._check_staleness)
+        self._ending: asyncio.Future[_DownOutcome] | None = None
+        self._end = _DownOutcome()
         self._cost = INTERVAL_S / 4
         """The seconds that the last status request took, or an estimate before the first."""
         self._history = EventHistory(folder.path)
-        self._logs = DashboardLogs(partial(kept_logs, folder))
-        self._for_orders = Lane()
-        self._for_files = Lane()
-        self._for_logs = Lane()
-        self._summaries = Summaries()
-        self._for_results = Lane()
-        # Curves need whole files, whose first reading must not hold up the table.
-        self._series = Summaries()
-        self._for_curves = Lane()
+        self._logs = DashboardLogs(partial(saved_log_folders, folder))
+        self._for_orders = SerialQueue()
+        self._for_files = SerialQueue()
+        self._for_logs = SerialQueue()
+        self._summaries = JobMetricsReader()
+        self._for_results = SerialQueue()
+        # Curves have their own reader and queue.  They need whole files, and reading those for the
+        # first time must not delay the results table.
+        self._series = JobMetricsReader()
+        self._for_curves = SerialQueue()
 
-    def moved(self, folder: RunFiles) -> None:
+    def update_folder(self, folder: RunFiles) -> None:
         """Update the run's folder, which moves when the run is archived."""
         if folder.path != self._folder.path:
             self._folder = folder
-            self._seen.outdate()
+            self._seen.expire()
 
-    async def status(self) -> Seen:
+    async def status(self) -> EncodedStatus:
         """Return the run's status, or a cached or stored one if the reconciler is slow."""
-        had_answered = self._is_fresh(STALE_S)
+        had_answered = self._is_cached_status_fresh(STALE_S)
         await self._seen.refresh(TIMEOUT_S)
         seen = self._seen.value
-        if not seen or not self._is_fresh(STALE_S):
-            return await self._for_files.run(lambda: Seen.of(self._stored(_SLOW)))
-        # Skip the details on the first request, so that the page loads quickly.
+        if not seen or not self._is_cached_status_fresh(STALE_S):
+            return await self._for_files.run(
+                lambda: EncodedStatus.of(self._stored_status(_SLOW_WARNING))
+            )
+        # Ask the providers for details about the nodes only after a basic status has been served
+        # (`had_answered`), so that the page's first load is quick.
         if had_answered and seen.status.run.state == "running":
-            if self._shape != (shape := _shape_of(seen.status)):
+            if self._shape != (shape := _details_cache_key(seen.status)):
                 self._shape = shape
-                self._detailed.outdate()  # The details of another shape are not shown.
+                # Request the providers' details about the nodes again.  The cached details describe
+                # the previous shape, so `_with_provider_details` would ignore them.
+                self._detailed.expire()
             await self._detailed.refresh(0)
         if seen.status.run.pid is None and seen.status.run.jobs:
-            return await self._with_records(seen.status)
+            return await self._with_stale_results_marked(seen.status)
         return seen
 
-    async def _with_records(self, status: RunStatus) -> Seen:
-        """Return the status of a run without a reconciler as its records complete it."""
+    async def _with_stale_results_marked(self, status: RunStatus) -> EncodedStatus:
+        """Return the status of a run that has no reconciler, with its stale results marked."""
         earlier = self._findings.value
         if earlier and earlier.stored_nodes != status.nodes:
-            self._findings.outdate()
+            self._findings.expire()
         await self._findings.refresh(TIMEOUT_S)
         is_recent = monotonic() < self._findings.due + STALE_S
         findings = self._findings.value if is_recent else None
-        return await self._for_files.run(lambda: Seen.of(_with_findings(status, findings)))
+        return await self._for_files.run(
+            lambda: EncodedStatus.of(_merge_staleness_check(status, findings))
+        )
 
-    async def info(self) -> tuple[RunInfo, Trouble]:
+    async def info(self) -> tuple[RunInfo, ProblemNodeCounts]:
         """Return the run's entry for the list of runs, preferring cached data to waiting."""
         known = self._seen.value and self._seen.value.status.run.state
-        if known != "ended" and (is_archived(self._folder) or not self._is_fresh(STALE_S / 2)):
+        if known != "ended" and (
+            is_archived(self._folder) or not self._is_cached_status_fresh(STALE_S / 2)
+        ):
             await self._seen.refresh(LIST_TIMEOUT_S)
         if self._seen.value:
             return self._seen.value.status.run, self._seen.value.trouble
-        return await self._for_files.run(saved_source(self._folder).info), Trouble()
+        return await self._for_files.run(
+            saved_status_source(self._folder).info
+        ), ProblemNodeCounts()
 
-    def _is_fresh(self, seconds: float) -> bool:
+    def _is_cached_status_fresh(self, seconds: float) -> bool:
+        """Return whether the cached status is valid, or expired less than `seconds` ago."""
         return monotonic() < self._seen.due + seconds
 
-    def _look(self) -> tuple[Seen, float]:
+    def _poll_status(self) -> tuple[EncodedStatus, float]:
+        """Get the run's status, and return it with the number of seconds to cache it.
+
+        If the reconciler cannot be reached, the status comes from the run's files.
+        """
         began = monotonic()
         cost = 0.0
         try:
-            status = reader_of(self._connection()).source.status(details=False)
+            status = create_run_reader(self._new_reconciler_client()).source.status(details=False)
             cost = monotonic() - began
         except ControlError as error:
-            status = self._stored(str(error))
+            status = self._stored_status(str(error))
         if (end := self._end).has_ended or status.run.state != "ended":
             status = replace(status, warnings=(*end.notes, *status.warnings))
-        seen = Seen.of(_with_details(status, self._detailed.value))
-        usual, self._cost = min(cost, self._cost), cost  # One slow answer must not stall the page.
+        seen = EncodedStatus.of(_with_provider_details(status, self._detailed.value))
+        # The polling interval grows with the reconciler's response time (`cost`).  Use the shorter
+        # of the last two response times, so that one slow response does not delay the next update.
+        usual, self._cost = min(cost, self._cost), cost
         return seen, min(max(INTERVAL_S, PAUSE_FACTOR * usual), INTERVAL_MAX_S)
 
-    def _look_closely(self) -> tuple[RunStatus | None, float]:
+    def _poll_detailed_status(self) -> tuple[RunStatus | None, float]:
+        """Ask the reconciler for a status that includes the providers' details about each node.
+
+        Return that status, or None after an error, with the number of seconds to cache it.
+        """
         began = monotonic()
         status = None
         with suppress(ControlError):
-            status = self._connection().status(details=True)
+            status = self._new_reconciler_client().status(details=True)
         return status, min(max(DETAILS_S, DETAILS_FACTOR * (monotonic() - began)), DETAILS_MAX_S)
 
-    def _judge(self) -> tuple[_Findings, float]:
+    def _check_staleness(self) -> tuple[_StalenessCheck, float]:
         """Check whether an ended or killed run's results still match the project's code and data.
 
         Return the findings, and how many seconds to cache them.
         """
         began = monotonic()
-        stored = replace(self._known(), warnings=())
-        judged = judged_by_records(self._connection().readable(), stored)
-        return _Findings(stored.nodes, judged.status), _pause_since(began)
+        stored = replace(self._last_known_status(), warnings=())
+        judged = mark_stale_from_records(self._new_reconciler_client().current_files(), stored)
+        return _StalenessCheck(stored.nodes, judged.status), _cache_seconds(began)
 
-    def _connection(self) -> Connection:
+    def _new_reconciler_client(self) -> Connection:
+        """Return a new client for sending requests to this run's reconciler."""
         return Connection(self._folder, None, polls=True)
 
-    def _stored(self, why: str) -> RunStatus:
-        folder = self._connection().readable()
-        status = saved_source(folder).last_status()
+    def _stored_status(self, why: str) -> RunStatus:
+        """Return the status from the run's files, for when its reconciler gives no answer.
+
+        Unless the run is archived, the reason `why` is included as a warning.
+        """
+        folder = self._new_reconciler_client().current_files()
+        status = saved_status_source(folder).last_status()
         if is_archived(folder):
             return status
         if status.run.pid is None:
             return replace(status, warnings=(why,))
         return replace(status, run=replace(status.run, state="not answering"), warnings=(why,))
 
-    def _known(self) -> RunStatus:
+    def _last_known_status(self) -> RunStatus:
         """Return the run's last known status from memory or disk, without asking the reconciler."""
         seen = self._seen.value
         is_present = seen and seen.status.run.folder == str(self._folder.path)
-        return seen.status if seen and is_present and self._is_fresh(STALE_S) else self._stored("")
+        return (
+            seen.status
+            if seen and is_present and self._is_cached_status_fresh(STALE_S)
+            else self._stored_status("")
+        )
 
     async def timeline(self, names: Sequence[str]) -> Timeline:
         """Return the timeline of phases, such as booting and running, for each named node."""
         return await self._for_files.run(
-            lambda: self._history.timeline(self._folder.path, names, self._known())
+            lambda: self._history.timeline(self._folder.path, names, self._last_known_status())
         )
 
     async def events(self, names: Sequence[str], tail: int) -> list[RunEvent]:
@@ -286,10 +332,10 @@ class Watched:
             lambda: self._history.events(self._folder.path, names, tail)
         )
 
-    async def logs(self, query: Query, cursor: str) -> LogLines:
-        """Return the matching log lines since this cursor."""
+    async def logs(self, query: LogRequest, cursor: str) -> LogLines:
+        """Return the matching log lines that are new since the response that gave `cursor`."""
         return await self._for_logs.run(
-            lambda: self._logs.read(self._folder.path, query, cursor, self._known())
+            lambda: self._logs.read(self._folder.path, query, cursor, self._last_known_status())
         )
 
     async def results(
@@ -300,37 +346,41 @@ class Watched:
         With `of_all`, it is the table of all runs of this run's project.
         """
 
-        # A reconciler's verdicts are among its details.  Without any, a stale result looks current.
+        # Wait for the first detailed status, which says which results are stale.  Without it, a
+        # stale result would look current.
         await self._detailed.refresh(0 if self._detailed.value else TIMEOUT_S)
 
-        def encoded() -> tuple[bytes, bytes]:
+        def encode_table() -> tuple[bytes, bytes]:
+            """Build and sort the table of job results.  Return it as plain and gzipped JSON."""
             if of_all:
-                table = experiments_table(Path(self._folder.origin().project), wanted=wanted)
+                table = all_runs_result_table(Path(self._folder.origin().project), wanted=wanted)
             else:
-                files = self._connection().readable()
-                judged = judged_by_records(
-                    files, _with_details(self._known(), self._detailed.value)
+                files = self._new_reconciler_client().current_files()
+                judged = mark_stale_from_records(
+                    files, _with_provider_details(self._last_known_status(), self._detailed.value)
                 )
                 table = self._summaries.table(judged, (), files, wanted)
-            return _encoded(table.sorted_by(sort, descending=descending).without_nan())
+            return _json_and_gzip(table.sorted_by(sort, descending=descending).without_nan())
 
-        return await self._for_results.run(encoded)
+        return await self._for_results.run(encode_table)
 
     async def curves(self, nodes: Sequence[str], number: str) -> tuple[bytes, bytes]:
-        """Return these jobs' curves of `number` as JSON, both plain and gzipped."""
+        """Return these jobs' curves of the metric named `number`, as plain and gzipped JSON."""
 
-        def encoded() -> tuple[bytes, bytes]:
-            files = self._connection().readable()
-            judged = judged_by_records(files, self._known())
+        def encode_curves() -> tuple[bytes, bytes]:
+            """Read the requested jobs' metric curves.  Return them as plain and gzipped JSON."""
+            files = self._new_reconciler_client().current_files()
+            judged = mark_stale_from_records(files, self._last_known_status())
             asked = set(nodes)
-            # A group's name, or no name, would select any number of jobs.
+            # Limit the work to the nodes that were requested by name.  `series` would expand a
+            # group's name to the whole group, and an empty list to all jobs.
             names = [view.node for view in judged.status.nodes if view.node in asked]
             jobs = self._series.series(judged, names, files) if names else ()
-            return _encoded(curves_of(jobs, number))
+            return _json_and_gzip(downsampled_curves(jobs, number))
 
-        return await self._for_curves.run(encoded)
+        return await self._for_curves.run(encode_curves)
 
-    async def order(self, call: Callable[[Run], T]) -> T:
+    async def send_command(self, call: Callable[[Run], T]) -> T:
         """Run `call` on a worker thread, passing it a client for this run, and return its result.
 
         The cached status is expired afterwards, because the call may have changed the run.  Raises
@@ -339,7 +389,7 @@ class Watched:
         try:
             return await self._for_orders.run(lambda: call(Run(self._folder)))
         finally:
-            self._seen.outdate()
+            self._seen.expire()
 
     async def down(self) -> None:
         """Start shutting the run down in the background, and wait up to `DOWN_S` seconds for it.
@@ -348,48 +398,52 @@ class Watched:
         run's status shows a warning.
         """
         if self._ending is None or self._ending.done():
-            self._ending = in_thread(self._down)
-            self._ending.add_done_callback(lambda _: self._seen.outdate())
+            self._ending = run_in_daemon_thread(self._shut_down_run)
+            self._ending.add_done_callback(lambda _: self._seen.expire())
         done, _ = await asyncio.wait([self._ending], timeout=DOWN_S)
-        self._seen.outdate()
+        self._seen.expire()
         for ending in done:
             if (end := ending.result()).has_failed:
                 raise Refusal(409, "\n".join(end.notes))
 
-    def _down(self) -> _End:
-        self._end, run = _End(), Run(self._folder)
+    def _shut_down_run(self) -> _DownOutcome:
+        """End the run as `down` does, and keep and return any warnings or error.  This blocks."""
+        self._end, run = _DownOutcome(), Run(self._folder)
         try:
             report = run.down()
-            self._end = _End(_notes_of(report), not report.drained, run.has_ended())
+            self._end = _DownOutcome(_down_warnings(report), not report.drained, run.has_ended())
         except Exception as error:  # noqa: BLE001 - the request may be over, and machines may bill
-            self._end = _End((f"`down` has not ended the run: {error}",), has_failed=True)
+            self._end = _DownOutcome((f"`down` has not ended the run: {error}",), has_failed=True)
         return self._end
 
 
-def _encoded(answer: object) -> tuple[bytes, bytes]:
+def _json_and_gzip(answer: object) -> tuple[bytes, bytes]:
     json = msgspec.json.encode(answer)
     return json, gzip.compress(json, 1)
 
 
-def _pause_since(began: float) -> float:
+def _cache_seconds(began: float) -> float:
     """Return how many seconds to cache a value, based on how long it took to compute."""
     return min(PAUSE_FACTOR * (monotonic() - began), INTERVAL_MAX_S)
 
 
-def _with_findings(status: RunStatus, findings: _Findings | None) -> RunStatus:
-    """Return the judged status if it was made from this one, or else call no result checked."""
+def _merge_staleness_check(status: RunStatus, findings: _StalenessCheck | None) -> RunStatus:
+    """Return `status` with the stale results marked, according to the cached check `findings`.
+
+    If there is no check, or the nodes have changed since, mark the results as unchecked.
+    """
     if findings is None or findings.stored_nodes != status.nodes:
-        return unchecked(status)
+        return mark_staleness_unchecked(status)
     judged = findings.judged
     return replace(
         judged,
-        run=with_counts(status.run, judged.nodes, groups=judged.groups),
+        run=with_job_counts(status.run, judged.nodes, groups=judged.groups),
         at=status.at,
         warnings=(*status.warnings, *judged.warnings),
     )
 
 
-def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
+def _with_provider_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
     """Return `status` completed with the providers' details about each node.
 
     Those details are taken from `detailed`, a slightly older status of the same run.  A node that
@@ -398,7 +452,7 @@ def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
     """
     if detailed is None or status.run.state != "running":
         return status
-    if _shape_of(detailed) != _shape_of(status):
+    if _details_cache_key(detailed) != _details_cache_key(status):
         return status
     known = {(n.node, n.attempt): n for n in detailed.nodes if n.details or n.has_old_code}
     nodes = []
@@ -409,20 +463,22 @@ def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
         else:
             nodes.append(node)
     status = replace(status, nodes=tuple(nodes), differences=detailed.differences)
-    return with_verdicts_of(detailed, status)
+    return copy_staleness(detailed, status)
 
 
-def _shape_of(status: RunStatus) -> object:
+def _details_cache_key(status: RunStatus) -> object:
+    """Return a value that changes with the run's reconciler, shape or node counts."""
     return status.run.pid, status.generation, [(g.count, g.stopped) for g in status.groups]
 
 
-def _notes_of(report: DownReport) -> tuple[str, ...]:
+def _down_warnings(report: DownReport) -> tuple[str, ...]:
+    """Return warnings about the machines and outputs that a shutdown may have left behind."""
     left = "\n".join([f"machines may be left: {report.error}", *report.left])
     return (
         *([] if report.drained else [left]),
         *report.unfetched,
         *(f"not checked: {text}" for text in report.unchecked),
-        *kept_lines(report.kept_outputs),
+        *unfetched_output_lines(report.kept_outputs),
     )
 
 
@@ -435,46 +491,55 @@ class DashboardRuns:
 
     def __init__(self, name: str | None) -> None:
         self._name = name
-        self._folders, self._chosen = Shared(partial(_folders, name)), Shared(self._choose)
-        self._recorded = Shared(partial(_recorded, name))
-        self._watched: dict[str, tuple[int, Watched]] = {}
+        self._folders, self._chosen = (
+            CachedCall(partial(_find_run_folders, name)),
+            CachedCall(self._choose_default_run),
+        )
+        self._recorded = CachedCall(partial(_find_recorded_runs, name))
+        self._watched: dict[str, tuple[int, WatchedRun]] = {}
 
     async def listing(self) -> ListedRuns:
         """Return the list of runs, waiting only briefly for unresponsive reconcilers."""
-        await asyncio.gather(self._look(), self._chosen.refresh(TIMEOUT_S))
+        await asyncio.gather(self._refresh_runs(), self._chosen.refresh(TIMEOUT_S))
         entries = await asyncio.gather(*(watched.info() for _, watched in self._watched.values()))
         troubles = {run.id: trouble for run, trouble in entries}
         return ListedRuns([run for run, _ in entries], self._chosen.value, troubles)
 
-    async def find(self, key: str) -> Watched:
+    async def find(self, key: str) -> WatchedRun:
         """Return the run whose id is `key`, or raise Refusal.
 
         The key comes from the browser, so it is only looked up and never used as a file path.
         """
-        await self._look()
+        await self._refresh_runs()
         if key not in self._watched:
             raise Refusal(404, "there is no such run any more; choose one from the list")
         return self._watched[key][1]
 
-    def _choose(self) -> tuple[str | None, float]:
+    def _choose_default_run(self) -> tuple[str | None, float]:
+        """Return the id of the run to show first, or None, and the seconds to cache that choice."""
         began = monotonic()
         with suppress(RequestRefused):
             folder = find_run(self._name, ended=True)
-            return id_of(folder), 0.0 if folder.path.exists() else _pause_since(began)
+            return run_id_from_folder(folder), 0.0 if folder.path.exists() else _cache_seconds(
+                began
+            )
         return None, 0.0
 
-    async def _look(self) -> None:
+    async def _refresh_runs(self) -> None:
+        """Update the dashboard's set of runs from the run folders and the project's job records."""
         wait_s = TIMEOUT_S if self._recorded.value is None else 0
         await asyncio.gather(self._folders.refresh(TIMEOUT_S), self._recorded.refresh(wait_s))
         before, self._watched = self._watched, {}
         folders = (self._folders.value or {}) | (self._recorded.value or {})
         for key, (inode, folder) in folders.items():
-            known = before[key][1] if key in before and before[key][0] == inode else Watched(folder)
-            known.moved(folder)
+            known = (
+                before[key][1] if key in before and before[key][0] == inode else WatchedRun(folder)
+            )
+            known.update_folder(folder)
             self._watched[key] = inode, known
 
 
-def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
+def _find_recorded_runs(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find this project's past runs that have job records but no state folder any more.
 
     Return `({run id: (0, folder)}, seconds to cache the result)`.  If runs share a name and shape
@@ -482,14 +547,20 @@ def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]
     """
     began, past = monotonic(), past_runs()
     latest: dict[tuple[str, str], RunFiles] = {}
-    for folder in (*(run for run in past if is_exactly(run, name)), *run_folders(), *past):
+    for folder in (
+        *(run for run in past if matches_ended_run_id(run, name)),
+        *active_run_folders(),
+        *past,
+    ):
         run = folder.origin()
         latest.setdefault((run.name, run.directory if run.is_command else run.own_file), folder)
     recorded = (folder for folder in latest.values() if isinstance(folder, RecordedSource))
-    return {id_of(folder): (0, folder) for folder in recorded}, INTERVAL_S + _pause_since(began)
+    return {
+        run_id_from_folder(folder): (0, folder) for folder in recorded
+    }, INTERVAL_S + _cache_seconds(began)
 
 
-def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
+def _find_run_folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find the state folder of every run, whether active or ended.
 
     Return `({run id: (inode, folder)}, 0.0)`.  The inode identifies a run even after its folder has
@@ -500,10 +571,10 @@ def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     by_id: dict[str, tuple[int, RunFiles]] = {}
     ended = ended_runs()
     for folder in (
-        *(archived for archived in ended if is_exactly(archived, name)),
-        *run_folders(),
+        *(archived for archived in ended if matches_ended_run_id(archived, name)),
+        *active_run_folders(),
         *ended,
     ):
         with suppress(OSError):
-            by_id.setdefault(id_of(folder), (folder.path.stat().st_ino, folder))
+            by_id.setdefault(run_id_from_folder(folder), (folder.path.stat().st_ino, folder))
     return by_id, 0.0

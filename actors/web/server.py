@@ -14,12 +14,12 @@ from aiohttp.typedefs import Handler
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.web.access import (
     HEADERS,
-    Connections,
+    HttpConnectionTracker,
     Refusal,
-    check_site,
+    check_host_and_origin,
     check_token,
 )
-from cluster_reconciler.actors.web.api import DashboardApi, Problem, as_response
+from cluster_reconciler.actors.web.api import DashboardApi, ErrorResponseBody, as_json_response
 from cluster_reconciler.actors.web.runs import DashboardRuns
 
 HOST = "127.0.0.1"
@@ -55,7 +55,7 @@ class Dashboard:
         """Bind `port`, or any free port if it is 0.  `run` names the run to show first.  Raises
         OSError.
         """
-        self._assets = _assets()
+        self._assets = _load_assets()
         self._socket = socket.create_server((HOST, port))
         self._run = run
         self.port: int = self._socket.getsockname()[1]
@@ -65,9 +65,9 @@ class Dashboard:
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Answer requests until `stop` is set.  Call this only once."""
-        app = web.Application(middlewares=[self._admit], client_max_size=BODY_MAX)
+        app = web.Application(middlewares=[self._authorize_and_handle], client_max_size=BODY_MAX)
         app.add_routes(DashboardApi(DashboardRuns(self._run)).routes())
-        app.add_routes(web.get(path, self._asset) for path in self._assets)
+        app.add_routes(web.get(path, self._serve_asset) for path in self._assets)
         runner = web.AppRunner(
             app,
             access_log=None,
@@ -81,40 +81,43 @@ class Dashboard:
         )
         await runner.setup()
         assert runner.server is not None, "it is set up"
-        self._connections = Connections(runner.server)
+        self._connections = HttpConnectionTracker(runner.server)
         loop = asyncio.get_running_loop()
         listener = await loop.create_server(self._connections.accept, sock=self._socket)
         try:
             while not stop.is_set():
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stop.wait(), 1.0)
-                self._connections.sweep()
+                self._connections.close_expired_and_excess()
         finally:
             listener.close()
             self._connections.close()
             await runner.cleanup()
 
     @web.middleware
-    async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _authorize_and_handle(
+        self, request: web.Request, handler: Handler
+    ) -> web.StreamResponse:
         try:
-            check_site(request.headers)
-            if request.path not in self._assets:  # Those hold no data.
+            check_host_and_origin(request.headers)
+            # The page's static files need no token, because they hold no data about runs.
+            if request.path not in self._assets:
                 check_token(request.headers, self.token)
-                self._connections.trust(request)
+                self._connections.mark_authenticated(request)
             async with asyncio.timeout(REQUEST_S):
                 response = await handler(request)
         except Exception as error:  # noqa: BLE001 - the page shows it, and the server goes on
-            status, text = _explained(error)
-            response = as_response(Problem(text), status)
+            status, text = _http_status_and_message(error)
+            response = as_json_response(ErrorResponseBody(text), status)
         response.headers.update(HEADERS)
         return response
 
-    async def _asset(self, request: web.Request) -> web.Response:
+    async def _serve_asset(self, request: web.Request) -> web.Response:
         kind, content = self._assets[request.path]
         return web.Response(body=content, headers={"Content-Type": kind})
 
 
-def _explained(error: Exception) -> tuple[int, str]:
+def _http_status_and_message(error: Exception) -> tuple[int, str]:
     match error:
         case Refusal():
             return error.status, error.text
@@ -132,7 +135,7 @@ def _explained(error: Exception) -> tuple[int, str]:
             return 500, f"internal error: {type(error).__name__}: {error}; please report it"
 
 
-def _assets() -> dict[str, tuple[str, bytes]]:
+def _load_assets() -> dict[str, tuple[str, bytes]]:
     """Load the page's files, and return the content type and bytes of each by URL path.
 
     They are read in advance so that no request can choose a file on disk.

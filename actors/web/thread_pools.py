@@ -14,31 +14,33 @@ from typing import Generic, TypeVar
 from cluster_reconciler.actors.web.access import Refusal
 
 CALLS_MAX = 32
-"""The maximum number of running and waiting calls in one of the dashboard's work queues (`Lane`).
+"""The maximum number of running and waiting calls in one `SerialQueue` of the dashboard.
 """
 
 T = TypeVar("T")
 
 
-def in_thread(call: Callable[[], T]) -> asyncio.Future[T]:
+def run_in_daemon_thread(call: Callable[[], T]) -> asyncio.Future[T]:
     """Run the call in a daemon thread, which cannot delay an exit, and return its future."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def work() -> None:
+    def run_and_resolve_future() -> None:
+        """Run `call`, and hand its result or exception to the future in the event loop."""
         try:
             resolve = partial(future.set_result, call())
         except Exception as error:  # noqa: BLE001 - whoever waits gets it
             resolve = partial(future.set_exception, error)
-        with suppress(RuntimeError):  # The server has ended.
+        # RuntimeError means that the server has stopped and its event loop is closed.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(lambda: future.cancelled() or resolve())
 
-    threading.Thread(target=work, name="dashboard", daemon=True).start()
+    threading.Thread(target=run_and_resolve_future, name="dashboard", daemon=True).start()
     future.add_done_callback(_consume_error)
     return future
 
 
-class Lane:
+class SerialQueue:
     """A queue that runs blocking calls one at a time, outside the event loop.
 
     A call is skipped if its caller is cancelled while it waits in the queue.
@@ -54,12 +56,16 @@ class Lane:
         Raises Refusal if too many are waiting.
         """
         if self._calls >= CALLS_MAX:
-            raise Refusal(503, "too many requests wait for this run; close some tabs, or try again")
+            raise Refusal(
+                503,
+                "the dashboard has too many pending requests for this run; close some tabs, or "
+                "try again",
+            )
         self._calls += 1
         try:
             await self._turn.acquire()
             try:
-                future = in_thread(call)
+                future = run_in_daemon_thread(call)
             except RuntimeError:
                 self._turn.release()
                 raise
@@ -69,7 +75,7 @@ class Lane:
             self._calls -= 1
 
 
-class Shared(Generic[T]):
+class CachedCall(Generic[T]):
     """Caches the result of a blocking function, so that concurrent requests share one call.
 
     The function returns a pair: its result, and the seconds for which to cache it.
@@ -84,7 +90,7 @@ class Shared(Generic[T]):
         self._asking: asyncio.Future[None] | None = None
         self._asked_at = self._changed_at = -inf
 
-    def outdate(self) -> None:
+    def expire(self) -> None:
         """Expire the cached value.  A value that is still being computed will count as expired
         too.
         """
@@ -98,15 +104,16 @@ class Shared(Generic[T]):
         the background.  If it fails during the wait, its exception is raised here.
         """
         if self._asking is None and monotonic() >= self.due:
-            self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._ask())
+            self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._recompute())
             self._asking.add_done_callback(_consume_error)
         if self._asking and (left := self._asked_at + seconds - monotonic()) > 0:
             for done in (await asyncio.wait([self._asking], timeout=left))[0]:
                 done.result()
 
-    async def _ask(self) -> None:
+    async def _recompute(self) -> None:
+        """Call the function in a thread, and store its result and when that result expires."""
         try:
-            self.value, pause = await in_thread(self._call)
+            self.value, pause = await run_in_daemon_thread(self._call)
         finally:
             self._asking = None
         self.due = monotonic() + (0 if self._changed_at > self._asked_at else pause)

@@ -9,9 +9,9 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import tries
-from cluster_reconciler.decider.allowances import start_allowance
+from cluster_reconciler.decider.allowances import extra_startup_timeout
 from cluster_reconciler.decider.life import Ending, JobResult
-from cluster_reconciler.decider.retry import backoff, deadline_after, later, spread
+from cluster_reconciler.decider.retry import backoff, deadline_after, jitter_for_wait, later
 from cluster_reconciler.decider.state import (
     FAILED,
     ManagedNode,
@@ -42,16 +42,16 @@ def fail_attempt(
     """
     if not is_live(node):
         return node
-    failures = count_so_far(node, now, retry) + 1
+    failures = failures_in_a_row(node, now, retry) + 1
     if (life := node.life) is not None and life.runs:
         end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
-        node = replace(without_session(node), life=tries.charged(life, end))
+        node = replace(without_session(node), life=tries.record_end_and_count_try(life, end))
     if life is not None and life.has_run and (life.runs or lifecycle_of(node).together):
-        node = preempted(node)
-    if is_unfit or _is_unused_rental(node):
-        node, reason, pause = count_unusable(node, reason, now)
+        node = mark_preempted(node)
+    if is_unfit or _is_rental_never_online(node):
+        node, reason, pause = record_unusable_machine(node, reason, now)
         retry_after = pause or retry_after
-    node = with_failures(node, failures, reason)
+    node = with_failure_count(node, failures, reason)
     return replace(
         node,
         record=replace(node.record, stage=FAILED, ready=False, failed_reason=reason, failed_at=now),
@@ -62,7 +62,7 @@ def fail_attempt(
     )
 
 
-def preempted(node: ManagedNode) -> ManagedNode:
+def mark_preempted(node: ManagedNode) -> ManagedNode:
     """Return the node with a note that its machine was taken away while its command was running.
 
     The note can earn a free retry for a job with `checkpoints`.  Other nodes are returned
@@ -81,7 +81,7 @@ def is_rental(node: ManagedNode) -> bool:
     return node.record.lease is not None and node.record.lease.metadata.is_rented
 
 
-def _is_unused_rental(node: ManagedNode) -> bool:
+def _is_rental_never_online(node: ManagedNode) -> bool:
     """Return whether the node has a rented machine that has never come online.
 
     "Never" includes the time before the reconciler was last restarted.
@@ -90,7 +90,7 @@ def _is_unused_rental(node: ManagedNode) -> bool:
     return is_rental(node) and node.record.connection is None and not was_used
 
 
-def count_unusable(
+def record_unusable_machine(
     node: ManagedNode, reason: str, now: datetime
 ) -> tuple[ManagedNode, str, timedelta | None]:
     """Record that this node's machine was unusable, for the given `reason`.
@@ -104,35 +104,36 @@ def count_unusable(
         return node, reason, None
     machines = "rented machines" if is_rental(node) else "machines"
     reason = f"{node.failed_rentals} {machines} in a row were unusable: {reason}"
-    return _without_tries(node, reason, now), reason, RENTAL_PAUSE
+    return _fail_permanently(node, reason, now), reason, RENTAL_PAUSE
 
 
-def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode:
+def _fail_permanently(node: ManagedNode, reason: str, now: datetime) -> ManagedNode:
     """Mark a job as failed with no retries left.  A node that is not a job is returned unchanged.
 
     The jobs that must run together with this job then end too, and stop costing money.
     """
     if node.life is None or not lifecycle_of(node).is_job:
         return node
-    # Preserve `is_last`, or the result of the stop would replace this end.
+    # Copy `is_last` (the machine is going away) into the new ending.  Otherwise
+    # `_overrides_known_end` would let a later report from the machine overwrite this failure.
     is_last = node.life.is_last_on_machine
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=is_last)
-    return replace(node, life=tries.used_up(node, node.life, end))
+    return replace(node, life=tries.use_up_tries(node, node.life, end))
 
 
-def count_failure(
+def count_failure_and_back_off(
     node: ManagedNode, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """Count a failed provider call for the node, and delay its next call by a backoff.  The node
     itself is not marked as failed.
     """
     failures = node.retry.consecutive_failures + 1
-    node = with_failures(node, failures, error.reason)
+    node = with_failure_count(node, failures, error.reason)
     at = retry_at(node, failures, now, retry, error.retry_after)
     return replace(node, retry=replace(node.retry, next_effect_at=at))
 
 
-def with_failures(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
+def with_failure_count(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
     """Return the node with its count of consecutive failures and its last error updated.
 
     The node also stops counting against the limit on concurrent repairs, so that it cannot block
@@ -159,10 +160,12 @@ def retry_at(
     wait = backoff(retry, *key)
     if retry_after is None or retry_after <= wait:
         return later(now, wait)
-    return later(later(now, retry_after), spread(retry, *key, min(retry_after, retry.max_delay)))
+    return later(
+        later(now, retry_after), jitter_for_wait(retry, *key, min(retry_after, retry.max_delay))
+    )
 
 
-def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
+def failures_in_a_row(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
     """Return how many times in a row the node has failed, which sets the length of its next
     backoff.
 
@@ -175,7 +178,7 @@ def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
     return node.retry.consecutive_failures
 
 
-def probe_later(
+def delay_next_provider_call(
     node: ManagedNode, now: datetime, retry: RetryPolicy, least: timedelta = timedelta(0)
 ) -> ManagedNode:
     """Delay the node's next provider call by the policy's polling interval, or by `least` if that
@@ -185,7 +188,7 @@ def probe_later(
     return replace(node, retry=replace(node.retry, next_effect_at=at))
 
 
-def look_later(
+def schedule_missing_machine_check(
     node: ManagedNode, now: datetime, retry: RetryPolicy, retry_after: timedelta | None = None
 ) -> ManagedNode:
     """Schedule another look-up of a missing machine, without counting a failure.
@@ -195,17 +198,17 @@ def look_later(
     """
     assert node.missing is not None, f"{node.record.logical_node_id}: nothing is missing"
     grown = min(now - node.missing.since, retry.max_delay)
-    return probe_later(node, now, retry, max(grown, retry_after or grown))
+    return delay_next_provider_call(node, now, retry, max(grown, retry_after or grown))
 
 
-def progress_is_due(node: ManagedNode, now: datetime) -> bool:
+def is_startup_overdue(node: ManagedNode, now: datetime) -> bool:
     """Return whether a starting node has missed its deadline for getting an address or joining the
     cluster.
     """
     return is_live(node) and node.progress is not None and node.progress.deadline <= now
 
 
-def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+def fail_overdue_startup(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """Mark a node as failed because it did not get an address or join the cluster in time."""
     assert node.progress is not None, f"{node.record.logical_node_id}: no wait to end"
     if node.progress.wait is ProgressWait.ENDPOINT:
@@ -215,7 +218,7 @@ def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
         span = retry.join_timeout.total_seconds()
         reason = "the node has not joined the swarm and been handed over"
         reason += f" for join_timeout ({span:g} s)"
-        if more := start_allowance(node).total_seconds():
+        if more := extra_startup_timeout(node).total_seconds():
             reason += f" after the {more:g} s for its checks"
         if (facts := node.record.bootstrap) is not None:
             reason += f", its bootstrap is at {facts.last_stage}"
@@ -224,7 +227,7 @@ def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
     return fail_attempt(node, reason, now, retry)
 
 
-def endpoint_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
+def endpoint_deadline(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
     """Return the deadline, counted from `now`, for the node's machine to get a network address."""
     at = deadline_after(now, retry.endpoint_timeout, retry)
     return ProgressDeadline(ProgressWait.ENDPOINT, max(at, node.attach_until or at))

@@ -10,30 +10,30 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import checkpoints, tries
-from cluster_reconciler.decider.allowances import stop_allowance
+from cluster_reconciler.decider.allowances import extra_stop_timeout
 from cluster_reconciler.decider.folding.failures import (
-    count_failure,
-    count_so_far,
-    count_unusable,
+    count_failure_and_back_off,
     fail_attempt,
+    failures_in_a_row,
     is_rental,
-    preempted,
+    mark_preempted,
+    record_unusable_machine,
     retry_at,
-    with_failures,
+    with_failure_count,
 )
 from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
 from cluster_reconciler.decider.retry import deadline_after, later
 from cluster_reconciler.decider.state import (
     ENDPOINT_KNOWN,
     ManagedNode,
+    disk_survives_power_off,
+    has_unfetched_outputs,
+    has_unread_result,
     is_billed,
     is_live,
-    keeps_disk,
     life_of,
     lifecycle_of,
     outputs_folder,
-    owes_outputs,
-    owes_result,
     without_session,
 )
 from cluster_reconciler.messages import (
@@ -55,11 +55,11 @@ block for a few seconds.
 """
 OFF_POLL_MAX = timedelta(seconds=5)
 """The longest pause between polls of a stopped machine that is being started again."""
-AWAY_GRACE = timedelta(minutes=2)
+OUTAGE_GRACE = timedelta(minutes=2)
 """The minimum time allowed for stopping a command or downloading its outputs once an unreachable
 provider is back.
 """
-BILLED_AWAY_MAX = timedelta(hours=24)
+BILLED_OUTAGE_MAX = timedelta(hours=24)
 """How long beyond `fetch_timeout` a paid machine is kept for its outputs, if they cannot be
 downloaded because its provider is unreachable.
 """
@@ -77,7 +77,7 @@ among them, because that is more likely a preemption.
 _STAYS_OFF = "its stopped machine does not start"
 
 
-def end_life(node: ManagedNode, life: Life) -> ManagedNode:
+def reset_after_command_end(node: ManagedNode, life: Life) -> ManagedNode:
     """Reset a node whose command has ended, so that it is no longer ready or starting up.
 
     The returned node keeps its machine.  `life` replaces `node.life`, the state of its command.
@@ -97,33 +97,39 @@ def end_life(node: ManagedNode, life: Life) -> ManagedNode:
     )
 
 
-def fold_end(
+def apply_command_end(
     node: ManagedNode, life: Life, end: LifeEnd, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """Return the node after its running command has ended without being asked to."""
-    life = _with_end(node, life, end, now)
+    life = _with_command_end(node, life, end, now)
     assert life.end is not None, "it has just been set"
     reason, result = life.end.reason, life.end.result
     pause = None
     has_begun = not life.is_setup and end.ran is not None
     is_taken_back = end.cause is EndCause.STOPPED and not has_begun and is_rental(node)
     if end.is_last and (is_taken_back or end.is_unfit):
-        # Such an end uses up no try, so without this count the renting would never end.
-        node, reason, pause = count_unusable(replace(node, life=life), reason, now)
+        # The machine cannot run the command, or was preempted before the command began.  Such
+        # failures do not use up a try, so count them separately to avoid renting machines forever.
+        node, reason, pause = record_unusable_machine(replace(node, life=life), reason, now)
         life = node.life or life
     elif not (life.is_setup and end.is_success):
         node = replace(node, failed_rentals=0)
     if result is JobResult.SUCCEEDED or life.is_withdrawn:
-        return end_life(node, life)
-    failures = count_so_far(node, now, retry) + 1
-    if node.ready_at is not None:  # As for a new attempt, in `decider/transitions.py`.
+        return reset_after_command_end(node, life)
+    failures = failures_in_a_row(node, now, retry) + 1
+    # A node that crashed soon after becoming ready might do so again.  Set `trial_time`, so that a
+    # rolling update waits until the node has stayed ready for `stable_after`.
+    # `decider/transitions.py` has the same rule for a new attempt.
+    if node.ready_at is not None:
         is_early = now < later(node.ready_at, retry.stable_after)
         node = replace(node, trial_time=retry.stable_after if is_early else None)
-    node = with_failures(node, failures, reason)
-    return end_life(node, replace(life, next_at=retry_at(node, failures, now, retry, pause)))
+    node = with_failure_count(node, failures, reason)
+    return reset_after_command_end(
+        node, replace(life, next_at=retry_at(node, failures, now, retry, pause))
+    )
 
 
-def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
+def _with_command_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
     """Return `life` updated with how the command has ended.  A failure also uses up one of the
     node's tries.
     """
@@ -141,12 +147,13 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     reason = end.reason or f"ended: {end.cause}"
     if life.is_setup:
         reason = f"`setup` {reason}"
-    # The ages of a gang's ends tell which member has failed first, even if their clocks differ.
+    # The machine reports how long ago the command ended, instead of a timestamp.  `now - ago` thus
+    # shows which gang member failed first, even if the machines' clocks differ.
     ago = max(timedelta(0), min(end.ago, now - (life.began_at or now)))
-    if result is JobResult.FAILED and _is_final(node, life, end):
-        life = tries.on_last_try(node, life)
+    if result is JobResult.FAILED and _is_final_exit(node, life, end):
+        life = tries.make_last_try(node, life)
     elif life.host and result is JobResult.FAILED and end.cause in HOST_FAULTS and not end.is_last:
-        life = with_setback(life, now - ago)
+        life = with_host_failure(life, now - ago)
     ending = Ending(
         end.cause,
         now - ago,
@@ -160,17 +167,19 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         end.software.digest if end.software else "",
     )
     was_preempted = life.was_preempted or _is_preemption(node, life, end)
-    life = replace(_caught_up(life, end), set_up=set_up, was_preempted=was_preempted)
-    return tries.charged(life, ending)
+    life = replace(
+        _with_reported_life_number(life, end), set_up=set_up, was_preempted=was_preempted
+    )
+    return tries.record_end_and_count_try(life, ending)
 
 
-def _is_final(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
+def _is_final_exit(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
     """Return whether the command has exited by itself with one of its `final_exit_codes`."""
     is_own_exit = end.cause is EndCause.EXIT and not (end.is_last or life.is_setup)
     return is_own_exit and end.exit_code in lifecycle_of(node).final_exit_codes
 
 
-def with_setback(life: Life, at: datetime) -> Life:
+def with_host_failure(life: Life, at: datetime) -> Life:
     """Return `life` with one more failure on its present host."""
     others = tuple(setback for setback in life.setbacks if setback.host != life.host)
     before = sum(setback.tries for setback in life.setbacks if setback.host == life.host)
@@ -178,6 +187,7 @@ def with_setback(life: Life, at: datetime) -> Life:
 
 
 def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
+    """Return whether a job with checkpoints has ended because its machine was taken away."""
     if end.was_given_back:
         return False
     is_lost = end.cause is EndCause.LOST or (end.is_last and end.cause is EndCause.EXIT)
@@ -186,31 +196,41 @@ def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
     )
 
 
-def fold_saved(node: ManagedNode, life: Life, saved: Saved, now: datetime) -> ManagedNode:
+def apply_checkpoint_copy(
+    node: ManagedNode, life: Life, saved: Saved, now: datetime
+) -> ManagedNode:
     """Record in the node that its checkpoints have just been copied to the reconciler's disk."""
     at = now - max(timedelta(0), min(saved.ago, now - (life.began_at or now)))
-    life = checkpoints.with_new_copy(life, Copy(saved.folder, at))
+    life = checkpoints.with_new_checkpoint_copy(life, Copy(saved.folder, at))
     return replace(node, life=replace(life, has_progress=True))
 
 
-def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: datetime) -> ManagedNode:
+def apply_command_stopped(
+    node: ManagedNode, life: Life, end: LifeEnd | None, now: datetime
+) -> ManagedNode:
     """Record that the node's command has stopped.
 
     `end` is the machine's report, which may show that the command had already ended by itself.
     """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
-    if end is not None and end.life == life.number and _corrects(node, life.end, end):
-        uncounted = tries.uncharged(life, life.end)
-        # The note of one member's preemption also excuses the failures of its peers.
+    if end is not None and end.life == life.number and _overrides_known_end(node, life.end, end):
+        uncounted = tries.uncount_failed_try(life, life.end)
+        # `expects_progress` means that a wall time stopped the command.  In a gang, treat that as a
+        # preemption, so that the resulting failures of the other members do not use up a try.
         is_free = end.expects_progress and not lifecycle_of(node).together
         has_ended_first = not end.is_last or is_free
+        # The node was not preempted if its command ended before its machine went away.
         if end.was_given_back or (life.end.cause is EndCause.LOST and has_ended_first):
             uncounted = replace(uncounted, was_preempted=False)
-        life = _with_end(node, uncounted, end, now)
-    return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))
+        life = _with_command_end(node, uncounted, end, now)
+    return replace(
+        node, life=replace(_with_reported_life_number(life, end), may_run=False, stuck_since=None)
+    )
 
 
-def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -> ManagedNode:
+def apply_machine_off_answer(
+    node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
     """Update the node after a request to stop its command was answered with "the machine is off".
 
     Normally the command then counts as stopped.  But a job may have succeeded before its machine
@@ -218,12 +238,16 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
     it is back on.  Meanwhile the job is neither failed nor retried.
     """
     if not _may_have_succeeded(node, life):
-        return fold_stopped(node, life, None, now)
+        return apply_command_stopped(node, life, None, now)
     since = life.stuck_since or now
-    if now >= later(since, lifecycle_of(node).resume_timeout) and not keeps_disk(node):
+    if now >= later(since, lifecycle_of(node).resume_timeout) and not disk_survives_power_off(node):
         stopped = replace(life, may_run=False, stuck_since=None)
-        if owes_outputs(node):  # Do not let the fetch wait again for the machine to start.
-            return _abandon_if_stalled(node, replace(stopped, stuck_since=since), _STAYS_OFF, now)
+        # Count the time already waited towards the fetch's timeout, so that the fetch does not wait
+        # for the machine all over again.
+        if has_unfetched_outputs(node):
+            return _abandon_outputs_if_stalled(
+                node, replace(stopped, stuck_since=since), _STAYS_OFF, now
+            )
         return replace(node, life=stopped)
     node = fail_attempt(node, "its machine has stopped", now, retry)
     pause = max(FETCH_POLL, min((now - since) / 4, OFF_POLL_MAX))
@@ -231,8 +255,10 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
         node,
         life=replace(life, stuck_since=since),
         retry=replace(node.retry, next_effect_at=deadline_after(now, pause, retry)),
-        # Stops that failed while the machine was only silent must not end this wait.
-        cancel_deadline=node.cancel_deadline and max(node.cancel_deadline, later(now, AWAY_GRACE)),
+        # Extend the deadline for stopping the command.  Otherwise it could expire, and the machine
+        # be destroyed, while the node waits for the machine to come back on.
+        cancel_deadline=node.cancel_deadline
+        and max(node.cancel_deadline, later(now, OUTAGE_GRACE)),
     )
 
 
@@ -242,11 +268,11 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
     if life.is_setup or not lifecycle_of(node).is_job or life.has_lost_outputs:
         return False
     if life.end.cause is EndCause.STOPPED:
-        return owes_outputs(node) or owes_result(node)
+        return has_unfetched_outputs(node) or has_unread_result(node)
     return life.end.cause in _UNCONFIRMED_ENDS
 
 
-def _caught_up(life: Life, end: LifeEnd | None) -> Life:
+def _with_reported_life_number(life: Life, end: LifeEnd | None) -> Life:
     """Correct the count of command starts in `life` if the machine reports a higher count.
 
     `end` is the machine's report on the command that ended last.  A higher count means that a
@@ -257,20 +283,25 @@ def _caught_up(life: Life, end: LifeEnd | None) -> Life:
     return replace(life, number=end.life, has_run=True)
 
 
-def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
+def _overrides_known_end(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
     """Return whether the machine's report of how a command ended (`end`) should replace what the
     reconciler had recorded (`known`).
     """
     if life_of(node).is_withdrawn:
-        return False  # Nothing has run, whatever becomes of the machine.
+        # Ignore the report.  The start was cancelled in a scheduler's queue, so nothing ever ran.
+        return False
     if end.is_last and not known.is_last and known.result is not JobResult.SUCCEEDED:
         return True
     if not lifecycle_of(node).is_job:
         return False
     if known.cause is EndCause.STOPPED:
         return end.cause in _OWN_ENDS
-    # A machine that has stopped after its job was not lost, whatever the job's result is.
-    is_conclusive = end.is_success or (keeps_disk(node) and end.cause not in _UNCONFIRMED_ENDS)
+    # Always trust a reported success.  Trust a reported failure only if the machine keeps its disk
+    # when off, because such a machine merely seems lost when it powers off after its job.
+    is_conclusive = end.is_success or (
+        disk_survives_power_off(node) and end.cause not in _UNCONFIRMED_ENDS
+    )
+    # Replace `known` only if the reconciler had to guess how the command ended.
     return is_conclusive and known.cause in _UNCONFIRMED_ENDS
 
 
@@ -284,12 +315,12 @@ def fold_failed_stop(
     """
     since = life.stuck_since or now
     node = replace(node, life=replace(life, stuck_since=since))
-    if now < later(later(since, retry.join_timeout), stop_allowance(node)) or not is_live(node):
-        return count_failure(node, error, now, retry)
+    if now < later(later(since, retry.join_timeout), extra_stop_timeout(node)) or not is_live(node):
+        return count_failure_and_back_off(node, error, now, retry)
     return fail_attempt(node, f"its command cannot be stopped: {error.reason}", now, retry)
 
 
-def fold_fetch(
+def apply_fetch_answer(
     node: ManagedNode, life: Life, answer: FetchAnswer, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """Return the node updated with the progress or result of the fetch of its outputs."""
@@ -298,20 +329,21 @@ def fold_fetch(
         if type(answer) is Fetched and answer.files:
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
         if type(answer) is NotFetched and lifecycle_of(node).together:
-            return preempted(_counted_if_in_vain(node, life))
+            return mark_preempted(_charge_try_if_work_lost(node, life))
         if type(answer) is Fetched:
             life = _choose_resume_source(node, life, answer)
             if life.has_succeeded and lifecycle_of(node).require_outputs:
                 lacks = lifecycle_of(node).lacking(answer.missing, answer.unwritten or ())
                 life = replace(life, lacks=lacks)
-        return _counted_if_in_vain(node, life)
+        return _charge_try_if_work_lost(node, life)
     if life.has_lost_outputs:
-        return node  # The outputs were abandoned while this poll was running.
+        # Ignore this progress report, because the fetch was abandoned in the meantime.
+        return node
     if answer.done > life.fetched_most:
         life = replace(life, fetched_most=answer.done, stuck_since=now)
     at = deadline_after(now, FETCH_POLL, retry)
     waiting = replace(node, retry=replace(node.retry, next_effect_at=at))
-    return _abandon_if_stalled(waiting, replace(life, fetch=answer), "nothing arrives", now)
+    return _abandon_outputs_if_stalled(waiting, replace(life, fetch=answer), "nothing arrives", now)
 
 
 def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
@@ -320,32 +352,43 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
     The files that were just `fetched` are the newest, and are normally chosen.  If their
     checkpoints are missing or half written, an earlier copy of the checkpoints is preferred.
     """
-    life = checkpoints.after_move(life, fetched)
-    if checkpoints.falls_back(node, life) and not fetched.integrity.was_found_whole:
-        return checkpoints.with_older_copy(life, fetched)
+    if fetched.has_only_folders is True and life.resumes != outputs_folder(node):
+        # The fetch brought only empty folders, and moved the previous outputs to `fetched.earlier`.
+        # Those outputs are not this job's saved work, so forget the path to avoid resuming from it.
+        fetched = replace(fetched, earlier="")
+    life = checkpoints.with_archived_paths(life, fetched)
+    if checkpoints.should_try_older_copy(node, life) and not fetched.integrity.was_found_whole:
+        return checkpoints.with_older_checkpoint(life, fetched)
     wanted = lifecycle_of(node).checkpoints
-    has_none = checkpoints.has_none(node, fetched)
-    is_unfit = wanted and (checkpoints.is_passed_over(node, life, fetched) or has_none)
+    has_none = checkpoints.lacks_checkpoints(node, fetched)
+    is_unfit = wanted and (checkpoints.is_unsafe_to_resume(node, life, fetched) or has_none)
     if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
-        # A doubted save counts too.  If it is torn, the try that loads it fails and is counted.
+        # A new checkpoint counts as progress, which gives a preempted job a free retry.  Even a
+        # half-written one is safe to count, because a try that fails to load it is not free.
         has_progress = life.has_progress or fetched.shows_progress
-        copies = checkpoints.used_last(life)
+        copies = checkpoints.checkpoints_with_current_last(life)
         return replace(life, saved_to="", saved_at=None, has_progress=has_progress, copies=copies)
     if not (life.was_killed and fetched.files):
         return life
-    # The checkpoints that this try started from are still complete.
+    # The fetched checkpoints are missing or might be half written.  Resume from the latest
+    # checkpoint copy (`life.saved_to`).  If there is none, use the files that this try started
+    # with.
     saved_to = life.saved_to or (life.resumes and fetched.earlier)
     return replace(life, saved_to=saved_to, is_torn=not has_none)
 
 
-def _counted_if_in_vain(node: ManagedNode, life: Life) -> ManagedNode:
-    """Count a wall time as a failed try if the job's work on that machine is lost.
+def _charge_try_if_work_lost(node: ManagedNode, life: Life) -> ManagedNode:
+    """Use up one try if a wall time stopped the job and none of its work was saved.
 
-    Otherwise a job that loses its work each time would never end.  A member of a gang only
-    gets a note, because another member may have the gang's work.
+    Otherwise a job that loses its work each time would never end.  For a gang member, only record
+    the loss in `lost_work`, because another member may have saved the gang's work.
     """
     end = life.end
-    if end is None or not end.expects_progress or not (why := checkpoints.why_in_vain(node, life)):
+    if (
+        end is None
+        or not end.expects_progress
+        or not (why := checkpoints.why_work_is_lost(node, life))
+    ):
         return replace(node, life=life)
     reason = f"was stopped by a wall time and has lost its work, which uses up a try: {why}"
     if lifecycle_of(node).together:
@@ -353,7 +396,7 @@ def _counted_if_in_vain(node: ManagedNode, life: Life) -> ManagedNode:
     failed = Ending(
         EndCause.TIME_LIMIT, end.at, reason, ran=end.ran, result=JobResult.FAILED, is_last=True
     )
-    return replace(node, life=tries.charged(life, failed))
+    return replace(node, life=tries.record_end_and_count_try(life, failed))
 
 
 def fold_failed_fetch(
@@ -365,25 +408,26 @@ def fold_failed_fetch(
     if life.has_lost_outputs:
         return node
     reason = f"its outputs cannot be fetched: {error.reason}"
-    failed = count_failure(node, replace(error, reason=reason), now, retry)
+    failed = count_failure_and_back_off(node, replace(error, reason=reason), now, retry)
     if error.is_away:
-        life = _with_grace(node, life, now)
-    return _abandon_if_stalled(failed, life, error.reason, now)
+        life = _with_extended_fetch_deadline(node, life, now)
+    return _abandon_outputs_if_stalled(failed, life, error.reason, now)
 
 
-def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
+def _with_extended_fetch_deadline(node: ManagedNode, life: Life, now: datetime) -> Life:
     """Extend the deadline for downloading a job's outputs during a provider outage.
 
     Return the job's updated state.  Waiting loses nothing, because the machine cannot be destroyed
-    during the outage anyway.  For a paid machine, the extensions end after about `BILLED_AWAY_MAX`.
+    during the outage anyway.  For a paid machine, the extensions end after about
+    `BILLED_OUTAGE_MAX`.
     """
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
-    if is_billed(node) and watched - BILLED_AWAY_MAX >= timeout:
+    if is_billed(node) and watched - BILLED_OUTAGE_MAX >= timeout:
         return life
     since = life.stuck_since or now
-    if later(since, timeout) < later(now, AWAY_GRACE):
-        since = later(now, AWAY_GRACE) - timeout
+    if later(since, timeout) < later(now, OUTAGE_GRACE):
+        since = later(now, OUTAGE_GRACE) - timeout
     return replace(life, stuck_since=since)
 
 
@@ -393,15 +437,17 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
     return replace(node, life=life, retry=replace(node.retry, next_effect_at=None))
 
 
-def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
+def _abandon_outputs_if_stalled(
+    node: ManagedNode, life: Life, why: str, now: datetime
+) -> ManagedNode:
     """Give up downloading the node's outputs after `fetch_timeout` without progress.
 
     `life` is the job's latest state, and `why` is the cause to report.  The download is never given
     up here if the machine's disk survives a power-off.
     """
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
-    if now < later(since, timeout) or keeps_disk(node):
+    if now < later(since, timeout) or disk_survives_power_off(node):
         return replace(node, life=replace(life, stuck_since=since))
     reason = f"no progress within fetch_timeout ({timeout.total_seconds():g} s): {why}"
     node = abandon_outputs(node, life, reason)
-    return _counted_if_in_vain(node, life_of(node))
+    return _charge_try_if_work_lost(node, life_of(node))

@@ -23,11 +23,11 @@ _CREATE_LEASE = OperationKind.CREATE_LEASE
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 _Machine = tuple[ProviderKind, ProviderLeaseId]
 
-_FORGOTTEN_MIN = 1_000
+_REBUILD_SLACK = 1_000
 """A margin that keeps a small cluster from rebuilding its machine-to-node map too often.
 
 A rebuild drops outdated entries.  It happens when the map has more than `2 * nodes +
-_FORGOTTEN_MIN` entries.
+_REBUILD_SLACK` entries.
 """
 
 
@@ -43,7 +43,7 @@ class MachineOwners:
         """The node that got each machine.  Entries may be stale, but no machine in use is missing.
         """
 
-    def checked(
+    def reject_shared_machine(
         self, nodes: _Nodes, node_id: LogicalNodeId, observation: NodeObservation
     ) -> NodeObservation:
         """Guard against a provider giving `node_id` a machine that another node already owns.
@@ -60,13 +60,15 @@ class MachineOwners:
         if pending is None or pending.kind is not _CREATE_LEASE:
             return observation
         kind, machine = node.record.desired.provider, outcome.lease.lease_id
-        other = self._take(nodes, node_id, (kind, machine))
+        other = self._claim_machine(nodes, node_id, (kind, machine))
         if other is None:
             return observation
         is_active = nodes[other].intent is NodeIntent.ACTIVE
         if pending.adopt_only:
-            # Cleanup has looked for a machine of this node.  If the other one is being deleted, its
-            # machine may have ended and be this node's by now: then look again when it is over.
+            # The call only searched for this node's machine, and found one that belongs to `other`.
+            # Report "not found".  If `other` is being deleted, search again later (not
+            # `conclusive`), because the provider might have reused the id of its machine for this
+            # node.
             return OperationSucceeded(observation.operation, LeaseAbsent(conclusive=is_active))
         reason = (
             f"provider {kind} gave the same machine, {machine}, to {other} and {node_id}: "
@@ -74,18 +76,19 @@ class MachineOwners:
             if is_active
             else f"provider {kind} answered with machine {machine}, which {other} still has"
         )
-        # End the attempt: it would always get the same answer, while a new one may not.
+        # End the attempt, because the provider would give it the same machine again.  A new attempt
+        # may get another machine.
         error = EffectError(reason, Disposition.ATTEMPT_ENDING)
         return OperationFailed(observation.operation, error)
 
-    def _take(
+    def _claim_machine(
         self, nodes: _Nodes, node_id: LogicalNodeId, machine: _Machine
     ) -> LogicalNodeId | None:
         """Try to register `node_id` as the owner of `machine`, and return None on success.
 
         If another node in `nodes` already has that machine, return that node's id instead.
         """
-        if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _FORGOTTEN_MIN:
+        if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _REBUILD_SLACK:
             self._nodes = nodes
             self._given = {
                 owned: other for other, node in nodes.items() if (owned := _machine_of(node))
@@ -98,5 +101,6 @@ class MachineOwners:
 
 
 def _machine_of(node: ManagedNode) -> _Machine | None:
+    """Return (provider, lease id) of the node's machine, or None if it has no machine."""
     lease = node.record.lease
     return None if lease is None else (node.record.desired.provider, lease.lease_id)

@@ -14,10 +14,21 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.account import HOUR
-from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progress, progress_is_due
-from cluster_reconciler.decider.folding.lives import abandon_outputs, fold_saved
-from cluster_reconciler.decider.folding.results import fold_failure, fold_success
-from cluster_reconciler.decider.folding.sessions import adds_nothing_new, fold_session, is_mere_news
+from cluster_reconciler.decider.folding.failures import (
+    fail_attempt,
+    fail_overdue_startup,
+    is_startup_overdue,
+)
+from cluster_reconciler.decider.folding.lives import abandon_outputs, apply_checkpoint_copy
+from cluster_reconciler.decider.folding.results import (
+    apply_operation_failure,
+    apply_operation_success,
+)
+from cluster_reconciler.decider.folding.sessions import (
+    apply_session_report,
+    is_progress_only,
+    is_startup_report_redundant,
+)
 from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     DELETING,
@@ -25,9 +36,9 @@ from cluster_reconciler.decider.state import (
     Absence,
     ManagedNode,
     has_ambiguous_start,
-    may_stop_unseen,
-    owes_outputs,
-    owes_result,
+    has_unfetched_outputs,
+    has_unread_result,
+    may_power_off_unattended,
 )
 from cluster_reconciler.messages import (
     BootstrapFacts,
@@ -55,7 +66,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.money import DOLLARS_MAX
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
-KEPT_MAX = 16
+BUFFERED_REPORTS_MAX = 16
 """The maximum number of startup reports to buffer for a node until the provider confirms the start
 of its command.
 """
@@ -78,36 +89,53 @@ def fold(
     Some events, such as stale ones, must be ignored.  Call `refusal` first to filter those out.
     """
     if type(observation) is OperationSucceeded:
-        return fold_success(node, observation.outcome, now, retry)
+        return apply_operation_success(node, observation.outcome, now, retry)
     if type(observation) is OperationFailed:
-        return fold_failure(node, observation.error, now, retry)
+        return apply_operation_failure(node, observation.error, now, retry)
     if type(observation) is NodeLost:
-        node = replace(node, exited=observation.exit_code is not None)
-        return fail_attempt(node, f"the node is lost: {observation.reason}", now, retry)
+        return _fold_loss(node, observation, now, retry)
     if type(observation) is OutputsAbandoned:
         assert node.life is not None, "refusal lets it through only if outputs are owed"
         return abandon_outputs(node, node.life, observation.reason)
     if type(observation) is RateObserved:
-        return _fold_rate(node, observation, now)
+        return _apply_hourly_rate(node, observation, now)
     if type(observation) is Saved:
         assert node.life is not None, "refusal lets it through only for a life"
-        return fold_saved(node, node.life, observation, now)
+        return apply_checkpoint_copy(node, node.life, observation, now)
     if type(observation) is CleanupUnblocked:
         return replace(node, retry=replace(node.retry, next_effect_at=None))
     if type(observation) is NodeMissing:
         return replace(node, missing=Absence(observation.reason, now))
     if node.active_bootstrap is None and not node.record.ready:
-        return _renewed(node, now, retry) if _is_copying(observation) else _keep(node, observation)
-    return fold_session(_with_facts(node, now), observation, now, retry)
+        return (
+            _extend_start_deadline(node, now, retry)
+            if _reports_file_copying(observation)
+            else _buffer_report(node, observation)
+        )
+    return apply_session_report(_with_startup_progress_record(node, now), observation, now, retry)
 
 
-def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> ManagedNode:
+def _fold_loss(node: ManagedNode, loss: NodeLost, now: datetime, retry: RetryPolicy) -> ManagedNode:
+    """Return the node marked as failed, after a report that it is no longer alive.
+
+    If the report blames the machine, the node's count of unusable machines rises too.
+    """
+    # Do not count the machine as unusable twice.  If the command's exit report said that the
+    # machine was ending too, `apply_command_end` has already handled the count.
+    is_counted = node.life is not None and node.life.is_last_on_machine
+    node = replace(node, exited=loss.exit_code is not None)
+    reason = f"the node is lost: {loss.reason}"
+    return fail_attempt(node, reason, now, retry, is_unfit=loss.is_unfit and not is_counted)
+
+
+def _apply_hourly_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> ManagedNode:
+    """Update the node's bill with the hourly rate and the costs that its provider has reported."""
     assert node.bill is not None, "refusal lets it through only with a bill"
-    bill = node.bill.at_rate(observation.per_hour, now, observation.unseen)
+    bill = node.bill.with_hourly_rate(observation.per_hour, now, observation.unseen)
     if observation.has_told:
         bill = replace(bill, doubt=0.0)
-    elif may_stop_unseen(node):
-        bill = bill.with_unconfirmed(node.bill.price * (observation.unseen / HOUR))
+    elif may_power_off_unattended(node):
+        bill = bill.with_possible_overcharge(node.bill.price * (observation.unseen / HOUR))
     if observation.so_far is not None:
         bill = replace(bill, before=observation.so_far)
     if observation.fetch_s is not None:
@@ -116,17 +144,20 @@ def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> M
 
 
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
-    """Return the reason to ignore this report about the node, for example because it answers an
-    outdated provider call.  Return None if the report should be applied.
+    """Return why a report about the node must be ignored, or None if it should be applied.
+
+    For example, a report is ignored if it answers an outdated provider call.
     """
     if type(observation) is OperationSucceeded or type(observation) is OperationFailed:
-        return _result_refusal(node, observation.operation)
+        return _why_ignore_result(node, observation.operation)
     if type(observation) is NodeLost:
-        return _loss_refusal(node)
+        return _why_ignore_loss(node)
     if type(observation) is NodeMissing:
-        return _loss_refusal(node) or _missing_refusal(node)
+        return _why_ignore_loss(node) or _why_ignore_missing_machine(node)
     if type(observation) is OutputsAbandoned:
-        is_owed = node.intent is DELETING and (owes_outputs(node) or owes_result(node))
+        is_owed = node.intent is DELETING and (
+            has_unfetched_outputs(node) or has_unread_result(node)
+        )
         return None if is_owed else "the node waits for no fetch"
     if type(observation) is CleanupUnblocked:
         waits = node.intent is DELETING and node.retry.next_effect_at is not None
@@ -135,13 +166,13 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
         is_usable = 0 <= observation.per_hour <= DOLLARS_MAX and observation.unseen >= timedelta(0)
         return None if node.bill and is_usable else "the node has no bill, or that is no rate"
     if type(observation) is Saved:
-        return _saved_refusal(node, observation)
+        return _why_ignore_checkpoint_copy(node, observation)
     if node.life is not None or type(observation) is CommandEnded:
-        return _life_refusal(node, observation)
-    return _session_refusal(node, observation)
+        return _why_ignore_command_report(node, observation)
+    return _why_ignore_session_report(node, observation)
 
 
-def _saved_refusal(node: ManagedNode, saved: Saved) -> str | None:
+def _why_ignore_checkpoint_copy(node: ManagedNode, saved: Saved) -> str | None:
     """Return the reason to ignore `saved`, a report that the node's checkpoints have been copied.
 
     Return None if the report is valid.  It remains valid if the node's machine was lost just after
@@ -154,7 +185,11 @@ def _saved_refusal(node: ManagedNode, saved: Saved) -> str | None:
     return "stale: the life is over" if is_over or not saved.folder else None
 
 
-def _life_refusal(node: ManagedNode, observation: SessionObservation) -> str | None:
+def _why_ignore_command_report(node: ManagedNode, observation: SessionObservation) -> str | None:
+    """Return why to ignore a report on a command's startup or exit, or None to apply it.
+
+    Such a report counts only while `node.life` says that the command or its setup runs.
+    """
     life, facts = node.life, node.record.bootstrap
     if life is None or not life.runs:
         return "no life of the node runs"
@@ -162,10 +197,11 @@ def _life_refusal(node: ManagedNode, observation: SessionObservation) -> str | N
         return "a setup never counts as ready"
     if type(observation) is CommandEnded and facts and facts.session_id == observation.session_id:
         return None
-    return _session_refusal(node, observation)
+    return _why_ignore_session_report(node, observation)
 
 
-def _result_refusal(node: ManagedNode, operation: OperationId) -> str | None:
+def _why_ignore_result(node: ManagedNode, operation: OperationId) -> str | None:
+    """Return why to ignore the result of a provider call, or None if the node is awaiting it."""
     if node.pending is None:
         return f"stale: {operation} is not pending, nothing is"
     if node.pending.id != operation:
@@ -173,7 +209,8 @@ def _result_refusal(node: ManagedNode, operation: OperationId) -> str | None:
     return None
 
 
-def _loss_refusal(node: ManagedNode) -> str | None:
+def _why_ignore_loss(node: ManagedNode) -> str | None:
+    """Return why to ignore a report that the node is no longer alive, or None to apply it."""
     if node.record.failed_at is not None:
         return f"the attempt has failed already: {node.record.failed_reason}"
     if node.intent is DELETING:
@@ -181,18 +218,23 @@ def _loss_refusal(node: ManagedNode) -> str | None:
     return None
 
 
-def _missing_refusal(node: ManagedNode) -> str | None:
+def _why_ignore_missing_machine(node: ManagedNode) -> str | None:
+    """Return why to ignore a report that the node's machine seems gone, or None to apply it."""
     if node.record.lease is None:
         return "the node has no machine yet"
     return "it says nothing new" if node.missing is not None else None
 
 
-def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str | None:
+def _why_ignore_session_report(node: ManagedNode, observation: SessionObservation) -> str | None:
+    """Return why to ignore a report about the node's startup, or None to apply it.
+
+    For example, the report may be a duplicate, or concern an earlier startup.
+    """
     if node.record.failed_at is not None:
         return f"the attempt has failed already: {node.record.failed_reason}"
     if node.active_bootstrap is None:
         starting = node.pending is not None and node.pending.kind is OperationKind.START_BOOTSTRAP
-        if not (starting or (has_ambiguous_start(node) and not _is_copying(observation))):
+        if not (starting or (has_ambiguous_start(node) and not _reports_file_copying(observation))):
             return f"session {observation.session_id} is not active, no session is"
         return "kept already" if observation in node.kept else None
     if node.active_bootstrap != observation.session_id:
@@ -201,14 +243,14 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
         return f"the node has joined already, as {node.record.swactor.swactor_id}"
     if type(observation) is BootstrapObserved:
         facts = node.record.bootstrap
-        old_news = facts is not None and adds_nothing_new(facts, observation)
+        old_news = facts is not None and is_startup_report_redundant(facts, observation)
         return "it says nothing new" if old_news else None
     if type(observation) is BootstrapFailed and node.intent is DELETING:
         return "the node is being deleted: this failure needs no backoff"
     return None
 
 
-def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
+def _with_startup_progress_record(node: ManagedNode, now: datetime) -> ManagedNode:
     """Add an empty record of startup progress to a starting node that has none.
 
     The record may be missing if a user of the library has constructed the node.
@@ -219,11 +261,12 @@ def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
     return replace(node, record=replace(node.record, bootstrap=facts))
 
 
-def _is_copying(seen: SessionObservation) -> bool:
+def _reports_file_copying(seen: SessionObservation) -> bool:
+    """Return whether a startup report says that files are being copied to the node's machine."""
     return type(seen) is BootstrapObserved and seen.stage is BootstrapStage.COPYING
 
 
-def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+def _extend_start_deadline(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """Extend the timeout of the provider call that starts the node, because files are still being
     copied to its machine.
     """
@@ -232,16 +275,16 @@ def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNod
     return replace(node, pending=replace(node.pending, deadline=deadline))
 
 
-def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
+def _buffer_report(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
     """Return the node with a startup report saved for later, because it has arrived too early.
 
     Reports are applied only once the provider confirms that it has started the command.  At most
-    `KEPT_MAX` are saved.  To make room, the oldest progress update is dropped, or the oldest report
-    of any type if there is no progress update.
+    `BUFFERED_REPORTS_MAX` are saved.  To make room, the oldest progress update is dropped, or the
+    oldest report of any type if there is no progress update.
     """
     kept = [*node.kept, observation]
-    if len(kept) > KEPT_MAX:
-        del kept[next((at for at, seen in enumerate(kept) if is_mere_news(seen)), 0)]
+    if len(kept) > BUFFERED_REPORTS_MAX:
+        del kept[next((at for at, seen in enumerate(kept) if is_progress_only(seen)), 0)]
     return replace(node, kept=tuple(kept))
 
 
@@ -251,21 +294,20 @@ def is_overdue(node: ManagedNode, now: datetime) -> bool:
     """
     if node.pending is not None and node.pending.deadline <= now:
         return True
-    return node.active_bootstrap is not None and progress_is_due(node, now)
+    return node.active_bootstrap is not None and is_startup_overdue(node, now)
 
 
 def expire(
     node: ManagedNode, now: datetime, retry: RetryPolicy, *, not_run: bool = False
 ) -> ManagedNode:
-    """Record a failure in the node if one of its deadlines has passed.  Otherwise return `node`
-    itself.
+    """Return the node with a timeout recorded if a deadline has passed, or else unchanged.
 
     There are two deadlines: for the answer to its current provider call, and for joining the
     cluster.  Missing both counts as one failure.  Pass `not_run` if the overdue call was cancelled
     before it began.
     """
-    if node.active_bootstrap is not None and progress_is_due(node, now):
-        node = fail_progress(node, now, retry)
+    if node.active_bootstrap is not None and is_startup_overdue(node, now):
+        node = fail_overdue_startup(node, now, retry)
     pending = node.pending
     if pending is None or pending.deadline > now:
         return node
@@ -273,4 +315,4 @@ def expire(
     if not_run:
         reason = f"{pending.kind} was withdrawn: an earlier call of this attempt is still running"
     error = EffectError(reason, Disposition.AMBIGUOUS, not_run=not_run)
-    return fold_failure(node, error, now, retry)
+    return apply_operation_failure(node, error, now, retry)

@@ -14,17 +14,17 @@ from datetime import datetime
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.allowances import join_deadline
 from cluster_reconciler.decider.folding.failures import fail_attempt
-from cluster_reconciler.decider.folding.lives import fold_end
+from cluster_reconciler.decider.folding.lives import apply_command_end
 from cluster_reconciler.decider.state import (
     DORMANT,
     NO_FAILURES,
     SWACTOR_JOINED,
     ManagedNode,
-    hardware_of,
     is_live,
-    starts_alone,
+    physical_host_of,
+    starts_without_reconciler,
 )
 from cluster_reconciler.messages import (
     BootstrapClosed,
@@ -66,23 +66,23 @@ FAILED_STAGES = frozenset(
 )
 
 
-def fold_session(
+def apply_session_report(
     node: ManagedNode, observation: SessionObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """Return the node updated with a report about the startup or end of its command."""
     if type(observation) is SwactorJoined:
-        return _join(node, SwactorFacts(observation.swactor_id, now), now, retry)
+        return _fold_join(node, SwactorFacts(observation.swactor_id, now), now, retry)
     if type(observation) is BootstrapClosed:
-        return _close(_with_stage(node, BootstrapStage.CLOSED, now), now, retry)
+        return _apply_startup_end(_with_stage(node, BootstrapStage.CLOSED, now), now, retry)
     if type(observation) is BootstrapFailed:
         return fail_attempt(node, observation.reason, now, retry)
     if type(observation) is CommandEnded:
         assert node.life is not None, "refusal lets it through only for a running life"
-        return fold_end(node, node.life, observation.end, now, retry)
-    return _fold_stage(node, observation, now, retry)
+        return apply_command_end(node, node.life, observation.end, now, retry)
+    return _apply_startup_stage(node, observation, now, retry)
 
 
-def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+def fold_buffered_reports(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """Apply the startup reports that were saved in `node.kept`, and return the updated node.
 
     They were saved because they arrived before the provider confirmed the node's start.  The report
@@ -90,25 +90,25 @@ def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNo
     could be mistaken for a failure.
     """
     kept = [seen for seen in node.kept if seen.session_id == node.active_bootstrap]
-    kept.sort(key=_fold_order)
+    kept.sort(key=_startup_report_sort_key)
     session, node = node.active_bootstrap, replace(node, kept=())
     for observation in kept:
         ends_ready_life = type(observation) is CommandEnded and node.record.ready
         if ends_ready_life or (node.active_bootstrap == session and node.record.failed_at is None):
-            node = fold_session(node, observation, now, retry)
+            node = apply_session_report(node, observation, now, retry)
     return node
 
 
-def _fold_order(observation: SessionObservation) -> int:
+def _startup_report_sort_key(observation: SessionObservation) -> int:
     """Return a sort key for a node's startup reports: joining the cluster first, then progress,
     then the end of the startup.
     """
     if isinstance(observation, SwactorJoined):
         return 0
-    return 1 if is_mere_news(observation) else 2
+    return 1 if is_progress_only(observation) else 2
 
 
-def is_mere_news(observation: SessionObservation) -> bool:
+def is_progress_only(observation: SessionObservation) -> bool:
     """Return whether a startup report only shows progress, rather than that the node has joined the
     cluster or its startup has ended.
     """
@@ -119,14 +119,14 @@ def is_mere_news(observation: SessionObservation) -> bool:
     return not ends and stage is not BootstrapStage.CANCELLED
 
 
-def adds_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
+def is_startup_report_redundant(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
     """Return whether the startup report `seen` adds nothing to what `facts` already records."""
     return (
         seen.stage is not _COPYING
         and seen.endpoint is UNSET
-        and not _moves_stage(facts, seen.stage)
-        and not _is_later(facts.last_stdout_seq, seen.last_stdout_seq)
-        and not _is_later(facts.last_stderr_seq, seen.last_stderr_seq)
+        and not _becomes_current_stage(facts, seen.stage)
+        and not _is_later_line(facts.last_stdout_seq, seen.last_stdout_seq)
+        and not _is_later_line(facts.last_stderr_seq, seen.last_stderr_seq)
     )
 
 
@@ -135,7 +135,7 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
     record, bootstrap = node.record, node.record.bootstrap
     assert record.swactor is not None, f"{record.logical_node_id}: ready without a join"
     assert bootstrap is not None, f"{record.logical_node_id}: ready without a bootstrap"
-    if _is_strictly_later(bootstrap, _CONVERGED):
+    if _is_later_stage(bootstrap, _CONVERGED):
         bootstrap = replace(bootstrap, last_stage=_CONVERGED, furthest_stage=_CONVERGED)
     if (life := node.life) is not None and life.reruns_until is not None:
         node = replace(node, life=replace(life, reruns_until=min(life.reruns_until, now)))
@@ -159,45 +159,52 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
     )
 
 
-def end_session(node: ManagedNode, stage: BootstrapStage, now: datetime) -> ManagedNode:
-    """Mark the node's startup session as ended at `stage`, and keep the record of its progress."""
+def with_startup_ended(node: ManagedNode, stage: BootstrapStage, now: datetime) -> ManagedNode:
+    """Return the node with its startup ended at `stage`, such as CANCELLED.
+
+    The record of how far the startup got is kept.
+    """
     return replace(_with_stage(node, stage, now), active_bootstrap=None)
 
 
-def _join(
+def _fold_join(
     node: ManagedNode, swactor: SwactorFacts, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
+    """Return the node updated for the report that it has joined the swarm, and so is alive."""
     if node.record.swactor is not None:
-        return node  # Of several kept joins the first counts.
+        # The node has already joined, so ignore this further report.
+        return node
     if not is_live(node):
         return replace(node, record=replace(node.record, swactor=swactor))
     node = replace(node, record=replace(node.record, swactor=swactor, stage=SWACTOR_JOINED))
-    return replace(node, progress=join_progress(node, now, retry))
+    return replace(node, progress=join_deadline(node, now, retry))
 
 
-def _close(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+def _apply_startup_end(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+    """Handle the end of a node's startup: it is ready if it has joined the swarm, or else fails."""
     if is_live(node) and node.record.swactor is not None:
         return become_ready(node, now)
     node = replace(node, active_bootstrap=None)
     return fail_attempt(node, "the bootstrap closed before the node joined the swarm", now, retry)
 
 
-def _fold_stage(
+def _apply_startup_stage(
     node: ManagedNode, seen: BootstrapObserved, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
+    """Apply a report that the node's startup has reached a stage, which may be a failure."""
     facts = node.record.bootstrap
     assert facts is not None, f"{node.record.logical_node_id}: a session without facts"
-    if seen.endpoint is not UNSET and node.life is not None and starts_alone(node):
+    if seen.endpoint is not UNSET and node.life is not None and starts_without_reconciler(node):
         placed = replace(node, record=replace(node.record, connection=seen.endpoint))
-        node = replace(placed, life=replace(node.life, host=hardware_of(placed)))
-    is_later_stage = _is_strictly_later(facts, seen.stage)
-    if _is_later(facts.last_stdout_seq, seen.last_stdout_seq):
+        node = replace(placed, life=replace(node.life, host=physical_host_of(placed)))
+    is_later_stage = _is_later_stage(facts, seen.stage)
+    if _is_later_line(facts.last_stdout_seq, seen.last_stdout_seq):
         facts = replace(facts, last_stdout_seq=seen.last_stdout_seq)
-    if _is_later(facts.last_stderr_seq, seen.last_stderr_seq):
+    if _is_later_line(facts.last_stderr_seq, seen.last_stderr_seq):
         facts = replace(facts, last_stderr_seq=seen.last_stderr_seq)
     node = _with_stage(replace(node, record=replace(node.record, bootstrap=facts)), seen.stage, now)
     if seen.stage in CLOSING_STAGES:
-        return _close(node, now, retry)
+        return _apply_startup_end(node, now, retry)
     if seen.stage is BootstrapStage.CANCELLED:
         node = replace(node, active_bootstrap=None)
         return fail_attempt(node, "the bootstrap was cancelled", now, retry)
@@ -205,37 +212,42 @@ def _fold_stage(
         reason = f"the bootstrap failed: {seen.stage}" + (f": {seen.marker}" if seen.marker else "")
         return fail_attempt(node, reason, now, retry)
     if (is_later_stage or seen.stage is _COPYING) and is_live(node):
-        # A later stage renews the deadline; output alone does not.
-        return replace(node, progress=join_progress(node, now, retry))
+        # Extend the startup deadline at a new stage or while files are copied, not for mere output.
+        return replace(node, progress=join_deadline(node, now, retry))
     return node
 
 
 def _with_stage(node: ManagedNode, stage: BootstrapStage, now: datetime) -> ManagedNode:
+    """Return the node with a reported startup stage recorded.  An outdated stage is ignored.
+
+    The time of the latest report is set to `now` in either case.
+    """
     facts = node.record.bootstrap
     assert facts is not None, f"{node.record.logical_node_id}: a session without facts"
-    if _moves_stage(facts, stage):
-        furthest = stage if _is_strictly_later(facts, stage) else facts.furthest_stage
+    if _becomes_current_stage(facts, stage):
+        furthest = stage if _is_later_stage(facts, stage) else facts.furthest_stage
         facts = replace(facts, last_stage=stage, furthest_stage=furthest)
     facts = replace(facts, last_observed_at=now)
     return replace(node, record=replace(node.record, bootstrap=facts))
 
 
-def _moves_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
+def _becomes_current_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
     """Return whether `stage`, which was just reported, becomes the node's current startup stage.
 
     Ordinary stages only move forward, so `stage` must come after every stage recorded in `facts`.
     A stage that means a failure or an interruption is accepted unless it is already current.
     """
     if stage in _RANK:
-        return _is_strictly_later(facts, stage)
+        return _is_later_stage(facts, stage)
     return stage is not facts.last_stage and stage is not _COPYING
 
 
-def _is_strictly_later(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
+def _is_later_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
+    """Return whether `stage` is beyond the furthest startup stage that `facts` records."""
     return _RANK.get(stage, -1) > _RANK[facts.furthest_stage]
 
 
-def _is_later(known: int | None, seen: int | None) -> bool:
+def _is_later_line(known: int | None, seen: int | None) -> bool:
     """Return whether the reported line number `seen` is beyond `known`, the highest so far.
 
     `known` is None before the first line.  If `seen` is None or negative, the result is False.

@@ -1,4 +1,7 @@
-"""Checks of what must always hold of a node, a state, a step and a plan."""
+"""Checks of what must always hold of a node, a state, a step and a plan.
+
+Read `node.py` first, which checks one node.  `change.py` checks a node's transitions.
+"""
 
 from cluster_reconciler.decider.invariants.change import check_change
 from cluster_reconciler.decider.invariants.node import check_node

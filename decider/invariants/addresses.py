@@ -1,10 +1,10 @@
 """Checks of a plan for the nodes whose `env` needs the addresses of other nodes."""
 
-from cluster_reconciler.decider.addresses import value_for
+from cluster_reconciler.decider.addresses import resolve_address
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_live, is_lost
 from cluster_reconciler.messages import LogicalNodeId, StartBootstrap
-from cluster_reconciler.messages.addresses import references_among
+from cluster_reconciler.messages.addresses import address_references_to_groups
 
 
 def check_addresses(
@@ -17,7 +17,7 @@ def check_addresses(
     """
     naming = {n: node for n, node in observed.nodes.items() if node.record.desired.boot.env}
     naming = {n: node for n, node in naming.items() if n not in skipped}
-    ending = {n for n, node in naming.items() if must_end(node, observed, desired)}
+    ending = {n for n, node in naming.items() if must_be_replaced(node, observed, desired)}
     waiting = {n for n, node in naming.items() if _must_wait(node, observed, desired)}
     early = waiting & {*plan.held_back, *(action.node for action in plan.actions)}
     assert not early, f"{min(early)}: goes on before a node that it names is ready"
@@ -31,14 +31,14 @@ def check_addresses(
             node, actual = naming[action.node], command.session.addresses
             env = node.record.desired.boot.env
             expected = node.addresses or tuple(
-                (name, value_for(env[name], observed.nodes[named].record))
-                for name, named in references_among(env, desired.shape.group_ids())
+                (name, resolve_address(env[name], observed.nodes[named].record))
+                for name, named in address_references_to_groups(env, desired.shape.group_ids())
             )
             assert actual == expected, f"{action.node}: starts with {actual}, expected {expected}"
     return ending, waiting
 
 
-def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+def must_be_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Return whether `node` must be replaced because of another node that it connects to.
 
     `node` got the other node's address when it started, so it is replaced if that address has
@@ -47,20 +47,21 @@ def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
     given = dict(node.addresses)
     return bool(given) and any(
         is_lost(node) if host is None else host != given[name]
-        for name, _, host in _present(node, observed, desired)
+        for name, _, host in _current_addresses(node, observed, desired)
         if name in given
     )
 
 
 def _must_wait(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    """Return whether the node must wait, because a node whose address it needs is not ready."""
     record = node.record
     rents = record.lease is None and node.retry.ambiguous_operation is None
     starts = record.connection is not None and not node.addresses
-    down = {named for _, named, host in _present(node, observed, desired) if host is None}
+    down = {named for _, named, host in _current_addresses(node, observed, desired) if host is None}
     return is_live(node) and (rents or starts) and bool(down - {record.logical_node_id})
 
 
-def _present(
+def _current_addresses(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[tuple[str, LogicalNodeId, str | None]]:
     """Look up the other nodes that this node's environment variables refer to with `address:`.
@@ -73,10 +74,10 @@ def _present(
     if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):
         return []
     addresses = []
-    for name, named in references_among(spec.boot.env, desired.shape.group_ids()):
+    for name, named in address_references_to_groups(spec.boot.env, desired.shape.group_ids()):
         other, host = observed.nodes.get(named), None
         if other and other.record.ready and (wanted := desired.nodes.get(named)):
             stays = other.record.desired == wanted or wanted.group_id in desired.max_unavailable
-            host = value_for(spec.boot.env[name], other.record) if stays else None
+            host = resolve_address(spec.boot.env[name], other.record) if stays else None
         addresses.append((name, named, host))
     return addresses

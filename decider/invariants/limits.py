@@ -4,7 +4,7 @@ from collections import Counter
 from datetime import datetime
 from math import inf
 
-from cluster_reconciler.decider.account import micros
+from cluster_reconciler.decider.account import to_microdollars
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ClusterState, ManagedNode, is_live
 from cluster_reconciler.messages import (
@@ -52,24 +52,24 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         if isinstance(action, Dispatch):
             command = action.effect.command
             if not isinstance(command, BootstrapConvergenceObserved):
-                releases = not isinstance(command, _ACQUIRES) or only_looks(command)
+                releases = not isinstance(command, _ACQUIRES) or is_search_only(command)
                 provider = observed.nodes[action.node].record.desired.provider
                 asking.setdefault((provider, releases), []).append(action.node)
         elif isinstance(action, BeginDelete):
             node = observed.nodes[action.node]
-            if awaits_repair(node, _wanted(node, desired)):
+            if is_lost_node_to_replace(node, _wanted_spec(node, desired)):
                 asking.setdefault((node.record.group_id, None), []).append(action.node)
     held_back: dict[Gate, list[LogicalNodeId]] = {}
     for node_id in plan.held_back:
         node = observed.nodes[node_id]
-        if awaits_repair(node, _wanted(node, desired)):
+        if is_lost_node_to_replace(node, _wanted_spec(node, desired)):
             held_back.setdefault((node.record.group_id, None), []).append(node_id)
             continue
         stops = node.life is not None and node.life.may_run and not node.life.runs
         releases = node.intent is NodeIntent.DELETING or (stops and node.record.lease is not None)
         held_back.setdefault((node.record.desired.provider, releases), []).append(node_id)
     for gate in {**asking, **held_back}:
-        limit = _limit(gate, observed, desired)
+        limit = _concurrency_limit(gate, observed, desired)
         taken, takers, others = in_flight[gate], asking.get(gate, []), held_back.get(gate, [])
         total = taken + len(takers)
         assert not takers or total <= limit, (
@@ -78,20 +78,21 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         assert not others or total >= limit, (
             f"{others[0]}: held back at {gate}, only {total} of {limit} are out"
         )
-        last = max((_turn(observed.nodes[node_id]) for node_id in takers), default=None)
-        first = min((_turn(observed.nodes[node_id]) for node_id in others), default=None)
+        last = max((_queue_priority(observed.nodes[node_id]) for node_id in takers), default=None)
+        first = min((_queue_priority(observed.nodes[node_id]) for node_id in others), default=None)
         in_turn = last is None or first is None or last < first
         assert in_turn, f"{others[0]}: held back at {gate} out of turn, {first} behind {last}"
 
 
-def _wanted(node: ManagedNode, desired: ExpandedShape) -> LogicalNodeSpec | None:
+def _wanted_spec(node: ManagedNode, desired: ExpandedShape) -> LogicalNodeSpec | None:
     """Return the spec that the node should have on its present provider, if it may stay there."""
     if node.record.desired.provider in desired.out_of_budget:
         return None
     return desired.spec_for(node.record.logical_node_id, node)
 
 
-def _limit(gate: Gate, observed: ClusterState, desired: ExpandedShape) -> float:
+def _concurrency_limit(gate: Gate, observed: ClusterState, desired: ExpandedShape) -> float:
+    """Return how many provider calls, or replacements of lost nodes, `gate` allows at a time."""
     if gate[1] is None and observed.next_attempt_id >= ATTEMPT_ID_MAX:
         return inf
     if gate[1] is None:
@@ -101,12 +102,13 @@ def _limit(gate: Gate, observed: ClusterState, desired: ExpandedShape) -> float:
     return DEFAULT_IN_FLIGHT if limits is None else limits.in_flight
 
 
-def _turn(node: ManagedNode) -> tuple[int, int, LogicalNodeId]:
+def _queue_priority(node: ManagedNode) -> tuple[int, int, LogicalNodeId]:
+    """Return the node's sort key at a concurrency limit: fewest failures, then fewest calls."""
     failures = node.retry.consecutive_failures
     return failures, node.next_operation_sequence, node.record.logical_node_id
 
 
-def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
+def is_lost_node_to_replace(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
     """Return whether this is a service node that was lost after it had become ready, and that
     should get an identical replacement.
 
@@ -118,7 +120,7 @@ def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
     return lost and node.intent is NodeIntent.ACTIVE and node.record.desired == spec
 
 
-def only_looks(command: NodeManagerCommand) -> bool:
+def is_search_only(command: NodeManagerCommand) -> bool:
     """Return whether this provider call is a "create" or "start" in its search-only form.
 
     That form changes nothing.  It finds out whether an earlier call created the machine or started
@@ -135,16 +137,18 @@ def check_bill(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def check_account(state: ClusterState) -> None:
-    """Check that the account's totals equal the sums of the nodes' bills."""
+    """Assert that the run's hourly cost totals equal the sums over its nodes' rented machines."""
     bills = [(node.record.group_id, node.bill) for node in state.nodes.values() if node.bill]
     account = state.account
     actual = account.prices, account.rate, {name: s.machines for name, s in account.groups.items()}
-    prices, rate = (sum(micros(getattr(b, key)) for _, b in bills) for key in ("price", "rate"))
+    prices, rate = (
+        sum(to_microdollars(getattr(b, key)) for _, b in bills) for key in ("price", "rate")
+    )
     expected = prices, rate, Counter(group for group, _ in bills)
     assert actual == expected, f"the account has {actual}, the bills add up to {expected}"
 
 
-def check_per_hour(
+def check_hourly_budget(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
     """Assert that the machines which `plan` rents, plus the existing ones, fit the hourly budget.
@@ -163,13 +167,16 @@ def check_per_hour(
     }
     prices = [*asked.values(), *(node.bill.price for node in nodes.values() if node.bill)]
     limit = 0.0 if unconfirmed else budget.per_hour or 0.0
-    assert not asked or sum(map(micros, prices)) <= micros(limit), (
+    assert not asked or sum(map(to_microdollars, prices)) <= to_microdollars(limit), (
         f"{min(asked)}: rents at {sum(prices):g} per hour in all, the budget is {limit:g}"
     )
-    return {*asked, *(n for n in plan.held_back if n in nodes and would_buy(nodes[n], now))}
+    return {
+        *asked,
+        *(n for n in plan.held_back if n in nodes and would_start_paying(nodes[n], now)),
+    }
 
 
-def would_buy(node: ManagedNode, now: datetime) -> bool:
+def would_start_paying(node: ManagedNode, now: datetime) -> bool:
     """Return whether the node's next request for a machine would start costing money.
 
     Renting takes two requests: the first gets a price, and the second accepts it.  So the node must

@@ -55,12 +55,12 @@ _PENDING_NEEDS: dict[OperationKind, tuple[str, Fits]] = {
     ),
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: (
         "a node that has joined, or whose life has ended since",
-        lambda node: node.record.swactor is not None or _has_ended(node),
+        lambda node: node.record.swactor is not None or _has_life_ended(node),
     ),
     OperationKind.STOP_COMMAND: (
         "a lease, and a life that has ended and may still run",
         lambda node: bool(
-            node.record.lease and _has_ended(node) and node.life and node.life.may_run
+            node.record.lease and _has_life_ended(node) and node.life and node.life.may_run
         ),
     ),
     OperationKind.FETCH_OUTPUTS: (
@@ -102,21 +102,22 @@ _STAGE_OF_CLEANUP_NEEDS: dict[NodeStage, tuple[str, Fits]] = {
 def check_node(node_id: LogicalNodeId, node: ManagedNode, next_attempt_id: NodeAttemptId) -> None:
     """Check that the fields of one node are consistent with each other."""
     _check_identity(node_id, node, next_attempt_id)
-    _check_operations(node_id, node)
-    _check_ambiguity(node_id, node)
-    _check_resources(node_id, node)
-    _check_intent(node_id, node)
-    _check_pending(node_id, node)
-    _check_failure(node_id, node)
+    _check_operation_ids(node_id, node)
+    _check_unknown_outcome(node_id, node)
+    _check_startup_prerequisites(node_id, node)
+    _check_deletion_fields(node_id, node)
+    _check_pending_operation(node_id, node)
+    _check_failure_fields(node_id, node)
     _check_ready(node_id, node)
-    _check_repair(node_id, node)
+    _check_under_repair_flag(node_id, node)
     _check_stage(node_id, node)
-    _check_progress(node_id, node)
+    _check_startup_wait(node_id, node)
     _check_destroyed(node_id, node)
     check_life(node_id, node)
 
 
-def _has_ended(node: ManagedNode) -> bool:
+def _has_life_ended(node: ManagedNode) -> bool:
+    """Return whether an end is recorded for the latest start of the node's command or setup."""
     return node.life is not None and node.life.end is not None
 
 
@@ -125,6 +126,7 @@ def _is_deleting(node: ManagedNode) -> bool:
 
 
 def _check_identity(node_id: LogicalNodeId, node: ManagedNode, next_id: NodeAttemptId) -> None:
+    """Assert that the node's id, run, group and role match its spec, and its attempt is valid."""
     record, desired = node.record, node.record.desired
     assert record.logical_node_id == node_id, (
         f"{node_id}: its record is of {record.logical_node_id}"
@@ -138,7 +140,8 @@ def _check_identity(node_id: LogicalNodeId, node: ManagedNode, next_id: NodeAtte
     )
 
 
-def _check_operations(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_operation_ids(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node's operation ids are valid, and that no failure count is negative."""
     first, following = FIRST_SEQUENCE, node.next_operation_sequence
     assert following >= first, f"{node_id}: the next sequence is {following}, before {first}"
     pending = node.pending.id if node.pending is not None else None
@@ -161,16 +164,23 @@ def _check_operations(node_id: LogicalNodeId, node: ManagedNode) -> None:
     assert min(counts) >= 0, f"{node_id}: a negative count: {counts}"
 
 
-def _check_ambiguity(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_unknown_outcome(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node's state fits any provider call that may or may not have worked.
+
+    Also assert that startup reports are buffered only while the command's start is unconfirmed.
+    """
     since, ambiguous = node.retry.ambiguous_since, node.retry.ambiguous_operation
     assert (since is None) == (ambiguous is None), (
         f"{node_id}: only one of ambiguous_operation and ambiguous_since is set"
     )
     if ambiguous is not None:
-        # A create is ambiguous until its lease is known, a start until its session is known.
+        # The provider call `ambiguous` has an unknown outcome, for example after a timeout.  It
+        # tried either to create the machine or to start the command, so no session can be known.
         assert node.record.bootstrap is None, (
             f"{node_id}: {ambiguous} ambiguous, but its session is known"
         )
+        # A node has neither a lease nor an endpoint before a create call, and both before a start
+        # call.
         leased, reached = node.record.lease is not None, node.record.connection is not None
         assert leased == reached, f"{node_id}: {ambiguous} ambiguous, with a lease but no endpoint"
     if node.kept:
@@ -180,7 +190,8 @@ def _check_ambiguity(node_id: LogicalNodeId, node: ManagedNode) -> None:
         assert node.record.failed_at is None, f"{node_id}: keeps reports after it has failed"
 
 
-def _check_resources(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_startup_prerequisites(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node has skipped no startup step, such as a machine before its address."""
     record, session = node.record, node.active_bootstrap
     if record.connection is not None:
         assert record.lease is not None, f"{node_id}: an endpoint without a lease"
@@ -201,7 +212,11 @@ def _check_resources(node_id: LogicalNodeId, node: ManagedNode) -> None:
     )
 
 
-def _check_intent(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_deletion_fields(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that a node has a deletion time and deadline exactly if it is being deleted.
+
+    Such a node must not be ready.
+    """
     since, gives_way = node.deleting_since, node.cancel_deadline
     if _is_deleting(node):
         assert not node.record.ready, f"{node_id}: deleting and ready"
@@ -212,13 +227,15 @@ def _check_intent(node_id: LogicalNodeId, node: ManagedNode) -> None:
         assert cleanup == (None, None, 0), f"{node_id}: active, but its cleanup began: {cleanup}"
 
 
-def _check_pending(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_pending_operation(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node's state permits the provider call that is in progress, if any."""
     pending = node.pending
     if pending is None:
         return
     needs, fits = _PENDING_NEEDS[pending.kind]
     assert fits(node), (
-        f"{node_id}: {pending.kind} {pending.id} is pending, it needs {needs}; {facts_of(node)}"
+        f"{node_id}: {pending.kind} {pending.id} is pending, "
+        f"it needs {needs}; {describe_node_state(node)}"
     )
     if pending.adopt_only:
         assert pending.kind in CREATING, f"{node_id}: {pending.kind} cannot be adopt_only"
@@ -228,7 +245,8 @@ def _check_pending(node_id: LogicalNodeId, node: ManagedNode) -> None:
         )
 
 
-def _check_failure(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_failure_fields(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that a failed node has a reason and a restart time, and that no other node does."""
     record, retry = node.record, node.retry
     if record.failed_at is None:
         assert record.stage is not NodeStage.FAILED, (
@@ -248,6 +266,7 @@ def _check_failure(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _check_ready(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that a ready node has a machine and an address, and has completed its startup."""
     record = node.record
     if not record.ready:
         return
@@ -262,17 +281,20 @@ def _check_ready(node_id: LogicalNodeId, node: ManagedNode) -> None:
     )
 
 
-def _check_repair(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_under_repair_flag(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that a node marked as being replaced after a loss is not ready or newly failed."""
     over = node.record.ready or (node.record.failed_at is not None and not _is_deleting(node))
     assert not (node.under_repair and over), f"{node_id}: under repair, but ready or failed"
 
 
 def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node's stage agrees with what it has, such as a machine or an address."""
     record = node.record
     if is_live(node):
-        expected = _stages_by_facts(node)
+        expected = _valid_stages(node)
         assert record.stage in expected, (
-            f"{node_id}: at stage {record.stage}, its facts say {expected}; {facts_of(node)}"
+            f"{node_id}: at stage {record.stage}, its facts say {expected}; "
+            f"{describe_node_state(node)}"
         )
         left = record.bootstrap is not None and not record.ready and node.active_bootstrap is None
         assert not left, f"{node_id}: its session has ended, but it is neither failed nor ready"
@@ -282,11 +304,12 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
     )
     needs, fits = _STAGE_OF_CLEANUP_NEEDS.get(record.stage, ("", None))
     assert fits is None or fits(node), (
-        f"{node_id}: deleting at stage {record.stage}, which needs {needs}; {facts_of(node)}"
+        f"{node_id}: deleting at stage {record.stage}, which needs {needs}; "
+        f"{describe_node_state(node)}"
     )
 
 
-def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
+def _valid_stages(node: ManagedNode) -> tuple[NodeStage, ...]:
     """Return the stages that are consistent with what is known about a starting or running node.
 
     For example, a node with a machine but no address must be at LEASE_CREATED.  HANDED_OFF is never
@@ -304,16 +327,19 @@ def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
     return (NodeStage.DORMANT,) if record.ready else (NodeStage.SWACTOR_JOINED,)
 
 
-def _check_progress(node_id: LogicalNodeId, node: ManagedNode) -> None:
+def _check_startup_wait(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that the node's startup deadline, if any, is for the step that it is waiting for."""
     wait = node.progress.wait if node.progress is not None else None
     if not is_live(node):
         assert wait is None, f"{node_id}: waits for {wait}, but is failed or deleting"
         return
-    expected = _waits_by_facts(node)
-    assert wait in expected, f"{node_id}: waits for {wait}, expected {expected}; {facts_of(node)}"
+    expected = _valid_waits(node)
+    assert wait in expected, (
+        f"{node_id}: waits for {wait}, expected {expected}; {describe_node_state(node)}"
+    )
 
 
-def _waits_by_facts(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
+def _valid_waits(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
     """Return what the node may validly be waiting for, with a deadline, at this point in its
     startup.
 
@@ -325,11 +351,14 @@ def _waits_by_facts(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
     if record.connection is None:
         return (ProgressWait.ENDPOINT,)
     if record.bootstrap is None:
-        return (None, ProgressWait.JOIN)  # The join is waited for from the first start on.
+        # The node may have no deadline yet (None).  It gets the JOIN deadline only with the first
+        # request to start its command.
+        return (None, ProgressWait.JOIN)
     return (ProgressWait.JOIN,)
 
 
 def _check_destroyed(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Assert that a destroyed node has no machine, startup or provider call left."""
     record = node.record
     if record.stage is not NodeStage.DESTROYED:
         assert record.destroyed_at is None, f"{node_id}: destroyed at stage {record.stage}"
@@ -343,7 +372,7 @@ def _check_destroyed(node_id: LogicalNodeId, node: ManagedNode) -> None:
     assert record.destroyed_at is not None, f"{node_id}: destroyed, but destroyed_at is not set"
 
 
-def facts_of(node: ManagedNode) -> str:
+def describe_node_state(node: ManagedNode) -> str:
     """Describe the node's state for the message of a failed assertion."""
     record = node.record
     return (

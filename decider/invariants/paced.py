@@ -4,17 +4,17 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.invariants.addresses import must_end
+from cluster_reconciler.decider.invariants.addresses import must_be_replaced
 from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, ReconcilePlan, Restart
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ACTIVE, DESTROYED, TRIAL_TIME, ClusterState, is_live
 from cluster_reconciler.messages import LogicalNodeId
-from cluster_reconciler.messages.addresses import references_among
+from cluster_reconciler.messages.addresses import address_references_to_groups
 from cluster_reconciler.messages.boot import NO_TIME
 from cluster_reconciler.messages.shape import EVICTED
 
 
-class Paced:
+class RollingUpdateChecker:
     """Checks a plan's actions for the nodes that are replaced a few at a time, in a rolling update
     or a requested restart.
     """
@@ -28,19 +28,20 @@ class Paced:
         """The outdated nodes that still run, and wait only for their turn to be replaced."""
         self._down = set(desired.paced)
         for node_id in desired.paced.keys() & observed.nodes.keys():
-            self._sort(node_id, now)
+            self._classify_for_rolling_update(node_id, now)
 
-    def _sort(self, node_id: LogicalNodeId, now: datetime) -> None:
+    def _classify_for_rolling_update(self, node_id: LogicalNodeId, now: datetime) -> None:
+        """Record whether the node is outdated, may keep running for now, and counts as down."""
         node, desired = self._observed.nodes[node_id], self._desired
         record = node.record
         runs = record.ready and node.missing is None
-        moved = must_end(node, self._observed, desired)
+        moved = must_be_replaced(node, self._observed, desired)
         differs = moved or record.desired != desired.nodes[node_id]
         if differs or desired.shape.restarts.get(node_id) == node.attempt:
             self.outdated.add(node_id)
             may_run = node.attach_until and (record.lease or node.retry.ambiguous_operation)
             env, groups = record.desired.boot.env, desired.shape.group_ids()
-            is_whole = node.addresses or not references_among(env, groups)
+            is_whole = node.addresses or not address_references_to_groups(env, groups)
             limited = not differs or (is_whole and record.group_id in desired.max_unavailable)
             order = desired.shape.restarts.get(node_id), desired.shape.restart_lives.get(node_id)
             limited = limited and order != (node.attempt, EVICTED)
@@ -60,10 +61,11 @@ class Paced:
         if runs:
             self._down.remove(node_id)
 
-    def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the outdated nodes whose peer addresses go unchecked during a rolling update.
+    def exempt_from_address_checks(self) -> set[LogicalNodeId]:
+        """Return the outdated nodes that `check_addresses` must skip during a rolling update.
 
-        A node that may keep running is still checked until it receives those addresses.
+        A node is not skipped if it is still starting, may keep running, and has yet to receive the
+        addresses of other nodes.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
@@ -89,7 +91,7 @@ class Paced:
                 cause = cause if action.node in groups else ""
                 assert action.cause == cause, f"{action.node}: the cause must be {cause!r}"
 
-    def for_the_table(
+    def without_rolling_updates(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
         """Return copies of `(observed, desired, plan)` that hide rolling updates from

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.invariants.addresses import check_addresses
 from cluster_reconciler.decider.invariants.limits import (
-    awaits_repair,
+    check_hourly_budget,
     check_limits,
-    check_per_hour,
-    only_looks,
-    would_buy,
+    is_lost_node_to_replace,
+    is_search_only,
+    would_start_paying,
 )
 from cluster_reconciler.decider.invariants.lives import check_lives, nodes_with_lives
-from cluster_reconciler.decider.invariants.node import facts_of
-from cluster_reconciler.decider.invariants.paced import Paced
+from cluster_reconciler.decider.invariants.node import describe_node_state
+from cluster_reconciler.decider.invariants.paced import RollingUpdateChecker
 from cluster_reconciler.decider.plan import (
     BeginDelete,
     Dispatch,
@@ -36,10 +36,10 @@ from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ClusterState, Manag
 from cluster_reconciler.decider.stop_order import (
     STOPS,
     Unit,
-    awaited_until,
-    others_named,
+    peer_wait_deadline,
+    referenced_peers,
+    stop_unit_of,
     stopping_since,
-    unit_of,
 )
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
@@ -83,36 +83,40 @@ def check_actions(
     planned, generation = plan.observed_generation, desired.shape.generation
     assert planned == generation, f"the plan is of generation {planned}, the shape of {generation}"
     _check_one_action_each(plan)
-    buying = check_per_hour(observed, desired, now, plan)
+    buying = check_hourly_budget(observed, desired, now, plan)
     last, stops = _check_stop_order(observed, now, plan)
     if lives := nodes_with_lives(observed, desired):
         check_lives(observed, desired, now, plan)
         held_back = tuple(
-            n for n in plan.held_back if n not in lives or _asks_provider(n, observed)
+            n
+            for n in plan.held_back
+            if n not in lives or _waits_at_call_or_repair_limit(n, observed)
         )
         plan = replace(plan, held_back=held_back)
         desired = replace(desired, paced={n: g for n, g in desired.paced.items() if n not in lives})
-    paced = Paced(observed, desired, now)
+    paced = RollingUpdateChecker(observed, desired, now)
     paced.check(replace(plan, actions=tuple(a for a in plan.actions if a.node not in lives)))
-    skipped = paced.exempt_from_addresses() | lives
+    skipped = paced.exempt_from_address_checks() | lives
     ending, waiting = check_addresses(observed, desired, plan, skipped)
     if paced.outdated:
-        observed, desired, plan = paced.for_the_table(plan)
-    if ending:  # They go by the rules for nodes that are not desired.
+        observed, desired, plan = paced.without_rolling_updates(plan)
+    # A node must end if it was given a peer's address that has since changed.  Remove such nodes
+    # from `desired`, so that the checks below expect their deletion.
+    if ending:
         staying = {n: spec for n, spec in desired.nodes.items() if n not in ending}
         desired = replace(desired, nodes=staying)
     for action in plan.actions:
         if action.node not in lives:
             _check_action(observed, desired, now, action)
-    _check_allocated(observed, plan)
-    _check_nobody_is_forgotten(observed, desired, now, plan, waiting | last | lives)
+    _check_new_attempt_ids(observed, plan)
+    _check_nodes_without_action(observed, desired, now, plan, waiting | last | lives)
     others = tuple(action for action in plan.actions if action.node not in buying)
     held_back = tuple(node_id for node_id in plan.held_back if node_id not in buying)
     check_limits(observed, desired, replace(plan, actions=others, held_back=held_back))
-    _check_requeue(observed, desired, now, plan, paced.trials + stops, lives)
+    _check_wake_time(observed, desired, now, plan, paced.trials + stops, lives)
 
 
-def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
+def _waits_at_call_or_repair_limit(node_id: LogicalNodeId, observed: ClusterState) -> bool:
     """Return whether a limit on concurrent provider calls or repairs is what delays this node.
 
     The other possible causes are its group's `parallel` setting and a rolling update.
@@ -135,12 +139,13 @@ def _check_one_action_each(plan: ReconcilePlan) -> None:
     assert not both, f"act and are held back: {sorted(both)}"
 
 
-# -- who acts -------------------------------------------------------------------------------------
+# -- nodes with an action --------------------------------------------------------------------------
 
 
 def _check_action(
     observed: ClusterState, desired: ExpandedShape, now: datetime, action: NodeAction
 ) -> None:
+    """Assert that the node's current state allows this planned action, such as a restart."""
     node_id = action.node
     node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
     if isinstance(action, Insert):
@@ -153,22 +158,26 @@ def _check_action(
     )
     assert meant == node.attempt, f"{node_id}: meant attempt {meant}, found {node.attempt}"
     if isinstance(action, BeginDelete):
-        assert _must_go(node, spec), f"{node_id}: BeginDelete of a wanted node; {facts_of(node)}"
+        assert _must_be_deleted(node, spec), (
+            f"{node_id}: BeginDelete of a wanted node; {describe_node_state(node)}"
+        )
     elif isinstance(action, MarkDestroyed):
         gone = _is_cleaned_up(node) and node.pending is None
-        assert gone, f"{node_id}: MarkDestroyed, not cleaned up; {facts_of(node)}"
+        assert gone, f"{node_id}: MarkDestroyed, not cleaned up; {describe_node_state(node)}"
     elif isinstance(action, Reap):
-        assert _is_destroyed(node), f"{node_id}: Reap before destroyed; {facts_of(node)}"
+        assert _is_destroyed(node), f"{node_id}: Reap before destroyed; {describe_node_state(node)}"
         assert spec is None, f"{node_id}: Reap of a desired node"
     elif isinstance(action, Restart):
-        assert _is_destroyed(node), f"{node_id}: Restart before destroyed; {facts_of(node)}"
+        assert _is_destroyed(node), (
+            f"{node_id}: Restart before destroyed; {describe_node_state(node)}"
+        )
         assert spec is not None, f"{node_id}: Restart of an undesired node"
         _check_latest_spec(action, spec)
         due = node.retry.restart_at
-        assert not _is_ahead(due, now), f"{node_id}: Restart at {now}, not due before {due}"
+        assert not _is_in_future(due, now), f"{node_id}: Restart at {now}, not due before {due}"
     else:
         assert isinstance(action, Dispatch), f"{node_id}: has no lives, found {action}"
-        assert not _must_go(node, spec), f"{node_id}: an effect, expected BeginDelete"
+        assert not _must_be_deleted(node, spec), f"{node_id}: an effect, expected BeginDelete"
         _check_dispatch(node_id, node, now, action.effect)
 
 
@@ -181,22 +190,28 @@ def _check_latest_spec(action: Insert | Restart, spec: LogicalNodeSpec | None) -
 def _check_dispatch(
     node_id: LogicalNodeId, node: ManagedNode, now: datetime, effect: PlannedEffect
 ) -> None:
+    """Assert that the planned provider call `effect` is due, and is the node's correct next one."""
     command, name = effect.command, type(effect.command).__name__
     assert node.pending is None, f"{node_id}: {name} while {node.pending} is out"
     following = OperationId(node.attempt, node.next_operation_sequence)
     assert effect.operation == following, f"{node_id}: {effect.operation}, next is {following}"
     due = node.retry.next_effect_at
-    assert not _is_ahead(due, now), f"{node_id}: an effect before {due}, at {now}"
-    message = f"{node_id}: {name} (adopt only: {only_looks(command)}) is not allowed"
+    assert not _is_in_future(due, now), f"{node_id}: an effect before {due}, at {now}"
+    message = f"{node_id}: {name} (adopt only: {is_search_only(command)}) is not allowed"
     if node.intent is NodeIntent.DELETING:
         _check_cleanup_order(node, command, now, message)
     else:
-        assert _is_next_while_active(node, command), f"{message} while active; {facts_of(node)}"
-    if isinstance(command, StartBootstrap):  # `check_addresses` has checked them.
+        assert _is_next_call_while_active(node, command), (
+            f"{message} while active; {describe_node_state(node)}"
+        )
+    # Make the peer addresses equal on both sides of the comparison below, because
+    # `check_addresses` already checks them.
+    if isinstance(command, StartBootstrap):
         node = replace(node, addresses=command.session.addresses)
-    if isinstance(command, CreateLease):  # `check_per_hour` checks the price.
+    if isinstance(command, CreateLease):
+        # Leave the price out of the comparison below, because `check_hourly_budget` checks it.
         command = replace(command, price_max=0.0)
-    expected = [filled for filled in _commands(node) if type(filled) is type(command)]
+    expected = [filled for filled in _possible_commands(node) if type(filled) is type(command)]
     assert command in expected, f"{node_id}: expected {expected}, found {command}"
 
 
@@ -206,17 +221,17 @@ def _check_cleanup_order(
     """Check that `command` is the correct next step in deleting the node.  Its startup must be
     cancelled before its machine is destroyed.
     """
-    assert _is_next_while_deleting(node, command, now), (
-        f"{message} while deleting; {facts_of(node)}"
+    assert _is_next_call_while_deleting(node, command, now), (
+        f"{message} while deleting; {describe_node_state(node)}"
     )
 
 
-def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> bool:
+def _is_next_call_while_active(node: ManagedNode, command: NodeManagerCommand) -> bool:
     """Return whether `command` is the right next provider call for a starting or running node."""
     record = node.record
-    if only_looks(command):
+    if is_search_only(command):
         return False
-    if _is_sought(node):
+    if _needs_existence_check(node):
         return isinstance(command, LookupEndpoint)
     if record.ready:
         return False
@@ -230,7 +245,7 @@ def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> boo
     return hands_over and node.active_bootstrap is not None and record.swactor is not None
 
 
-def _is_sought(node: ManagedNode) -> bool:
+def _needs_existence_check(node: ManagedNode) -> bool:
     """Return whether the next step is to ask the provider if the node's machine still exists.
 
     That is so if the node has been reported missing, and is either ready or waiting to join the
@@ -240,7 +255,9 @@ def _is_sought(node: ManagedNode) -> bool:
     return node.missing is not None and (node.record.ready or waits)
 
 
-def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now: datetime) -> bool:
+def _is_next_call_while_deleting(
+    node: ManagedNode, command: NodeManagerCommand, now: datetime
+) -> bool:
     """Return whether `command` is the provider call that should come next in deleting the node.
 
     The order is:
@@ -252,7 +269,7 @@ def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now:
     record, unsure = node.record, node.retry.ambiguous_operation is not None
     if record.lease is None:
         return isinstance(command, CreateLease) and command.adopt_only and unsure
-    gave_way = node.cancel_failures > 0 and not _is_ahead(node.cancel_deadline, now)
+    gave_way = node.cancel_failures > 0 and not _is_in_future(node.cancel_deadline, now)
     if gave_way or not (unsure or node.active_bootstrap is not None):
         return isinstance(command, DestroyLease)
     if unsure:
@@ -260,7 +277,7 @@ def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now:
     return isinstance(command, CancelBootstrap)
 
 
-def _commands(node: ManagedNode) -> list[NodeManagerCommand]:
+def _possible_commands(node: ManagedNode) -> list[NodeManagerCommand]:
     """Return every provider command that can be built from the node's current state."""
     record, session = node.record, node.active_bootstrap
     looks = node.intent is NodeIntent.DELETING
@@ -280,10 +297,10 @@ def _commands(node: ManagedNode) -> list[NodeManagerCommand]:
     return filled
 
 
-# -- who does not act -----------------------------------------------------------------------------
+# -- nodes without an action -----------------------------------------------------------------------
 
 
-def _check_nobody_is_forgotten(
+def _check_nodes_without_action(
     observed: ClusterState,
     desired: ExpandedShape,
     now: datetime,
@@ -299,18 +316,20 @@ def _check_nobody_is_forgotten(
     for node_id, node in observed.nodes.items():
         if node_id in acting or node_id in waiting:
             continue
-        due = _is_destroyed(node) and not _is_ahead(node.retry.restart_at, now)
+        due = _is_destroyed(node) and not _is_in_future(node.retry.restart_at, now)
         if plan.allocator_exhausted and due and node_id in desired.nodes:
             starved.append(node_id)
             continue
-        _check_waits(node_id, node, desired.nodes.get(node_id), now, held=node_id in held_back)
+        _check_reason_to_wait(
+            node_id, node, desired.nodes.get(node_id), now, held=node_id in held_back
+        )
     unknown = held_back - observed.nodes.keys()
     assert not unknown, f"held back, but unknown: {sorted(unknown)}"
     if plan.allocator_exhausted:
         assert starved or desired.lives, "no attempt id is left, and no node needs one"
 
 
-def _check_waits(
+def _check_reason_to_wait(
     node_id: LogicalNodeId,
     node: ManagedNode,
     spec: LogicalNodeSpec | None,
@@ -318,22 +337,26 @@ def _check_waits(
     *,
     held: bool,
 ) -> None:
+    """Assert that a node for which nothing is planned has a reason to wait, such as a backoff.
+
+    `held` says that the plan lists the node as delayed by a concurrency limit.
+    """
     prefix = f"{node_id}: found no action, expected"
-    if held and awaits_repair(node, spec):
+    if held and is_lost_node_to_replace(node, spec):
         return
-    assert not _must_go(node, spec), f"{prefix} BeginDelete; {facts_of(node)}"
+    assert not _must_be_deleted(node, spec), f"{prefix} BeginDelete; {describe_node_state(node)}"
     if _is_destroyed(node):
         assert spec is not None, f"{prefix} Reap"
         due = node.retry.restart_at
-        assert _is_ahead(due, now), f"{prefix} Restart, due since {due}"
+        assert _is_in_future(due, now), f"{prefix} Restart, due since {due}"
         reason: str | None = "destroyed"
     elif node.pending is not None:
         reason = "an operation is pending"
     elif _is_cleaned_up(node):
-        raise AssertionError(f"{prefix} MarkDestroyed; {facts_of(node)}")
-    elif _is_ahead(node.retry.next_effect_at, now):
+        raise AssertionError(f"{prefix} MarkDestroyed; {describe_node_state(node)}")
+    elif _is_in_future(node.retry.next_effect_at, now):
         reason = "backing off"
-    elif node.intent is NodeIntent.ACTIVE and _is_sought(node):
+    elif node.intent is NodeIntent.ACTIVE and _needs_existence_check(node):
         reason = None
     elif node.record.ready:
         reason = "ready"
@@ -345,10 +368,11 @@ def _check_waits(
     if held:
         assert reason is None, f"{node_id}: held back, but {reason}"
     else:
-        assert reason is not None, f"{prefix} an effect; {facts_of(node)}"
+        assert reason is not None, f"{prefix} an effect; {describe_node_state(node)}"
 
 
-def _check_allocated(observed: ClusterState, plan: ReconcilePlan) -> None:
+def _check_new_attempt_ids(observed: ClusterState, plan: ReconcilePlan) -> None:
+    """Assert that the plan numbers its new attempts consecutively, from the next unused id."""
     allocated = [
         action.attempt if isinstance(action, Insert) else action.new_attempt
         for action in plan.actions
@@ -362,7 +386,7 @@ def _check_allocated(observed: ClusterState, plan: ReconcilePlan) -> None:
         assert following >= ATTEMPT_ID_MAX, f"allocator_exhausted, but id {following} is free"
 
 
-def _must_go(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
+def _must_be_deleted(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
     """Return whether the deletion of an active node must begin, because the node is no longer
     desired, its spec has changed, or it has failed.
     """
@@ -381,14 +405,14 @@ def _is_cleaned_up(node: ManagedNode) -> bool:
     return deleting and left == (None, None, None)
 
 
-def _is_ahead(deadline: datetime | None, now: datetime) -> bool:
+def _is_in_future(deadline: datetime | None, now: datetime) -> bool:
     return deadline is not None and deadline > now
 
 
-# -- when to look again --------------------------------------------------------------------------
+# -- the plan's wake-up time -----------------------------------------------------------------------
 
 
-def _check_requeue(
+def _check_wake_time(
     observed: ClusterState,
     desired: ExpandedShape,
     now: datetime,
@@ -409,7 +433,7 @@ def _check_requeue(
         (deadline, node_id)
         for node_id, node in observed.nodes.items()
         if node_id not in lives
-        for deadline in _waits(node, desired.nodes.get(node_id), now)
+        for deadline in _node_deadlines(node, desired.nodes.get(node_id), now)
     ]
     waiting = (lives & observed.nodes.keys()) - {action.node for action in plan.actions}
     waits += [(pending.deadline, n) for n in waiting if (pending := observed.nodes[n].pending)]
@@ -417,18 +441,24 @@ def _check_requeue(
         *plan.held_back,
         *(action.node for action in plan.actions if isinstance(action, Dispatch)),
     }
-    buyers = (observed.nodes[n] for n in asking - lives if would_buy(observed.nodes[n], now))
+    buyers = (
+        observed.nodes[n] for n in asking - lives if would_start_paying(observed.nodes[n], now)
+    )
     waits += [(node.quote.until, node.record.logical_node_id) for node in buyers if node.quote]
-    if lives and plan.requeue_at is not None:  # Their backoffs and trials may end earlier.
+    # The nodes in `lives` have deadlines that are missing from `waits`, such as backoffs.  Assume
+    # that the plan's own wake-up time is one of those deadlines.
+    if lives and plan.requeue_at is not None:
         waits.append((plan.requeue_at, min(lives)))
     expected, who = min(waits + trials, default=(None, "no node waits"))
     assert plan.requeue_at == expected, f"{who}: requeue at {plan.requeue_at}, expected {expected}"
 
 
-def _waits(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime) -> Iterator[datetime]:
+def _node_deadlines(
+    node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime
+) -> Iterator[datetime]:
     """Yield the deadlines at which the node may need another step."""
-    if _must_go(node, spec):
-        if awaits_repair(node, spec) and node.pending is not None:
+    if _must_be_deleted(node, spec):
+        if is_lost_node_to_replace(node, spec) and node.pending is not None:
             yield node.pending.deadline
         return
     waits: list[datetime | None] = []
@@ -451,15 +481,15 @@ def _check_stop_order(
     Return the nodes whose stop must wait, and the times at which those waits end.
     """
     nodes = observed.nodes
-    ends = [(at, n) for n, node in nodes.items() if (at := awaited_until(node, observed, now))]
-    named = {name for _, node_id in ends for name in others_named(nodes[node_id])}
-    waiting_units = {unit_of(nodes[name]) for name in named & nodes.keys()}
+    ends = [(at, n) for n, node in nodes.items() if (at := peer_wait_deadline(node, observed, now))]
+    named = {name for _, node_id in ends for name in referenced_peers(nodes[node_id])}
+    waiting_units = {stop_unit_of(nodes[name]) for name in named & nodes.keys()}
     waiting = set()
-    if waiting_units and _can_end(observed, waiting_units):
+    if waiting_units and _can_stop_without_deadlock(observed, waiting_units):
         waiting = {
             n
             for n, node in nodes.items()
-            if unit_of(node) in waiting_units and stopping_since(node)
+            if stop_unit_of(node) in waiting_units and stopping_since(node)
         }
     for action in plan.actions:
         is_stop = isinstance(action, Dispatch) and type(action.effect.command) in STOPS
@@ -474,16 +504,19 @@ def _check_stop_order(
     return waiting - set(plan.held_back), limited
 
 
-def _can_end(observed: ClusterState, left: set[Unit]) -> bool:
+def _can_stop_without_deadlock(observed: ClusterState, left: set[Unit]) -> bool:
     """Return whether everything in `left` can be stopped without a deadlock.
 
     Each element is a node, or a group of nodes that stop together.  It may stop only after the
     elements that use its address.
     """
     nodes = observed.nodes
-    members = [node for node in nodes.values() if unit_of(node) in left]
+    members = [node for node in nodes.values() if stop_unit_of(node) in left]
     pairs = {
-        (unit_of(m), unit_of(nodes[n])) for m in members for n in others_named(m) if n in nodes
+        (stop_unit_of(m), stop_unit_of(nodes[n]))
+        for m in members
+        for n in referenced_peers(m)
+        if n in nodes
     }
     while free := left - {then for first, then in pairs if first in left}:
         left = left - free

@@ -9,9 +9,9 @@
 from collections import Counter
 
 from cluster_reconciler.decider.plan import Dispatch, NextLife, ReconcilePlan
-from cluster_reconciler.decider.state import ClusterState, assignment_of, is_live, lifecycle_of
+from cluster_reconciler.decider.state import ClusterState, is_live, lifecycle_of, pool_assignment_of
 from cluster_reconciler.messages import CreateLease
-from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.pools import is_pool_machine_holder, is_pooled_task
 
 
 def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
@@ -22,7 +22,7 @@ def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
     """
     nodes = observed.nodes
     assignments = {
-        name: assignment for name, node in nodes.items() if (assignment := assignment_of(node))
+        name: assignment for name, node in nodes.items() if (assignment := pool_assignment_of(node))
     }
     in_use = {
         assignment.attempt: name
@@ -37,7 +37,9 @@ def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
         command = action.effect.command if isinstance(action, Dispatch) else None
         if isinstance(command, CreateLease):
             assignment = command.place
-            assert is_pooled(spec) == bool(assignment), f"{name}: asks for the place {assignment}"
+            assert is_pooled_task(spec) == bool(assignment), (
+                f"{name}: asks for the place {assignment}"
+            )
             if assignment is not None and name not in assignments:
                 assignments[name], machine = assignment, nodes[assignment.node]
                 assert machine.record.desired.provider == spec.provider, f"{name}: is elsewhere"
@@ -49,7 +51,9 @@ def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
             task = in_use.get(node.attempt)
             assert task is None, f"{name}: {action} does not wait for {task}"
         is_command = isinstance(action, NextLife) and not action.is_setup
-        assert not (is_command and is_pool(spec)), f"{name}: runs the command of its tasks"
+        assert not (is_command and is_pool_machine_holder(spec)), (
+            f"{name}: runs the command of its tasks"
+        )
     for machine_id, count in Counter(
         (assignment.node, assignment.attempt) for assignment in assignments.values()
     ).items():

@@ -10,14 +10,14 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.convergence import is_converged
-from cluster_reconciler.decider.invariants.addresses import must_end
+from cluster_reconciler.decider.invariants.addresses import must_be_replaced
 from cluster_reconciler.decider.invariants.change import check_change
-from cluster_reconciler.decider.invariants.limits import check_account, check_bill, only_looks
-from cluster_reconciler.decider.invariants.lives import nodes_with_lives, why_unsettled
+from cluster_reconciler.decider.invariants.limits import check_account, check_bill, is_search_only
+from cluster_reconciler.decider.invariants.lives import nodes_with_lives, why_node_not_converged
 from cluster_reconciler.decider.invariants.node import check_node
 from cluster_reconciler.decider.invariants.plan import KIND_OF, check_actions
-from cluster_reconciler.decider.lives.backlog import with_room
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.backlog import with_free_capacity
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.plan import ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.reconcile import reconcile
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
@@ -67,16 +67,20 @@ def check_plan(
     limits = dict(desired.shape.limits)
     again = reconcile(observed, desired, now)
     same = (observed.nodes, desired.nodes, desired.shape.limits) == (nodes, specs, limits)
-    _check_inputs_kept(same)
+    _check_inputs_unchanged(same)
     _check_same_plan(plan, again)
     if desired.provider_lists or observed.backlogs:
-        observed, changes_at = with_room(observed, desired, Groups.of(observed, desired, now), now)
-        if changes_at is not None:  # The checks know only the deadlines of nodes.
+        observed, changes_at = with_free_capacity(
+            observed, desired, GroupCounts.of(observed, desired, now), now
+        )
+        # `plan.requeue_at` can come from a provider's timer, such as the end of its `wait`.
+        # `check_actions` knows only the nodes' deadlines, so recompute the time from those.
+        if changes_at is not None:
             plan = replace(plan, requeue_at=reconcile(observed, desired, now).requeue_at)
     check_actions(observed, desired, now, plan)
 
 
-def _check_inputs_kept(same: bool) -> None:
+def _check_inputs_unchanged(same: bool) -> None:
     """Assert `same`, which says that `reconcile` has left its arguments unchanged."""
     assert same, "reconcile has changed its input"
 
@@ -86,7 +90,9 @@ def _check_same_plan(plan: ReconcilePlan, again: ReconcilePlan) -> None:
     assert again == plan, f"the same input gave two plans: {plan} and {again}"
 
 
-def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]) -> None:
+def check_driver_is_only_writer(
+    observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]
+) -> None:
     """Assert that the driver (the reconciler's main loop) is the only writer of the nodes' states.
 
     `put` has the object that the driver last stored for each node.  `observed` must contain exactly
@@ -99,7 +105,7 @@ def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]
         )
 
 
-def check_correlation(
+def check_observation_is_current(
     node_id: LogicalNodeId, node: ManagedNode, attempt: NodeAttemptId, observation: NodeObservation
 ) -> None:
     """Assert that `observation` is not out of date for this node.
@@ -128,7 +134,7 @@ def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
         f"{effect.node}: {pending.id} is recorded, submitted {effect.operation}"
     )
     command = effect.command
-    looks = only_looks(command)
+    looks = is_search_only(command)
     recorded, submitted = (pending.kind, pending.adopt_only), (KIND_OF[type(command)], looks)
     assert recorded == submitted, (
         f"{effect.node}: {effect.operation} is recorded as {recorded}, submitted as {submitted}"
@@ -140,18 +146,20 @@ def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
 
 def check_converged(observed: ClusterState, desired: ExpandedShape) -> None:
     """Check that `is_converged` is true exactly when nothing is left to do."""
-    left = _left_to_do(observed, desired)
+    left = _why_not_converged(observed, desired)
     if is_converged(observed, desired):
         assert left is None, f"is_converged is true, but {left}"
-    elif not nodes_with_lives(observed, desired):  # A queued job may be about to start.
+    elif not nodes_with_lives(observed, desired):
+        # This assertion holds only if no node has a `Lifecycle`, which every job has.  A queued job
+        # can prevent convergence without `_why_not_converged` reporting it.
         assert left is not None, "is_converged is false, but every node is as desired"
 
 
-def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
+def _why_not_converged(observed: ClusterState, desired: ExpandedShape) -> str | None:
     """Return the first difference between the state and the desired one, if any."""
     lives = nodes_with_lives(observed, desired)
     for node_id in sorted(lives):
-        if why := why_unsettled(node_id, observed.nodes.get(node_id), desired):
+        if why := why_node_not_converged(node_id, observed.nodes.get(node_id), desired):
             return why
     if absent := [n for n in desired.nodes if n not in observed.nodes and n not in lives]:
         return f"{absent[0]}: desired, and there is no node"
@@ -170,7 +178,7 @@ def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
             return f"{node_id}: {node.pending.id} is pending"
         if node.missing is not None:
             return f"{node_id}: its machine may be gone"
-        if must_end(node, observed, desired):
+        if must_be_replaced(node, observed, desired):
             return f"{node_id}: it has an old address"
         if desired.shape.restarts.get(node_id) == node.attempt:
             return f"{node_id}: its restart was asked for"

@@ -25,9 +25,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life, Setback
-from cluster_reconciler.decider.state import ManagedNode, hardware_of, is_live, lifecycle_of
+from cluster_reconciler.decider.state import ManagedNode, is_live, lifecycle_of, physical_host_of
 from cluster_reconciler.messages import LogicalNodeId
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 
 STRIKES = 3
 HOSTS_MAX = 2
@@ -36,7 +36,7 @@ a job that fails everywhere from retrying for ever.
 """
 
 
-class Standing(Enum):
+class HostAvoidanceReason(Enum):
     """The reason why a host gets no more jobs.
 
     FAILING means that several jobs have failed on the host.  BAD means that such jobs have then
@@ -47,7 +47,9 @@ class Standing(Enum):
     BAD = auto()
 
 
-class _Host:
+class _HostEvidence:
+    """The job successes and failures on one host, from which it is judged healthy or faulty."""
+
     def __init__(self) -> None:
         self.succeeded_at: datetime | None = None
         """When a job last succeeded on this host."""
@@ -63,7 +65,7 @@ class _Host:
         """The jobs that have failed on this host, and have not yet succeeded on any host."""
 
 
-class Judge:
+class FaultyHostDetector:
     """Detects faulty hosts by watching where the jobs of one group fail and succeed.
 
     A job that has run out of retries on such hosts is given extra tries.
@@ -72,7 +74,7 @@ class Judge:
     """
 
     def __init__(self, lives: Mapping[LogicalNodeId, Life]) -> None:
-        self._hosts: defaultdict[str, _Host] = defaultdict(_Host)
+        self._hosts: defaultdict[str, _HostEvidence] = defaultdict(_HostEvidence)
         self._proven: set[str] = set()
         """The hosts on which a job has succeeded."""
         self._sound: set[str] = set()
@@ -83,44 +85,47 @@ class Judge:
         self._bad: set[str] = set()
         self.due = {*lives}
         """The failed jobs to reconsider for extra retries, because their host may have been at
-        fault.  The caller calls `revised` for each job, and then clears this set.
+        fault.  The caller calls `refund_tries` for each job, and then clears this set.
         """
         past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
         for node_id, life in lives.items():
-            self._begun(life)
+            self._record_start(life)
             past += ((failure.at, node_id, life, failure) for failure in life.setbacks)
             if life.end is not None and life.has_succeeded:
                 past.append((life.end.at, node_id, life, None))
         for _, node_id, life, setback in sorted(past, key=lambda event: event[:2]):
             if setback is None:
-                self._succeeded(node_id, life)
+                self._record_success(node_id, life)
             else:
-                self._failed(node_id, life, setback.host)
+                self._record_failure(node_id, life, setback.host)
 
-    def note(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
+    def record_job_change(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
         """Record whether a job has just started, failed or succeeded, in order to detect bad hosts.
 
         `was` and `now` are the job's previous and current state.
         """
-        self._begun(now)
+        self._record_start(now)
         if now.setbacks and now.setbacks != was.setbacks:
-            self._failed(node_id, now, now.setbacks[-1].host)
+            self._record_failure(node_id, now, now.setbacks[-1].host)
         if now.has_succeeded and not was.has_succeeded:
-            self._succeeded(node_id, now)
+            self._record_success(node_id, now)
 
-    def _begun(self, life: Life) -> None:
+    def _record_start(self, life: Life) -> None:
+        """Begin tracking the host on which a job runs, if it is new, and assume that it works."""
         if life.host and life.host not in self._hosts:
-            self._hosts[life.host] = _Host()
+            self._hosts[life.host] = _HostEvidence()
             self._sound.add(life.host)
 
-    def _failed(self, node_id: LogicalNodeId, life: Life, name: str) -> None:
+    def _record_failure(self, node_id: LogicalNodeId, life: Life, name: str) -> None:
         host = self._hosts[name]
         host.failed_jobs.add(node_id)
         if len(life.setbacks) > 1:
-            self._withdraw(node_id, life)
+            self._discount_failures(node_id, life)
         else:
             if host.succeeded_at and name in self._sound:
-                # Jobs fail on a good host too.  If they get no second try, nothing else shows that.
+                # A job has failed on a healthy host, so the jobs themselves might be broken.  Stop
+                # blaming the other hosts.  In a group without retries this is the only evidence,
+                # because no job runs on two hosts.
                 for other in self._failing:
                     self._hosts[other].failed.clear()
                 self._failing.clear()
@@ -130,7 +135,7 @@ class Judge:
                 self.due |= host.failed
         self._sound.discard(name)
 
-    def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
+    def _discount_failures(self, node_id: LogicalNodeId, life: Life) -> None:
         """Remove this job's failures from the counts that are used to detect faulty hosts.
 
         Call this once the job has failed on several hosts, which suggests that the job itself is
@@ -142,7 +147,7 @@ class Judge:
             if len(failed) < STRIKES:
                 self._failing.discard(setback.host)
 
-    def _succeeded(self, node_id: LogicalNodeId, life: Life) -> None:
+    def _record_success(self, node_id: LogicalNodeId, life: Life) -> None:
         if not life.host or life.end is None:
             return
         good_host = self._hosts[life.host]
@@ -150,7 +155,10 @@ class Judge:
         self._sound.add(life.host)
         self._failing.discard(life.host)
         self._bad.discard(life.host)
-        if life.host not in self._proven and len(self._proven) < 2:  # See `is_suspect`.
+        # A failed job can get extra tries once some other host has had a success, so recheck the
+        # failed jobs.  After two hosts have had a success (`_proven`), that holds for every job,
+        # and no further recheck is needed.
+        if life.host not in self._proven and len(self._proven) < 2:
             self.due.update(*(host.failed_jobs for host in self._hosts.values()))
         self._proven.add(life.host)
         for setback in life.setbacks:
@@ -162,21 +170,22 @@ class Judge:
                     self._bad.add(setback.host)
                     self.due |= host.failed_jobs
 
-    def standings(self) -> dict[str, Standing]:
+    def faulty_hosts(self) -> dict[str, HostAvoidanceReason]:
         """Return the hosts that look faulty and get no more jobs, each with the reason.  At least
         one known host is always left usable.
         """
-        failing = dict.fromkeys(self._failing if self._sound else (), Standing.FAILING)
-        return failing | dict.fromkeys(self._bad, Standing.BAD)
+        failing = dict.fromkeys(self._failing if self._sound else (), HostAvoidanceReason.FAILING)
+        return failing | dict.fromkeys(self._bad, HostAvoidanceReason.BAD)
 
-    def doubted(self) -> frozenset[str]:
-        """Return the hosts on which `STRIKES` jobs have failed, even if no other does better.
+    def failing_hosts(self) -> frozenset[str]:
+        """Return the hosts on which jobs keep failing, even if no other host does better.
 
-        Only the replay of 0.7.0's lists asks this.
+        A host counts once `STRIKES` jobs have failed there.  This is used only to replay traces of
+        release 0.7.0.
         """
         return frozenset(self._failing)
 
-    def witnesses(self, name: str) -> Collection[LogicalNodeId]:
+    def jobs_blaming_host(self, name: str) -> Collection[LogicalNodeId]:
         """Return the jobs whose failures are the reason why this host is avoided."""
         return self._hosts[name].proof if name in self._bad else self._hosts[name].failed
 
@@ -184,7 +193,7 @@ class Judge:
         """Return the jobs that have failed somewhere and not succeeded.  Any thread may call it."""
         return {job for host in self._hosts.copy().values() for job in host.failed_jobs.copy()}
 
-    def has_better(self, name: str) -> bool:
+    def has_success_elsewhere(self, name: str) -> bool:
         """Return whether any job has succeeded on a host other than `name`."""
         return len(self._proven) > (name in self._proven)
 
@@ -196,9 +205,11 @@ class Judge:
         """Return whether this host may be faulty while another is known to work.  Thread-safe."""
         is_unproven = name in self._hosts and name not in self._proven
         may_be_bad = is_unproven or name in self._failing or name in self._bad
-        return may_be_bad and self.has_better(name)
+        return may_be_bad and self.has_success_elsewhere(name)
 
-    def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
+    def refund_tries(
+        self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool
+    ) -> Life | None:
         """Give a job extra tries if it has run out of them on hosts that look faulty.
 
         Return the updated `life` (the job's state), or None if the job gets none.
@@ -207,10 +218,15 @@ class Judge:
         lacked that rule, so replays of its traces pass `obeys_zero_retries=False`.
         """
         lifecycle = lifecycle_of(node)
-        if life.may_run or lifecycle.restart == "never" or not tries.is_exhausted(node, life):
+        if life.may_run or lifecycle.restart == "never" or not tries.has_no_tries_left(node, life):
             return None
-        # The command may be unsafe to repeat.  The node of a pool runs only the setup.
-        if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
+        # Give no extra tries with `retries = 0`, because the command may be unsafe to repeat.  That
+        # risk does not apply to a pool's node, which runs only the setup.
+        if (
+            obeys_zero_retries
+            and lifecycle.retries == 0
+            and not is_pool_machine_holder(node.record.desired)
+        ):
             return None
         owed = sum(setback.tries for setback in life.setbacks if setback.host in self._bad)
         if len(self.suspect_hosts(life)) == len(life.setbacks):
@@ -218,10 +234,10 @@ class Judge:
         more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
         if more <= 0:
             return None
-        return replace(tries.refunded(life, more), result=None, verdict="", leaves=True)
+        return replace(tries.refund_tries(life, more), result=None, verdict="", leaves=True)
 
 
-def is_judged(node: ManagedNode) -> bool:
+def counts_for_host_health(node: ManagedNode) -> bool:
     """Return whether the node's successes and failures are used to detect faulty hosts.
 
     Only independent jobs are used.  Services and gangs (nodes that fail together) are not.
@@ -230,16 +246,16 @@ def is_judged(node: ManagedNode) -> bool:
     return lifecycle.is_job and not lifecycle.together
 
 
-def unused_host(node: ManagedNode, life: Life) -> str:
+def host_if_not_started(node: ManagedNode, life: Life) -> str:
     """Return the node's physical host if its command has yet to start there, or else "".
 
     Until then, the node can leave a faulty host without losing work.
     """
     is_unused = is_live(node) and life.is_machine_unused and not (life.leaves or life.result)
-    return hardware_of(node) if is_unused else ""
+    return physical_host_of(node) if is_unused else ""
 
 
-def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
+def without_host_failures(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
     """Return the job's state `life` with its failures on `hosts` forgotten, so that the job may use
     those hosts again.
 
@@ -247,7 +263,7 @@ def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -
     because it was submitted with those hosts excluded.
     """
     lease = node.record.lease
-    is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
+    is_queued = bool(lease and lease.metadata.is_free_of_charge and not node.record.connection)
     leaves = life.leaves or (is_queued and is_live(node) and life.is_machine_unused)
     setbacks = tuple(setback for setback in life.setbacks if setback.host not in hosts)
     return replace(life, setbacks=setbacks, leaves=leaves)

@@ -8,7 +8,7 @@ shape marks nothing.
 Jobs without a `matrix` do not have this effect, because released versions promise that restarting
 them leaves dependent jobs alone.
 
-A pruned trial runs again whenever a success would, because its numbers no longer count either.
+A pruned trial runs again whenever a success would, because its metrics no longer count either.
 """
 
 from collections.abc import Mapping
@@ -17,18 +17,20 @@ from graphlib import TopologicalSorter
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import JobResult, Life
-from cluster_reconciler.decider.lives.groups import is_outdated
+from cluster_reconciler.decider.lives.groups import must_node_start_over
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import first_node
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
 
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
-def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
+def jobs_with_changed_inputs(
+    nodes: _Nodes, old: ExpandedShape, new: ExpandedShape
+) -> list[LogicalNodeId]:
     """Return the jobs that must run again because a change of configuration affects their inputs.
 
     `old` and `new` are the two configurations.  Only changes to a parameter sweep (`matrix`) count.
@@ -36,9 +38,11 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
     sweep, directly or indirectly, runs again.
     """
     grids = (job for job in new.followers if new.lives[job].matrix)
-    owing = {job: owed for job in grids if (owed := _owed(job, nodes, new))}
+    owing = {job: owed for job in grids if (owed := _tasks_left_to_run(job, nodes, new))}
     changed = set(map(group_of, (old.removed ^ new.removed).difference(new.shape.cancelled)))
-    changed |= {job for job in owing.keys() & old.lives if owing[job] - _owed(job, nodes, old)}
+    changed |= {
+        job for job in owing.keys() & old.lives if owing[job] - _tasks_left_to_run(job, nodes, old)
+    }
     grids = (job for job in old.cancelled if job in new.shape.rows)
     changed |= {job for job in grids if not new.nodes.keys().isdisjoint(old.cancelled[job])}
     steps = {name: group.after for name, group in new.lives.items() if group.after}
@@ -46,17 +50,27 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
     for name in filter(steps.__contains__, TopologicalSorter(steps).static_order()):
         named = old.lives[name].after if name in old.lives else ()
         if any(job in changed or (job in owing and job not in named) for job in steps[name]):
-            begun = [node_id for node_id in new.members[name] if _is_open(nodes.get(node_id))]
+            begun = [
+                node_id
+                for node_id in new.members[name]
+                if _is_job_not_marked_for_rerun(nodes.get(node_id))
+            ]
             to_repeat += begun
-            if new.lives[name].open_matrix:  # Its kept results would answer rows that come later.
+            # An open matrix keeps the results of removed rows.  Put those tasks in `to_repeat` too,
+            # so that they run again if their rows are added back.
+            if new.lives[name].open_matrix:
                 kept = (node_id for node_id in new.removed if group_of(node_id) == name)
-                to_repeat += sorted(node_id for node_id in kept if _is_open(nodes.get(node_id)))
-            if not new.nodes.keys().isdisjoint(begun):  # A stopped job counts from its `start`.
+                to_repeat += sorted(
+                    node_id for node_id in kept if _is_job_not_marked_for_rerun(nodes.get(node_id))
+                )
+            # If any of these tasks will run again, the later pipeline steps must run again too.  A
+            # task that the user has stopped is not in `new.nodes`, and will not run.
+            if not new.nodes.keys().isdisjoint(begun):
                 changed.add(name)
     return to_repeat
 
 
-def marked(life: Life | None) -> Life | None:
+def mark_inputs_changed(life: Life | None) -> Life | None:
     """Return a copy of a job's state with `is_overtaken` set, or None if `life` is None.
 
     That flag makes the job run again, because a job that it depends on has changed.
@@ -64,45 +78,52 @@ def marked(life: Life | None) -> Life | None:
     return life and replace(life, is_overtaken=True)
 
 
-def unpruned(
+def unprune_outdated_trials(
     nodes: _Nodes, old: ExpandedShape, new: ExpandedShape, *, pins_begun: bool = False
 ) -> ExpandedShape:
-    """Return `new`, in which the pruned trials run again if a success in their place would.
+    """Return `new` with pruning undone for the trials whose settings or inputs have changed.
 
-    `pins_begun` is set for `apply --no-restart`, which repeats only the steps after changed rows.
+    `pins_begun` is set for `apply --no-restart`.  Then only changed inputs count.
     """
     trials = old.shape.pruned.keys() & new.shape.pruned.keys() & new.stopped.keys()
     if not trials:
         return new
-    steps = set(map(group_of, overtaken(nodes, old, new)))
+    steps = set(map(group_of, jobs_with_changed_inputs(nodes, old, new)))
     again = {name for name in trials if group_of(name) in steps}
     if not pins_begun and old.shape.groups != new.shape.groups:
-        again |= {name for name in trials if _is_edited(name, nodes.get(name), old, new)}
+        again |= {name for name in trials if _edit_affects_trial(name, nodes.get(name), old, new)}
     return expand_shape(without_pruning(new.shape, frozenset(again)), new) if again else new
 
 
-def _is_edited(
+def _edit_affects_trial(
     name: LogicalNodeId, node: ManagedNode | None, old: ExpandedShape, new: ExpandedShape
 ) -> bool:
-    """Return whether the change from `old` to `new` gives a pruned trial other work."""
+    """Return whether the edit from `old` to `new` could change a pruned trial's result."""
 
-    def differs(was: LogicalNodeSpec, spec: LogicalNodeSpec) -> bool:
-        restarts = change_between(was, spec) in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}
+    def needs_rerun(was: LogicalNodeSpec, spec: LogicalNodeSpec) -> bool:
+        restarts = classify_spec_change(was, spec) in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}
         return restarts and not new.is_same_work(was, spec)
 
     spec = new.stopped[name]
     ran = node.record.desired if node else spec
-    if node and not differs(ran, new.on(spec, ran.provider)):
-        return False  # This may undo an edit that the trial never got.
+    if node and not needs_rerun(ran, new.spec_on_provider(spec, ran.provider)):
+        # The trial already ran with the new settings, so it need not run again.  That happens if
+        # the user edits the settings after the pruning, and then undoes the edit.
+        return False
     if name not in old.stopped:
-        return node is not None  # Its row returns, and has missed the edits meanwhile.
+        # The trial's row is being added back, so the old shape has no settings to compare.  If
+        # `node` exists, the check above has shown that the trial ran with other settings.
+        return node is not None
     was, now = (each.shape.group_on(each.lives[spec.group_id], ran.provider) for each in (old, new))
-    return differs(first_node(was), first_node(now))
+    return needs_rerun(first_node(was), first_node(now))
 
 
 def without_pruning(shape: ClusterShape, afresh: frozenset[str]) -> ClusterShape:
-    """Return the shape in which the trials that run from scratch were never pruned."""
-    pruned = afresh.intersection(shape.pruned)
+    """Return the shape with pruning undone for the trials in `afresh`, which run from scratch.
+
+    A pruned trial that the user has cancelled stays as it is.
+    """
+    pruned = afresh.intersection(n for n, cause in shape.pruned.items() if not cause.cancelled)
     if not pruned and afresh.isdisjoint(shape.exempt):
         return shape
     return replace(
@@ -114,23 +135,26 @@ def without_pruning(shape: ClusterShape, afresh: frozenset[str]) -> ClusterShape
     )
 
 
-def _is_open(node: ManagedNode | None) -> bool:
+def _is_job_not_marked_for_rerun(node: ManagedNode | None) -> bool:
+    """Return whether the node is a job that is not yet marked to rerun for changed inputs."""
     if node is None or node.life is None:
         return False
     return lifecycle_of(node).is_job and not node.life.is_overtaken
 
 
-def _owed(job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape) -> set[LogicalNodeId]:
+def _tasks_left_to_run(
+    job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape
+) -> set[LogicalNodeId]:
     """Return the nodes of the group `job` that still have to run.
 
     A node need not run if the user has stopped it, or if it has already succeeded with the current
     configuration.
     """
 
-    def holds(node_id: LogicalNodeId) -> bool:
+    def has_current_success(node_id: LogicalNodeId) -> bool:
         node = nodes.get(node_id)
         if node is None or node.life is None or node.life.outcome is not JobResult.SUCCEEDED:
             return False
-        return not is_outdated(node, desired.nodes[node_id], desired)
+        return not must_node_start_over(node, desired.nodes[node_id], desired)
 
-    return {n for n in desired.members[job] if n in desired.nodes and not holds(n)}
+    return {n for n in desired.members[job] if n in desired.nodes and not has_current_success(n)}

@@ -20,8 +20,12 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life
-from cluster_reconciler.decider.lives.entries import PoolUse, can_leave, lacks_machine
-from cluster_reconciler.decider.lives.groups import Condition, Groups, needs_setup
+from cluster_reconciler.decider.lives.entries import (
+    PoolReservations,
+    can_withdraw_request,
+    lacks_machine,
+)
+from cluster_reconciler.decider.lives.groups import Condition, GroupCounts, needs_setup
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -29,16 +33,16 @@ from cluster_reconciler.decider.state import (
     Backlog,
     ClusterState,
     ManagedNode,
-    assignment_of,
-    hardware_of,
-    has_slot,
+    counts_against_parallel,
     is_live,
     life_of,
+    physical_host_of,
+    pool_assignment_of,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
-from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages.ids import pool_group_id
 from cluster_reconciler.messages.money import PRICE
-from cluster_reconciler.messages.pools import USE_LASTS, Place, served_by
+from cluster_reconciler.messages.pools import IN_USE_GRACE, Place, group_of_pool
 
 _Conditions = frozenset[Condition]
 
@@ -70,10 +74,10 @@ class Pool(Struct, frozen=True, gc=False):
 
     @classmethod
     def of(
-        cls, pool: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+        cls, pool: NodeGroupId, groups: GroupCounts, observed: ClusterState, desired: ExpandedShape
     ) -> "Pool":
         """Work out which task gets which machine in this pool."""
-        group = served_by(pool)
+        group = group_of_pool(pool)
         nodes = observed.nodes
         at_work = sorted(
             (nodes[task_id] for task_id in groups.pooled[group]), key=lambda task: task.attempt
@@ -81,48 +85,58 @@ class Pool(Struct, frozen=True, gc=False):
         tasks = {
             machine.record.logical_node_id: task
             for task in at_work
-            if (machine := machine_of(task, observed))
+            if (machine := assigned_pool_machine(task, observed))
         }
         if pool not in desired.pools.get(group, ()):
             return cls(tasks, {}, frozenset())
         free = {
             name: conditions
             for name, conditions in groups.members[pool].items()
-            if name not in tasks and _may_serve(conditions)
+            if name not in tasks and _can_take_tasks(conditions)
         }
-        order = sorted(free, key=lambda name: _rank(name, nodes.get(name), free[name]))
+        order = sorted(free, key=lambda name: _machine_sort_key(name, nodes.get(name), free[name]))
         is_safe = not groups.has_unknown_task(group, desired)
         ready = [nodes[name] for name in order if is_safe and Condition.PREPARED in free[name]]
-        seekers = [task for task in at_work if _seeks(task, groups.members[group])]
+        seekers = [task for task in at_work if _needs_pool_machine(task, groups.members[group])]
         if pool in desired.listed_pools:
-            seekers = [task for task in seekers if _stays_at(desired.lives[pool].provider, task)]
-        offers = _offers(seekers, ready)
+            seekers = [
+                task for task in seekers if _stays_at_provider(desired.lives[pool].provider, task)
+            ]
+        offers = _match_tasks_to_machines(seekers, ready)
         offered = {offer.node for offer in offers.values()}
         unused = {node.record.logical_node_id for node in ready} - offered
         refused = frozenset(unused if len(offers) < len(seekers) else ())
         others = [name for name in order if name not in offered and name not in refused]
         if pool in desired.listed_pools:
             kept = observed.backlogs.get(group, Backlog()).kept
-            result = cls(tasks, offers, frozenset(), refused)._claimed(seekers, others, kept, nodes)
+            result = cls(tasks, offers, frozenset(), refused)._with_reserved_machines(
+                seekers, others, kept, nodes
+            )
         else:
             due = len(seekers) + groups.machines_needed(group, desired)
-            busy = sum(map(has_slot, tasks.values()))
+            busy = sum(map(counts_against_parallel, tasks.values()))
             more = min(due, desired.lives[group].at_once - busy) - len(offered)
             result = cls(tasks, offers, frozenset((*offered, *others[: max(0, more)])), refused)
-        if too_many := _beyond_limit(pool, result.needed, groups, observed, desired):
+        if too_many := _nodes_blocked_by_old_pool(pool, result.needed, groups, observed, desired):
             return replace(result, needed=result.needed.difference(too_many))
         return result
 
-    def _claimed(
+    def _with_reserved_machines(
         self,
         seekers: Iterable[ManagedNode],
         others: Collection[LogicalNodeId],
         kept: Collection[LogicalNodeId],
         nodes: dict[LogicalNodeId, ManagedNode],
     ) -> "Pool":
-        """Return a list's pool in which each task without an offer counts on one of `others`."""
-        begun = {name: nodes[name] for name in others if name in nodes and has_slot(nodes[name])}
-        order = sorted(begun, key=lambda name: _rank_of_request(begun[name]))
+        """Return the pool with one of the free nodes `others` reserved for each task that still
+        lacks a machine.  This applies to jobs that list providers.
+        """
+        begun = {
+            name: nodes[name]
+            for name in others
+            if name in nodes and counts_against_parallel(nodes[name])
+        }
+        order = sorted(begun, key=lambda name: _request_sort_key(begun[name]))
         order += (name for name in others if name not in begun)
         waiting = (task.record.logical_node_id for task in seekers)
         awaited = dict(zip((n for n in waiting if n not in self.offers), order, strict=False))
@@ -135,21 +149,22 @@ class Pool(Struct, frozen=True, gc=False):
         return replace(self, needed=frozenset(needed), claims=claims, unclaimed=unclaimed)
 
 
-def _stays_at(provider: str, task: ManagedNode) -> bool:
+def _stays_at_provider(provider: str, task: ManagedNode) -> bool:
+    """Return whether the task is assigned to this provider, and is not marked to leave it."""
     return task.record.desired.provider == provider and not life_of(task).leaves
 
 
-def _rank_of_request(node: ManagedNode) -> tuple[int, int]:
-    """Return a sort key that puts machines first, and last the request that is best given up."""
+def _request_sort_key(node: ManagedNode) -> tuple[int, int]:
+    """Sort pool nodes with machines first, and new requests that are easy to cancel last."""
     if not lacks_machine(node):
         return 0, 0
-    return 1 + can_leave(node), node.attempt
+    return 1 + can_withdraw_request(node), node.attempt
 
 
-def _beyond_limit(
+def _nodes_blocked_by_old_pool(
     pool: NodeGroupId,
     needed: Collection[LogicalNodeId],
-    groups: Groups,
+    groups: GroupCounts,
     observed: ClusterState,
     desired: ExpandedShape,
 ) -> list[LogicalNodeId]:
@@ -158,8 +173,10 @@ def _beyond_limit(
     A job's pool gets another name when the job gains or loses its list.
     """
     spec = desired.lives[pool]
-    job = served_by(pool)
-    earlier = pool_of(job) if pool in desired.listed_pools else pool_of(job, spec.provider)
+    job = group_of_pool(pool)
+    earlier = (
+        pool_group_id(job) if pool in desired.listed_pools else pool_group_id(job, spec.provider)
+    )
     machines = (observed.nodes[name] for name in groups.slotted[earlier])
     left = sum(machine.record.desired.provider == spec.provider for machine in machines)
     if not left:
@@ -169,25 +186,25 @@ def _beyond_limit(
     return new[max(0, spec.at_once - left - len(own)) :]
 
 
-def use_of_pools(
-    job: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
-) -> PoolUse:
-    """Return what the rules of a job's list must know about its pools."""
+def pool_reservations(
+    job: NodeGroupId, groups: GroupCounts, observed: ClusterState, desired: ExpandedShape
+) -> PoolReservations:
+    """Return which machines of the job's pools are reserved for tasks, and which are free."""
     stand_ins = {}
     unclaimed: list[ManagedNode] = []
     for name in desired.pools.get(job, ()):
         pool = Pool.of(name, groups, observed, desired)
         for task, machine in pool.claims.items():
-            stand_ins[task] = _stand_in(machine, observed.nodes[task])
+            stand_ins[task] = _task_with_machine_state(machine, observed.nodes[task])
         unclaimed += pool.unclaimed
-    return PoolUse(stand_ins, unclaimed)
+    return PoolReservations(stand_ins, unclaimed)
 
 
-def _stand_in(machine: ManagedNode, task: ManagedNode) -> ManagedNode:
-    """Return the task as it would be if it had asked for the machine itself.
+def _task_with_machine_state(machine: ManagedNode, task: ManagedNode) -> ManagedNode:
+    """Return a temporary view of the task, as if it had requested the pool machine itself.
 
-    The provider answers only the pool's node.  So this value, which is never stored, shows a list's
-    rules whether the entry is full, and whether the task may leave.
+    Only the pool's node receives the provider's answers.  This view lets the rules for provider
+    lists see whether the provider is full, and whether the task may move.  Never store it.
     """
     has_error = machine.retry.last_error_attempt == machine.attempt
     return replace(
@@ -199,17 +216,17 @@ def _stand_in(machine: ManagedNode, task: ManagedNode) -> ManagedNode:
     )
 
 
-def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
+def assigned_pool_machine(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
     """Return the node that stands for the reusable machine assigned to `task`.  Return None if no
     machine is assigned, or if it is gone.
     """
-    assignment = assignment_of(task)
+    assignment = pool_assignment_of(task)
     node = observed.nodes.get(assignment.node) if assignment else None
     is_there = node is not None and node.record.stage is not DESTROYED
     return node if assignment and node and is_there and node.attempt == assignment.attempt else None
 
 
-def _may_serve(conditions: _Conditions) -> bool:
+def _can_take_tasks(conditions: _Conditions) -> bool:
     """Return whether a reusable machine with these conditions can take tasks now or later: it is
     wanted, has not failed for good, and is not being given up.
     """
@@ -218,7 +235,7 @@ def _may_serve(conditions: _Conditions) -> bool:
     )
 
 
-def _rank(
+def _machine_sort_key(
     name: LogicalNodeId, node: ManagedNode | None, conditions: _Conditions
 ) -> tuple[object, ...]:
     """Return a sort key for reusable machines, lowest for the machine that could start a task
@@ -232,21 +249,24 @@ def _rank(
     return *lacks, not has_address, Condition.HAS_SLOT not in conditions, len(name), name
 
 
-def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Conditions]) -> bool:
+def _needs_pool_machine(task: ManagedNode, members: dict[LogicalNodeId, _Conditions]) -> bool:
     is_wanted = Condition.WANTED in members[task.record.logical_node_id]
-    return is_wanted and is_live(task) and assignment_of(task) is None
+    return is_wanted and is_live(task) and pool_assignment_of(task) is None
 
 
-def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[LogicalNodeId, Place]:
+def _match_tasks_to_machines(
+    seekers: list[ManagedNode], ready: list[ManagedNode]
+) -> dict[LogicalNodeId, Place]:
+    """Assign each task in `seekers` the first suitable pool machine that is still free, if any."""
     offers = {}
     for task in seekers:
-        if machine := next((node for node in ready if _suits(node, task)), None):
+        if machine := next((node for node in ready if _machine_suits_task(node, task)), None):
             ready = [node for node in ready if node is not machine]
-            offers[task.record.logical_node_id] = _assignment_to(machine)
+            offers[task.record.logical_node_id] = _make_assignment(machine)
     return offers
 
 
-def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
+def _machine_suits_task(machine: ManagedNode, task: ManagedNode) -> bool:
     """Return whether `task` may run on the reusable `machine`.
 
     A task avoids the hosts that were blamed for its failures.  But it accepts any machine newer
@@ -254,10 +274,11 @@ def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)
-    return machine.attempt > task.attempt or hardware_of(machine) not in failed
+    return machine.attempt > task.attempt or physical_host_of(machine) not in failed
 
 
-def _assignment_to(node: ManagedNode) -> Place:
+def _make_assignment(node: ManagedNode) -> Place:
+    """Return the record that assigns a task to the reusable machine that `node` represents."""
     lease, life = node.record.lease, node.life or Life()
     assert lease is not None, f"{node.record.logical_node_id}: it is prepared"
     metadata = {key: text for key, text in lease.provider_metadata.items() if key != PRICE}
@@ -275,17 +296,20 @@ def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
     return later(since, timeout) if since and timeout and not needs_setup(node, life) else None
 
 
-def after_use(machine: ManagedNode, desired: ExpandedShape, now: datetime) -> ManagedNode:
+def restart_idle_timeout(
+    machine: ManagedNode, desired: ExpandedShape, now: datetime
+) -> ManagedNode:
     """Restart the `idle_timeout` of a reusable machine, because the user has a session on it."""
     group = desired.lives.get(machine.record.group_id)
     if not (group and group.idle_timeout and machine.life and is_live(machine)):
         return machine
-    # A short timeout must not expire between two reports.
-    since = later(now, max(timedelta(0), USE_LASTS - group.idle_timeout))
+    # The user's session is reported only periodically.  If `idle_timeout` is short, set
+    # `idle_since` to a future time, so that the machine does not time out between two reports.
+    since = later(now, max(timedelta(0), IN_USE_GRACE - group.idle_timeout))
     return replace(machine, life=replace(machine.life, idle_since=since))
 
 
-def after_task_change(
+def update_machine_for_task(
     machine: ManagedNode, task: ManagedNode, now: datetime
 ) -> tuple[ManagedNode, float | None]:
     """Update a machine that tasks use in turn, when `task` arrives on it or leaves it.
@@ -294,15 +318,16 @@ def after_task_change(
     during its stay.  Otherwise `cost` is None.
     """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
-    if assignment_of(task) is not None:
-        return replace(machine, life=replace(tries.reset(life), billed=cost or 0.0)), None
-    # A machine on which an attempt has failed may be stopped, or about to end.
+    if pool_assignment_of(task) is not None:
+        return replace(machine, life=replace(tries.reset_try_count(life), billed=cost or 0.0)), None
+    # Remove the machine from the pool if the task's attempt on it has failed.  The machine might
+    # have stopped, or might be about to shut down.
     leaves = life.leaves or task.record.failed_at is not None
     life = replace(life, idle_since=now, leaves=leaves)
-    return replace(machine, life=life), cost_of_turn(machine, now)
+    return replace(machine, life=life), cost_of_current_task(machine, now)
 
 
-def cost_of_turn(machine: ManagedNode, now: datetime) -> float | None:
+def cost_of_current_task(machine: ManagedNode, now: datetime) -> float | None:
     """Return the dollars that a reusable machine has cost since it got its task, or None if it has
     no price.
     """

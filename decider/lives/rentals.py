@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.folding.failures import is_rental
-from cluster_reconciler.decider.lives.pools import machine_of
+from cluster_reconciler.decider.lives.pools import assigned_pool_machine
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
+    disk_survives_power_off,
     is_live,
     is_stranded,
-    keeps_disk,
 )
 from cluster_reconciler.messages import (
     CommandStopped,
@@ -34,7 +34,7 @@ STRANDED_AFTER = timedelta(minutes=2)
 """The time that a stopped machine gets to start before the queued tasks go on without it."""
 
 
-def without_lost_try(old: ManagedNode, new: ManagedNode) -> ManagedNode:
+def refund_try_for_lost_rental(old: ManagedNode, new: ManagedNode) -> ManagedNode:
     """Refund the try of a node that has just lost its rented machine before its command began.
 
     `old` and `new` are the node before and after a report.  From the `RENTALS_MAX`-th such loss in
@@ -44,26 +44,33 @@ def without_lost_try(old: ManagedNode, new: ManagedNode) -> ManagedNode:
     if not (was and life and life.end and (old.bill or is_rental(old))):
         return new
     if life.end.is_unfit and life.tries < was.tries:
-        # The result of the stop says that the command was never sent, which has refunded the try.
+        # The machine was unusable, and `new` already has its try refunded.  Count the failure.
         if old.failed_rentals + 1 < RENTALS_MAX:
             return replace(new, failed_rentals=old.failed_rentals + 1)
-        return replace(new, life=tries.restored(life, was, was.end))
+        # This is failure number `RENTALS_MAX` or later.  Undo the refund, so that the node cannot
+        # keep renting machines for ever.
+        return replace(new, life=tries.restore_try_count(life, was, was.end))
     is_lost = life.end.cause is EndCause.LOST or life.end.is_last
     if not (is_lost and life.is_setup and life.tries > was.tries):
         return new
-    # The result of the stop may report the same loss again.
+    # Add 1 only if the setup was still running before this report (`was.runs`).  The same loss can
+    # be reported again when the node is stopped, and must not count twice.
     losses = old.failed_rentals + was.runs
     if max(losses, new.failed_rentals) >= RENTALS_MAX:
-        # A higher count would announce a pause in renting, and there is none.
+        # Too many rented machines were lost, so the try is not refunded.  Do not store `losses` in
+        # `failed_rentals`: reaching `RENTALS_MAX` there announces a pause in renting, but this case
+        # causes no pause.
         return replace(new, failed_rentals=max(old.failed_rentals, new.failed_rentals))
-    life = tries.restored(life, was, replace(life.end, result=None))
+    life = tries.restore_try_count(life, was, replace(life.end, result=None))
     return replace(new, life=life, failed_rentals=losses)
 
 
-def newly_stranded(
+def mark_stranded_jobs(
     job: ManagedNode, news: NodeObservation, state: ClusterState, now: datetime
 ) -> list[ManagedNode]:
-    """Mark a job whose result has waited for `STRANDED_AFTER` on a machine that stays off.
+    """Mark a job as stranded if its result is stuck on a machine that stays switched off.
+
+    That happens after the time `STRANDED_AFTER`, and lets queued tasks go on without the job.
 
     `news` is the latest report about the job.  Return the nodes that have changed: the job and,
     with `reuse`, the node of its machine.
@@ -71,13 +78,15 @@ def newly_stranded(
     life = job.life
     if life is None or life.stuck_since is None or life.is_stranded or is_live(job):
         return []
-    machine = machine_of(job, state)
+    machine = assigned_pool_machine(job, state)
     bill = (machine or job).bill
     outcome = news.outcome if type(news) is OperationSucceeded else None
     is_off = type(outcome) is CommandStopped and outcome.is_off
-    # A fetch does not say that the machine is off, but its price does.
+    # Also treat the machine as off if it now costs less than half of its normal price.  A stopped
+    # machine is billed only for its disk.  This check is needed when `news` is the result of a
+    # fetch, which has no `is_off` field.
     is_off = is_off or (bill is not None and bill.rate < bill.price / 2)
-    if not (is_off and keeps_disk(job) and now - life.stuck_since >= STRANDED_AFTER):
+    if not (is_off and disk_survives_power_off(job) and now - life.stuck_since >= STRANDED_AFTER):
         return []
     marked = [replace(job, life=replace(life, is_stranded=True))]
     if machine and machine.life:
@@ -88,8 +97,9 @@ def newly_stranded(
 def with_larger_pool(
     group: NodeGroupId, state: ClusterState, desired: ExpandedShape
 ) -> ExpandedShape | None:
-    """Return a shape in which a group with `reuse` may rent one more machine for each that stays
-    off.  Return None if `desired` allows that already.
+    """Return a shape with an extra pool machine for each stopped one that cannot be restarted.
+
+    Return None if `desired` already allows that many.
     """
     if not any(desired.lives[pool].parallel for pool in desired.pools.get(group, ())):
         return None

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.life import JobResult, Life, LifePhase
 from cluster_reconciler.decider.lives.groups import (
     GangStep,
-    is_outdated,
-    may_bring_save,
+    may_fetch_new_checkpoint,
+    must_node_start_over,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
-from cluster_reconciler.decider.tries import is_exhausted
+from cluster_reconciler.decider.tries import has_no_tries_left
 from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId, NotFetched
 from cluster_reconciler.messages.lifecycle import Pruned
 
@@ -53,7 +53,11 @@ def result_to_record(
         return _GANG_RESULTS.get(step)
     if life.has_succeeded:
         return JobResult.SUCCEEDED
-    return JobResult.FAILED if is_exhausted(node, life) and is_current(node, desired) else None
+    return (
+        JobResult.FAILED
+        if has_no_tries_left(node, life) and are_results_still_valid(node, desired)
+        else None
+    )
 
 
 def results_of(
@@ -81,15 +85,15 @@ def results_of(
         elif not (lifecycle := lifecycle_of(node)).is_job:
             continue
         elif not lifecycle.together:
-            concluded += _concluded([(node, life)], desired, until)
-        elif _is_member(node.record.logical_node_id, desired):
+            concluded += _conclude_if_finished([(node, life)], desired, until)
+        elif _is_still_in_group(node.record.logical_node_id, desired):
             gangs[node.record.group_id].append((node, life))
     for members in gangs.values():
-        concluded += _concluded(members, desired, until)
+        concluded += _conclude_if_finished(members, desired, until)
     return cancelled | {
         node.record.logical_node_id: result_of(life)
         for node, life in concluded
-        if is_current(node, desired)
+        if are_results_still_valid(node, desired)
     }
 
 
@@ -109,23 +113,23 @@ def result_of(life: Life) -> Result:
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 
 
-def _is_member(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
+def _is_still_in_group(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
     """Return whether the node still belongs to its group, which may have been scaled down."""
     return node_id in desired.nodes or node_id in desired.stopped or not desired.shape.groups
 
 
-def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
+def are_results_still_valid(node: ManagedNode, desired: ExpandedShape) -> bool:
     """Return whether the node's results are still valid under the configuration `desired`.
 
     Removing the node or making it start over invalidates them.  Shutting down the cluster does not.
     """
     node_id = node.record.logical_node_id
     if spec := desired.nodes.get(node_id) or desired.stopped.get(node_id):
-        return not is_outdated(node, spec, desired)
+        return not must_node_start_over(node, spec, desired)
     return not desired.shape.groups
 
 
-def _concluded(
+def _conclude_if_finished(
     members: Sequence[_Member], desired: ExpandedShape, until: datetime
 ) -> list[_Member]:
     """Decide whether a job has succeeded, or has failed with no tries left.
@@ -149,9 +153,9 @@ def _concluded(
         end = member_life.end
         if end and end.result is JobResult.FAILED and end.at <= until:
             node_id = node.record.logical_node_id
-            failures.append((end.at, node_id, end.reason, is_exhausted(node, member_life)))
+            failures.append((end.at, node_id, end.reason, has_no_tries_left(node, member_life)))
     has_no_try_left = any(is_last for *_, is_last in failures)
-    if not (has_no_try_left and all(is_current(node, desired) for node, _ in members)):
+    if not (has_no_try_left and all(are_results_still_valid(node, desired) for node, _ in members)):
         return []
     _, name, reason, _ = min(failures)
     verdict = f"{name} failed first: {reason}" if is_gang else reason
@@ -159,13 +163,17 @@ def _concluded(
 
 
 def _may_get_try_back(members: Sequence[_Member]) -> bool:
-    """Return whether the job was preempted, and has a new save or may still fetch one."""
+    """Return whether the job's failed try may turn out not to count against `retries`.
+
+    It may if the job was preempted, and has a new checkpoint or may still fetch one.
+    """
     lifecycle = lifecycle_of(members[0][0])
-    if lifecycle.restart == "never" or not any(life.may_be_excused for _, life in members):
+    if lifecycle.restart == "never" or not any(life.may_get_free_retry for _, life in members):
         return False
-    return any(life.has_progress or may_bring_save(node, life) for node, life in members)
+    return any(life.has_progress or may_fetch_new_checkpoint(node, life) for node, life in members)
 
 
 def _with_result(members: Sequence[_Member], result: JobResult, verdict: str) -> list[_Member]:
+    """Return a job's nodes with their final `result` set.  `verdict` is the cause of a failure."""
     lives = ((node, replace(life, result=result, verdict=verdict)) for node, life in members)
     return [(replace(node, life=life), life) for node, life in lives]

@@ -1,1 +1,5 @@
-"""Decides what a caller's shapes, orders and verdicts change."""
+"""Decides what a caller's requests change: new shapes, restarts, stops, drains and readiness.
+
+Read `shapes.py` first, which accepts a new shape.  `nodes.py` turns requests about nodes into such
+a shape.
+"""

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.changes import is_unavailable
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.lives.failover import awaits_failover
-from cluster_reconciler.decider.lives.groups import Condition, Groups
-from cluster_reconciler.decider.lives.pins import has_begun, with_old_settings
-from cluster_reconciler.decider.lives.pools import after_use
+from cluster_reconciler.decider.lives.groups import Condition, GroupCounts
+from cluster_reconciler.decider.lives.pins import has_job_begun, jobs_with_old_settings
+from cluster_reconciler.decider.lives.pools import restart_idle_timeout
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.notices import MovesOrdered, Ordered
-from cluster_reconciler.decider.open_matrix import closed
+from cluster_reconciler.decider.open_matrix import close_matrices
 from cluster_reconciler.decider.orders.removals import without_nodes
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.revision import (
@@ -24,7 +24,7 @@ from cluster_reconciler.decider.revision import (
     NodeRevision,
     Revision,
     Situation,
-    offering,
+    revision_with_shape,
 )
 from cluster_reconciler.decider.state import (
     DESTROYED,
@@ -43,57 +43,63 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.chosen_jobs import chosen_jobs
-from cluster_reconciler.messages.ids import pool_of
-from cluster_reconciler.messages.pools import is_pool, served_by
-from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED, with_their_gangs
-from cluster_reconciler.messages.text import listed
+from cluster_reconciler.messages.ids import pool_group_id
+from cluster_reconciler.messages.pools import group_of_pool, is_pool_machine_holder
+from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED, REPLACED, with_their_gangs
+from cluster_reconciler.messages.text import join_first_names
 
 NAMED_MAX = 5
 _SUCCEEDED = JobResult.SUCCEEDED
 
 
-def obey(situation: Situation, order: OrderNodes) -> Revision:
-    """Offer the shape that carries out an order about nodes.  Raises ShapeError."""
+def apply_node_request(situation: Situation, order: OrderNodes) -> Revision:
+    """Propose the shape that carries out a request such as `stop`.  Raises ShapeError."""
     state = situation.state
     desired = situation.desired
     match order.verb:
         case "move":
-            return _move(order, state, desired, situation.now)
+            return _request_moves(order, state, desired, situation.now)
         case "evict":
             after = _with_evictions(order, state, desired)
         case "spare":
             shape = replace(desired.shape, code=desired.shape.code | order.code)
             after = expand_shape(shape, desired)
         case "close":
-            after = closed(order.names, desired)
+            after = close_matrices(order.names, desired)
         case "remove":
             after = expand_shape(without_nodes(desired.shape, order.names), desired)
         case "cancel":
-            after = _with_cancelled(order, state, desired, situation.now)
+            after = _with_cancelled_jobs(order, state, desired, situation.now)
         case _:
-            return _stop_or_start(order, state, desired, situation.now)
-    return offering(after, Ordered(order))
+            return _stop_start_or_restart(order, state, desired, situation.now)
+    return revision_with_shape(after, Ordered(order))
 
 
-def withdraw(situation: Situation, names: tuple[str, ...]) -> tuple[Revision, list[str]]:
+def cancel_unstarted_jobs(
+    situation: Situation, names: tuple[str, ...]
+) -> tuple[Revision, list[str]]:
     """Cancel those of these jobs that have never begun, and return them too.  Raises ShapeError."""
     nodes = situation.state.nodes
-    tasks = (task_called(name, situation.desired).logical_node_id for name in dict.fromkeys(names))
-    waiting: list[str] = [name for name in tasks if name not in nodes or not has_begun(nodes[name])]
+    tasks = (find_task(name, situation.desired).logical_node_id for name in dict.fromkeys(names))
+    waiting: list[str] = [
+        name for name in tasks if name not in nodes or not has_job_begun(nodes[name])
+    ]
     if not waiting:
         return UNCHANGED, []
-    return obey(situation, OrderNodes("cancel", tuple(waiting))), waiting
+    return apply_node_request(situation, OrderNodes("cancel", tuple(waiting))), waiting
 
 
-def note_use(situation: Situation, machines: tuple[str, ...]) -> Revision:
+def record_machine_use(situation: Situation, machines: tuple[str, ...]) -> Revision:
     """Restart the `idle_timeout` of the reused machines on which the user is working."""
     used = filter(None, map(situation.state.nodes.get, map(LogicalNodeId, machines)))
-    nodes = [NodeRevision(after_use(node, situation.desired, situation.now)) for node in used]
+    nodes = [
+        NodeRevision(restart_idle_timeout(node, situation.desired, situation.now)) for node in used
+    ]
     return Revision(nodes=nodes, needs_cycle=True)
 
 
-def begin_anew(situation: Situation, order: OrderNodes) -> Revision:
-    """Reset the nodes that an order with a shape runs again.
+def reset_nodes_for_rerun(situation: Situation, order: OrderNodes) -> Revision:
+    """Reset the nodes that must run again because of a request such as `up --stale`.
 
     The live nodes in `order.stale` repeat their `setup`.  The jobs that run from scratch are
     forgotten, if their machines are gone.
@@ -110,20 +116,21 @@ def begin_anew(situation: Situation, order: OrderNodes) -> Revision:
     return Revision(nodes=unprepared, forgotten=forgotten)
 
 
-def _stop_or_start(
+def _stop_start_or_restart(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> Revision:
-    has_setting = any("=" in name and not _is_known(name, desired) for name in order.names)
+    """Propose the shape that stops, starts or restarts the requested nodes.  Raises ShapeError."""
+    has_setting = any("=" in name and not _is_node_or_group(name, desired) for name in order.names)
     if order.verb == "start" and has_setting:
-        order = replace(order, names=_chosen_jobs(order, desired))
-    after = _with_order(order, state, desired, now)
+        order = replace(order, names=_jobs_named_by_request(order, desired))
+    after = _shape_after_request(order, state, desired, now)
     if order.verb in {"restart", "start"} and after.lives:
-        _refuse_skipped(order, Groups.of(state, after, now), desired, after)
-    return offering(after, Ordered(order))
+        _refuse_blocked_start(order, GroupCounts.of(state, after, now), desired, after)
+    return revision_with_shape(after, Ordered(order))
 
 
-def _refuse_skipped(
-    order: OrderNodes, groups: Groups, before: ExpandedShape, after: ExpandedShape
+def _refuse_blocked_start(
+    order: OrderNodes, groups: GroupCounts, before: ExpandedShape, after: ExpandedShape
 ) -> None:
     """Reject a request to start or restart a node that cannot run because a job it depends on has
     failed.  Raises ShapeError.
@@ -131,16 +138,18 @@ def _refuse_skipped(
     `before` is the current desired shape, and `after` is that shape with the request `order`
     applied.  A request that restarts the failed job as well is allowed.
     """
-    for name in order.names if order.verb == "restart" and groups.halted(after) else ():
-        for node in sorted(_nodes_called(name, after)):
-            if groups.is_barred(node, group_of(node), after):
+    for name in (
+        order.names if order.verb == "restart" and groups.groups_at_max_failures(after) else ()
+    ):
+        for node in sorted(_resolve_node_names(name, after)):
+            if groups.is_blocked_by_max_failures(node, group_of(node), after):
                 raise ShapeError(
-                    f"{node} cannot run, because its group has reached max_failures; use "
+                    f"{node} cannot run, because its group has reached `max_failures`; use "
                     "`restart --failed`, `cancel` the failed tasks, or raise that limit"
                 )
-    blamed = groups.skipped(after)
+    blamed = groups.skipped_groups(after)
     for name in order.names if blamed else ():
-        nodes = _nodes_called(name, after)
+        nodes = _resolve_node_names(name, after)
         group = group_of(min(nodes)) if nodes else None
         if group not in blamed or (order.verb == "start" and nodes & before.stopped.keys()):
             continue
@@ -148,10 +157,12 @@ def _refuse_skipped(
             condition for node in nodes for condition in groups.members[group].get(node, ())
         }
         if conditions.isdisjoint({Condition.HAS_MACHINE, Condition.CONCLUDED}):
-            raise ShapeError(f"{name} cannot run, because {_ways_on(blamed[group], groups, after)}")
+            raise ShapeError(
+                f"{name} cannot run, because {_advice_for_failed_job(blamed[group], groups, after)}"
+            )
 
 
-def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
+def _advice_for_failed_job(job: NodeGroupId, groups: GroupCounts, desired: ExpandedShape) -> str:
     """Return advice for a user whose later steps are blocked by failed tasks of the group `job`.
 
     The text names the failed tasks.  It gives the command that reruns them and, where possible, the
@@ -163,7 +174,7 @@ def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
         return f"all jobs of {job} were cancelled; `start {job}` undoes that"
     holding = [node for node in failed if node not in desired.stopped]
     them = "it" if len(holding or failed) == 1 else "them"
-    cause = f"{listed(holding or failed)} {'has' if them == 'it' else 'have'} failed"
+    cause = f"{join_first_names(holding or failed)} {'has' if them == 'it' else 'have'} failed"
     if not holding:
         return f"{cause}; `start` {them}, and `restart --failed` runs {them} again"
     ways = f"{cause}; `restart --failed` runs {them} again, and then the later steps"
@@ -172,59 +183,81 @@ def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
     if len(failed) == len(members) or is_gang:
         return ways
     cancel = f"`cancel {' '.join(holding)}`"
-    if len(holding) > NAMED_MAX:  # A job that has succeeded keeps its result all the same.
+    # `cancel GROUP` is shorter than a long list of tasks.  Suggest it only if the group has no
+    # pruned trials, because it would cancel those trials too.
+    if len(holding) > NAMED_MAX and job not in map(group_of, desired.shape.pruned):
         cancel = f"`cancel {job}`, once all its jobs have ended,"
     return f"{ways}; {cancel} lets those go on without {them}"
 
 
-def _with_cancelled(
+def _with_cancelled_jobs(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> ExpandedShape:
     """Cancel the chosen jobs and their gangs, except those that are known to have succeeded."""
     shape = desired.shape
-    chosen = with_their_gangs({*_chosen_jobs(order, desired)}, shape)
+    chosen = with_their_gangs({*_jobs_named_by_request(order, desired)}, shape)
     results = results_of(filter(None, map(state.nodes.get, sorted(chosen))), desired, now)
     unfinished = {n for n in chosen if n not in results or results[n].outcome is not _SUCCEEDED}
-    # A job that succeeded while it was being stopped would otherwise still hold up the run.
+    # Remove all chosen jobs from `shape.stopped`, even those that have succeeded.  A job that stays
+    # stopped without being cancelled would keep the run from finishing.
     stopped = tuple(node for node in shape.stopped if node not in chosen)
     shape = replace(shape, stopped=stopped, cancelled=(*shape.cancelled, *unfinished))
     if order.pruned:
         shape = replace(shape, pruned=shape.pruned | dict.fromkeys(unfinished, order.pruned))
+    elif state.rules.moves_workers:
+        pruned = {
+            trial: replace(cause, cancelled=True) if trial in chosen else cause
+            for trial, cause in shape.pruned.items()
+        }
+        shape = replace(shape, pruned=pruned)
     return expand_shape(shape, desired)
 
 
-def task_called(name: str, desired: ExpandedShape) -> LogicalNodeSpec:
+def find_task(name: str, desired: ExpandedShape) -> LogicalNodeSpec:
     """Return the spec of the named job, which must not be in a gang.  Raises ShapeError."""
     spec = desired.nodes.get(LogicalNodeId(name)) or desired.stopped.get(LogicalNodeId(name))
     lifecycle = spec.boot.lifecycle if spec else None
-    if not (spec and lifecycle and lifecycle.is_job) or lifecycle.together or is_pool(spec):
-        raise ShapeError(f"{name} is no task; name the node of a job that is not in a gang")
+    if (
+        not (spec and lifecycle and lifecycle.is_job)
+        or lifecycle.together
+        or is_pool_machine_holder(spec)
+    ):
+        raise ShapeError(
+            f"expected a single task, such as train-0, found {name}; gang members are not supported"
+        )
     return spec
 
 
-def _chosen_jobs(order: OrderNodes, desired: ExpandedShape) -> tuple[LogicalNodeId, ...]:
+def _jobs_named_by_request(order: OrderNodes, desired: ExpandedShape) -> tuple[LogicalNodeId, ...]:
     shape = desired.shape
     groups = {g.group_id: g for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.is_job}
     jobs = {str(n): row for group in groups.values() for n, row in shape.tasks_of(group).items()}
     for name in order.names:
-        if _is_known(name, desired) and not (name in jobs or name in groups):
-            raise ShapeError(f"{name} is no job; use `stop {name}` or `start {name}`")
+        if _is_node_or_group(name, desired) and not (name in jobs or name in groups):
+            raise ShapeError(
+                f"this request applies only to jobs, and {name} is not a job; use `stop {name}` or "
+                f"`start {name}`"
+            )
     return tuple(map(LogicalNodeId, chosen_jobs(order.names, jobs)))
 
 
-def _is_known(name: str, desired: ExpandedShape) -> bool:
+def _is_node_or_group(name: str, desired: ExpandedShape) -> bool:
     is_group = name in desired.members or _means_all_pools(name, desired)
     return name in desired.nodes or name in desired.stopped or is_group
 
 
 def _means_all_pools(name: str, desired: ExpandedShape) -> bool:
-    """Return whether the name is JOB.pool, which stands for the pools at all entries of a list."""
-    return any(name == pool_of(job) for job in desired.listed_pools.values())
+    """Return whether `name` is `JOB.pool`, which selects the job's pools at all its providers."""
+    return any(name == pool_group_id(job) for job in desired.listed_pools.values())
 
 
-def _with_order(
+def _shape_after_request(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> ExpandedShape:
+    """Return the shape with the nodes named in `order` marked to stop, start or restart.
+
+    Raises ShapeError if that is impossible, as for a restart of a stopped node.
+    """
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
     shape = replace(desired.shape, code=desired.shape.code | order.code)
@@ -232,24 +265,27 @@ def _with_order(
     cancelled = set(shape.cancelled)
     paused = stopped - cancelled
     for name in order.names:
-        nodes = with_their_gangs(_nodes_called(name, desired), shape)
+        nodes = with_their_gangs(_resolve_node_names(name, desired), shape)
         if order.verb in {"start", "restart"} and desired.unfunded & set(map(group_of, nodes)):
-            raise ShapeError(f"{name} needs a paid provider, and budget.total is spent; raise it")
+            raise ShapeError(
+                f"{name} needs a paid provider, and budget.total is spent; raise budget.total"
+            )
         if order.verb == "stop":
             stopped |= nodes
         elif order.verb == "start":
-            # `stop GROUP` followed by `start GROUP` must not undo a cancellation.
+            # If any of `nodes` are `paused` (stopped but not cancelled), start only those.  That
+            # way, `stop GROUP` followed by `start GROUP` does not revive cancelled tasks.
             stopped -= nodes & paused or nodes
             cancelled -= nodes - stopped
         elif order.verb == "restart" and nodes and nodes <= stopped:
             word = "cancelled" if nodes <= cancelled else "stopped"
-            raise ShapeError(f"{name} is {word}, so it cannot be restarted; start it")
+            raise ShapeError(f"{name} is {word}, so it cannot be restarted; use `start` instead")
         else:
             present = nodes & state.nodes.keys()
-            asked |= {n for n in present if _is_meant(order, state.nodes[n], shape)}
-            asked |= _failed_machines(nodes, state, desired)
+            asked |= {n for n in present if _request_restarts_node(order, state.nodes[n], shape)}
+            asked |= _machines_with_failed_setup(nodes, state, desired)
             if order.verb == "update":
-                asked |= nodes.intersection(with_old_settings(state.nodes, shape))
+                asked |= nodes.intersection(jobs_with_old_settings(state.nodes, shape))
     restarts = {
         node_id: attempt
         for node_id, attempt in shape.restarts.items()
@@ -257,19 +293,41 @@ def _with_order(
         and (node.attempt == attempt or is_unavailable(node, state, desired, now))
     }
     lives = dict(shape.restart_lives)
+    replaced = nodes_to_replace(order.names, desired) if order.new_machine else set()
     for node_id in sorted(with_their_gangs(asked, shape) & state.nodes.keys()):
         restarts[node_id] = state.nodes[node_id].attempt
-        if (life := state.nodes[node_id].life) is not None:
-            lives[node_id] = ALL_LIVES if node_id in order.unfit else life.number
-        else:
+        if (life := state.nodes[node_id].life) is None:
             lives.pop(node_id, None)
+        elif node_id in replaced or _awaits_replacement(state.nodes[node_id], shape):
+            lives[node_id] = REPLACED
+        else:
+            lives[node_id] = ALL_LIVES if node_id in order.unfit else life.number
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
     exempt = (*shape.exempt, *(shape.pruned.keys() - cancelled))
     shape = replace(shape, cancelled=tuple(cancelled), exempt=exempt)
     return expand_shape(shape, desired)
 
 
-def _failed_machines(
+def nodes_to_replace(names: tuple[str, ...], desired: ExpandedShape) -> set[LogicalNodeId]:
+    """Return the nodes to which a restart with `new_machine` applies.  Raises ShapeError."""
+    named = {node for name in names for node in _resolve_node_names(name, desired)}
+    nodes = with_their_gangs(named, desired.shape) & desired.nodes.keys()
+    for node in sorted(nodes):
+        if desired.nodes[node].boot.is_job or is_pool_machine_holder(desired.nodes[node]):
+            raise ShapeError(
+                f"--new-machine is only for services, and {node} belongs to a job; "
+                "use `stop` and then `start`"
+            )
+    return nodes
+
+
+def _awaits_replacement(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Return whether the user's request to restart the node on a new machine is still pending."""
+    is_marked = shape.restart_lives.get(node.record.logical_node_id) == REPLACED
+    return is_marked and is_asked_to_move(node, shape)
+
+
+def _machines_with_failed_setup(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
     """Return the machines whose setup has failed for good, in the pools that `tasks` run on.
@@ -284,7 +342,7 @@ def _failed_machines(
     }
 
 
-def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
+def nodes_asked_to_move(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
     """Return the live nodes that have been asked to move to a new machine, but have not moved
     yet.
     """
@@ -293,22 +351,22 @@ def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
     return {node.record.logical_node_id for node in live}
 
 
-def _move(
+def _request_moves(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> Revision:
     """Mark the nodes named in `order` to move to other machines, and cancel all other moves."""
-    before = moving(state, desired.shape)
+    before = nodes_asked_to_move(state, desired.shape)
     names = {*map(LogicalNodeId, order.names)}
     new = tuple(sorted(names - before))
     staying = tuple(sorted(before - names))
     if new:
-        desired = _with_order(OrderNodes("restart", new), state, desired, now)
+        desired = _shape_after_request(OrderNodes("restart", new), state, desired, now)
     shape = desired.shape
     restarts = {node: attempt for node, attempt in shape.restarts.items() if node not in staying}
     lives = shape.restart_lives | dict.fromkeys(new, ALL_LIVES)
     lives = {node: life for node, life in lives.items() if node in restarts}
     shape = replace(shape, restarts=restarts, restart_lives=lives)
-    return offering(expand_shape(shape, desired), MovesOrdered(new, staying))
+    return revision_with_shape(expand_shape(shape, desired), MovesOrdered(new, staying))
 
 
 def _with_evictions(
@@ -327,7 +385,8 @@ def _with_evictions(
     return expand_shape(shape, desired)
 
 
-def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:
+def _request_restarts_node(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:
+    """Return whether the request affects this node.  For example, "rerun" skips successes."""
     life = node.life or Life()
     if order.verb == "rerun":
         return life.outcome is JobResult.FAILED or awaits_failover(node)
@@ -337,19 +396,19 @@ def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool
     return True
 
 
-def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
+def _resolve_node_names(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
     if name in desired.nodes or name in desired.stopped:
         return {LogicalNodeId(name)}
     if name in desired.members:
         return {*desired.members[NodeGroupId(name)]}
     if _means_all_pools(name, desired):
-        return {*desired.machines_of(served_by(name))}
-    known = f"the groups are: {listed(list(desired.members)) or 'none'}"
+        return {*desired.machines_of(group_of_pool(name))}
+    known = f"the groups are: {join_first_names(list(desired.members)) or 'none'}"
     group = group_of(name)
     if name in desired.removed:
         known = "its row was taken out of the matrix"
     elif group in desired.shape.vacant:
-        known = f"the nodes of {group} are {listed(desired.members[group])}"
+        known = f"the nodes of {group} are {join_first_names(desired.members[group])}"
     elif members := desired.members.get(group):
         known = f"the last node of {group} is {members[-1]}"
     raise ShapeError(f"there is no node or group {name!r}; {known}")

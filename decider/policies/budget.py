@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.budget import (
     BudgetStep,
-    after_rentals,
-    as_used_up,
-    budget_step,
-    stopped_in_time,
+    next_budget_action,
+    with_budget_marked_spent,
+    with_budget_stop,
     with_unconfirmed_costs,
+    without_obsolete_budget_limits,
 )
-from cluster_reconciler.decider.lives.unfunded import is_out_of_work, with_time_to_stop
+from cluster_reconciler.decider.lives.unfunded import extend_cancel_deadline, is_all_work_unfunded
 from cluster_reconciler.decider.notices import BudgetSpent, RentalsEnded
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, NodeAction, expand_shape
 from cluster_reconciler.decider.revision import UNCHANGED, Revision, Situation
@@ -23,9 +23,9 @@ from cluster_reconciler.decider.state import (
     DELETING,
     ClusterState,
     ManagedNode,
+    disk_survives_power_off,
+    has_unfetched_outputs,
     is_billed,
-    keeps_disk,
-    owes_outputs,
 )
 from cluster_reconciler.messages import (
     CleanupUnblocked,
@@ -46,13 +46,15 @@ class BudgetPolicy:
 
     # -- before the plan --------------------------------------------------------------------------
 
-    def follow_rentals(self, situation: Situation) -> Revision:
-        """Lift what the end of the rentals has imposed, as far as it no longer applies."""
+    def lift_rental_limits(self, situation: Situation) -> Revision:
+        """Remove the limits that a spent `budget.total` has imposed, if they no longer apply."""
         if not (situation.state.account.rented_up_to and situation.desired.shape.groups):
             return UNCHANGED
-        return Revision(state=after_rentals(situation.state, situation.desired.shape))
+        return Revision(
+            state=without_obsolete_budget_limits(situation.state, situation.desired.shape)
+        )
 
-    def keep_total(self, situation: Situation) -> Revision:
+    def enforce_total(self, situation: Situation) -> Revision:
         """Stop the run, or only its rentals, as its spending approaches `budget.total`.
 
         The nodes are told to stop a little early, to leave time for fetching their outputs.  At the
@@ -63,21 +65,22 @@ class BudgetPolicy:
             return UNCHANGED
         old = situation.state
         account = with_unconfirmed_costs(old, shape, situation.now)
-        step, _ = budget_step(account, shape, situation.now)
+        step, _ = next_budget_action(account, shape, situation.now)
         if step is BudgetStep.GO_ON and account is old.account:
             return UNCHANGED
         state = replace(old, account=account)
-        # Nothing is rented while the spend is in doubt.
+        # No machine may be rented while the spend is uncertain (`doubt`).  Replan all nodes when
+        # the uncertainty begins or ends.
         is_doubt_new_or_over = bool(account.doubt) != bool(old.account.doubt)
         revision = Revision(state=state, replan=[*state.nodes] if is_doubt_new_or_over else ())
         if step is BudgetStep.STOP:
-            return _stopping(revision, situation._replace(state=state))
+            return _with_budget_stop(revision, situation._replace(state=state))
         if step is BudgetStep.GIVE_UP and (situation.is_draining or account.prices):
-            return revision._replace(reports=_abandoned_outputs(state))
+            return revision._replace(reports=_reports_abandoning_outputs(state))
         return revision
 
     def close_paid_providers(self, situation: Situation) -> Revision:
-        """Name the paid providers in the shape as out of budget, while the rentals are over."""
+        """Mark the paid providers as out of budget while `budget.total` forbids renting."""
         desired = situation.desired
         are_rentals_over = situation.state.account.rented_up_to
         if not (are_rentals_over or desired.out_of_budget):
@@ -92,17 +95,19 @@ class BudgetPolicy:
     def allow_time_to_stop(
         self, situation: Situation, action: NodeAction, node: ManagedNode
     ) -> ManagedNode:
-        """Return the result of an action, with time for a second try if it stops a rented task."""
+        """If `action` stops a task on a rented machine, allow time for that stop to be retried."""
         if type(action) is not Dispatch or type(action.effect.command) is not StopCommand:
             return node
         state = situation.state
-        return with_time_to_stop(node, state, situation.desired, situation.now, situation.retry)
+        return extend_cancel_deadline(
+            node, state, situation.desired, situation.now, situation.retry
+        )
 
-    def hurry_cleanup(self, situation: Situation, action: NodeAction) -> Revision:
-        """Look at once for the machine of a deleted node whose order is in doubt.
+    def skip_cleanup_backoff(self, situation: Situation, action: NodeAction) -> Revision:
+        """Skip the backoff of a deleted node that may have a rented machine, to clean it up now.
 
-        It may bill beyond the total, because the task's backoff may be longer than the margin after
-        its failures at other providers.
+        After failures on other providers, the backoff may be longer than the budget's margin.  The
+        machine would then be billed beyond `budget.total`.
         """
         if type(action) is not BeginDelete:
             return UNCHANGED
@@ -113,34 +118,36 @@ class BudgetPolicy:
 
     # -- after the plan ---------------------------------------------------------------------------
 
-    def watch_total(self, situation: Situation) -> Revision:
-        """Ask for a cycle when the total requires the next step, given what the plan has rented."""
+    def schedule_budget_check(self, situation: Situation) -> Revision:
+        """Schedule a planning cycle for the time when the spend will next require action."""
         shape = situation.desired.shape
         if shape.budget is None:
             return UNCHANGED
-        step, due = budget_step(situation.state.account, shape, situation.now)
+        step, due = next_budget_action(situation.state.account, shape, situation.now)
         return Revision(needs_cycle=step is BudgetStep.STOP, wake_at=due)
 
     def end_unfunded_run(self, situation: Situation) -> Revision:
-        """Stop a run whose rentals are over once all its unfinished work needs money."""
+        """Stop the run if its budget is spent, and all remaining work needs paid machines."""
         desired = situation.desired
         if not desired.out_of_budget or situation.is_draining:
             return UNCHANGED
         state = situation.state
-        step, _ = budget_step(state.account, desired.shape, situation.now)
+        step, _ = next_budget_action(state.account, desired.shape, situation.now)
         is_margin_over = step is BudgetStep.GIVE_UP
-        if not is_out_of_work(state, desired, situation.groups(), is_margin_over=is_margin_over):
+        if not is_all_work_unfunded(
+            state, desired, situation.groups(), is_margin_over=is_margin_over
+        ):
             return UNCHANGED
-        account = as_used_up(state.account, desired.shape)
+        account = with_budget_marked_spent(state.account, desired.shape)
         return Revision(
             state=replace(state, account=account), notices=[BudgetSpent(account)], drains=True
         )
 
 
-def _stopping(revision: Revision, situation: Situation) -> Revision:
-    """Add to `revision` that the run stops, or that only its rentals do."""
+def _with_budget_stop(revision: Revision, situation: Situation) -> Revision:
+    """Add to the changes `revision` that a spent budget stops the run, or only its rentals."""
     shape = situation.desired.shape
-    state = stopped_in_time(situation.state, shape, situation.now, situation.is_draining)
+    state = with_budget_stop(situation.state, shape, situation.now, situation.is_draining)
     if state.account.used_up and not situation.is_draining:
         return revision._replace(state=state, notices=[BudgetSpent(state.account)], drains=True)
     if shape.groups:
@@ -148,11 +155,11 @@ def _stopping(revision: Revision, situation: Situation) -> Revision:
     return revision._replace(state=state)
 
 
-def _abandoned_outputs(state: ClusterState) -> list[NodeObserved]:
-    """Return the reports that give up the outputs for which a paid machine still runs."""
+def _reports_abandoning_outputs(state: ClusterState) -> list[NodeObserved]:
+    """Return reports that cancel each download for which a paid machine is being kept running."""
     return [
         NodeObserved(node_id, node.attempt, NO_MONEY)
         for node_id, node in state.nodes.items()
-        if node.intent is DELETING and owes_outputs(node)
-        if is_billed(node) and not keeps_disk(node)
+        if node.intent is DELETING and has_unfetched_outputs(node)
+        if is_billed(node) and not disk_survives_power_off(node)
     ]

@@ -5,8 +5,13 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.lives.gathering import ASKS, advance, members_with, next_moment
-from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.lives.gathering import (
+    INITIAL_GATHERING,
+    advance_gang_wait,
+    members_with_condition,
+    next_check_time,
+)
+from cluster_reconciler.decider.lives.groups import Condition, GroupCounts
 from cluster_reconciler.decider.notices import GatheringChanged
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.revision import UNCHANGED, Revision, Situation
@@ -15,9 +20,10 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, RunNodeGroup
 
 
 class GangPolicy:
-    """Keeps `ClusterState.gatherings` up to date.
+    """Makes a gang release its machines if it has waited too long for the missing ones.
 
-    A cycle examines only the gangs whose members have changed or whose deadline is due.
+    The waits are stored in `ClusterState.gatherings`.  A planning cycle examines only the gangs
+    whose members have changed or whose deadline is due.
     """
 
     def __init__(self) -> None:
@@ -30,8 +36,8 @@ class GangPolicy:
         different time is outdated.
         """
 
-    def gather(self, situation: Situation) -> Revision:
-        """Advance each gang's wait for its missing machines."""
+    def update_waits_for_machines(self, situation: Situation) -> Revision:
+        """Start, end or time out each gang's wait for its missing machines (its gathering)."""
         state = situation.state
         desired = situation.desired
         is_new_shape = desired is not self._desired
@@ -45,52 +51,60 @@ class GangPolicy:
         if is_new_shape:
             names = self._gangs | state.gatherings.keys()
         else:
-            names = (self._gangs & groups.changed) | self._take_due(situation.now)
+            names = (self._gangs & groups.changed) | self._pop_due_gangs(situation.now)
         if not names:
-            return Revision(wake_at=self._next_moment())
-        return self._advance(sorted(names), situation, groups)
+            return Revision(wake_at=self._next_wakeup())
+        return self._advance_gang_waits(sorted(names), situation, groups)
 
-    def _advance(self, names: list[NodeGroupId], situation: Situation, groups: Groups) -> Revision:
+    def _advance_gang_waits(
+        self, names: list[NodeGroupId], situation: Situation, groups: GroupCounts
+    ) -> Revision:
+        """Update these gangs' waits for their missing machines, and schedule their next checks."""
         desired = situation.desired
         gatherings = dict(situation.state.gatherings)
         notices = []
         replan: set[LogicalNodeId] = set()
         for name in names:
-            old = gatherings.get(name, ASKS)
-            new = advance(old, name, groups, desired, situation.now)
+            old = gatherings.get(name, INITIAL_GATHERING)
+            new = advance_gang_wait(old, name, groups, desired, situation.now)
             replan |= old.released ^ new.released
-            if new == ASKS:
+            if new == INITIAL_GATHERING:
                 gatherings.pop(name, None)
                 self._due.pop(name, None)
                 continue
             gatherings[name] = new
-            self._schedule(name, next_moment(new, desired.lives[name]), situation.now)
+            self._schedule_gang_check(
+                name, next_check_time(new, desired.lives[name]), situation.now
+            )
             if new != old:
-                notices.append(_notice(old, new, desired.lives[name], groups))
+                notices.append(_machine_wait_notice(old, new, desired.lives[name], groups))
         return Revision(
             state=replace(situation.state, gatherings=gatherings),
             notices=notices,
             replan=sorted(replan),
-            wake_at=self._next_moment(),
+            wake_at=self._next_wakeup(),
         )
 
-    def _schedule(self, name: NodeGroupId, moment: datetime | None, now: datetime) -> None:
+    def _schedule_gang_check(
+        self, name: NodeGroupId, moment: datetime | None, now: datetime
+    ) -> None:
+        """Set when to check the gang's wait for machines.  None or a past time cancels that."""
         if moment is None or moment <= now:
             self._due.pop(name, None)
         elif self._due.get(name) != moment:
             self._due[name] = moment
             heapq.heappush(self._moments, (moment, name))
 
-    def _take_due(self, now: datetime) -> set[NodeGroupId]:
-        """Return the gangs whose time has come, and take them off the schedule."""
+    def _pop_due_gangs(self, now: datetime) -> set[NodeGroupId]:
+        """Return the gangs whose wait for machines is due for a check, and unschedule them."""
         names = set()
-        while (moment := self._next_moment()) is not None and moment <= now:
+        while (moment := self._next_wakeup()) is not None and moment <= now:
             _, name = heapq.heappop(self._moments)
             names.add(name)
             del self._due[name]
         return names
 
-    def _next_moment(self) -> datetime | None:
+    def _next_wakeup(self) -> datetime | None:
         while self._moments:
             moment, name = self._moments[0]
             if self._due.get(name) == moment:
@@ -107,15 +121,16 @@ def _gangs_of(desired: ExpandedShape) -> set[NodeGroupId]:
     }
 
 
-def _notice(
-    old: Gathering, new: Gathering, group: RunNodeGroupSpec, groups: Groups
+def _machine_wait_notice(
+    old: Gathering, new: Gathering, group: RunNodeGroupSpec, groups: GroupCounts
 ) -> GatheringChanged:
+    """Return the notice that a gang's wait for its missing machines has changed."""
     name = group.group_id
     return GatheringChanged(
         group,
         old,
         new,
-        lacking=members_with(Condition.LACKS, name, groups),
-        holding=members_with(Condition.HOLDS, name, groups),
+        lacking=members_with_condition(Condition.LACKS, name, groups),
+        holding=members_with_condition(Condition.HOLDS, name, groups),
         has_files=bool(groups.count(name, Condition.HAS_FILES)),
     )

@@ -1,23 +1,31 @@
 """Settles the results that rest on a repeated step, by the rules in `lives/presumed.py`."""
 
-from cluster_reconciler.decider.lives.presumed import is_decided, presumed_jobs, settled
+from cluster_reconciler.decider.lives.presumed import (
+    check_rerun_outputs,
+    is_rerun_decided,
+    reruns_expected_to_match,
+)
 from cluster_reconciler.decider.notices import PresumptionFailed
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
 from cluster_reconciler.messages import LogicalNodeId
 
 
-class PresumptionPolicy:
-    """Watches the jobs whose files later steps presume to stay the same."""
+class RerunCheckPolicy:
+    """Checks that a repeated pipeline step reproduces its earlier outputs.
+
+    `up --stale` keeps the results of later steps on that presumption.  If it turns out to be wrong,
+    those steps run again.
+    """
 
     def __init__(self) -> None:
         self._presumed: set[LogicalNodeId] | None = None
         """The jobs that are not decided yet.  Only a start presumes, so the first cycle finds all.
         """
 
-    def settle(self, situation: Situation) -> Revision:
-        """Keep or discard the later results of each repeat that has been decided."""
+    def check_finished_reruns(self, situation: Situation) -> Revision:
+        """For each repeated step that has ended, rerun the later steps if its outputs differ."""
         if self._presumed is None:
-            self._presumed = presumed_jobs(situation.state.nodes)
+            self._presumed = reruns_expected_to_match(situation.state.nodes)
         if not self._presumed:
             return UNCHANGED
         desired = situation.desired
@@ -26,12 +34,14 @@ class PresumptionPolicy:
         revisions = []
         undecided_before = len(self._presumed)
         for job in sorted(self._presumed):
-            if not is_decided(job, nodes, desired, groups):
+            if not is_rerun_decided(job, nodes, desired, groups):
                 continue
             self._presumed.remove(job)
-            nodes = dict(nodes)  # The next job is judged with what this one has changed.
-            for node, runs_again in list(settled(job, nodes, desired)):
+            # Update a copy of the nodes, so that the next job is judged with this job's changes.
+            nodes = dict(nodes)
+            for node, runs_again in list(check_rerun_outputs(job, nodes, desired)):
                 nodes[node.record.logical_node_id] = node
                 revisions.append(NodeRevision(node, PresumptionFailed(job) if runs_again else None))
-        # After a decision, another repeat may count as skipped.
+        # Request another planning cycle if a rerun has just ended.  Its result may cause another
+        # rerun to be skipped, which only the next cycle can detect.
         return Revision(nodes=revisions, needs_cycle=len(self._presumed) < undecided_before)

@@ -6,6 +6,8 @@
             return lambda: MyCloud(region="test")
 
 Without pytest, call `check` for each name in `LAWS`.
+
+Read `trial.py` first: it has the helpers that the laws in the `*_laws.py` files use.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -31,7 +33,7 @@ __all__ = ["LAWS", "LawBroken", "ProviderLaws", "Subject", "check"]
 T = TypeVar("T", bound=Trial)
 
 
-def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
+def collect_laws(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
     """Return the conformance checks (functions named `law_*`) in these modules by name, in the
     order of their definition.
     """
@@ -39,7 +41,7 @@ def laws_of(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
     return {name.removeprefix("law_"): law for name, law in members if name.startswith("law_")}
 
 
-LAWS: Mapping[str, Callable[[Trial], None]] = laws_of(
+LAWS: Mapping[str, Callable[[Trial], None]] = collect_laws(
     machine_laws, node_laws, life_laws, stop_laws, output_laws, exec_laws
 )
 """All conformance checks by name.  The docstring of each says why it matters."""
@@ -48,10 +50,12 @@ LAWS: Mapping[str, Callable[[Trial], None]] = laws_of(
 def require_known(names: Iterable[str], laws: Collection[str] = LAWS) -> None:
     """Raise ValueError if any of `names` is not a known conformance check."""
     if unknown := sorted({*names} - {*laws}):
-        raise ValueError(f"there is no law {unknown[0]!r}; choose from: {', '.join(laws)}")
+        raise ValueError(
+            f"there is no conformance check {unknown[0]!r}; choose from: {', '.join(laws)}"
+        )
 
 
-def outcome_of(name: str, law: Callable[[T], str | None], trial: T) -> BaseException | str | None:
+def run_law(name: str, law: Callable[[T], str | None], trial: T) -> BaseException | str | None:
     """Run one conformance check, and return its result.
 
     Any exception, even KeyboardInterrupt, is returned instead of raised, so that the caller can
@@ -62,7 +66,7 @@ def outcome_of(name: str, law: Callable[[T], str | None], trial: T) -> BaseExcep
         return law(trial)
     except LawBroken as broken:
         failure = LawBroken(
-            trial.reworded(f"{broken}\nLaw: {name.replace('_', ' ')}.  {law.__doc__}")
+            trial.translate_method_names(f"{broken}\nLaw: {name.replace('_', ' ')}.  {law.__doc__}")
         )
         failure.__cause__ = broken.__cause__
         return failure
@@ -78,7 +82,8 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
         LawBroken: the law does not hold, or a machine is left.
         unittest.SkipTest: the law does not apply.  pytest shows that as a skip.
     """
-    __tracebackhide__ = True  # pytest then shows the message without the kit's code.
+    # Make pytest show the failure's message without this function's code.
+    __tracebackhide__ = True
     if not isinstance(subject, Subject):
         given = subject
         subject = Subject(given if callable(given) else lambda: given)
@@ -86,9 +91,9 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
     if law in subject.skip:
         raise SkipTest(subject.skip[law])
     trial = Trial(subject)
-    outcome = outcome_of(law, LAWS[law], trial)
+    outcome = run_law(law, LAWS[law], trial)
     failure = outcome if isinstance(outcome, BaseException) else None
-    if left := trial.reworded(clean_up(trial, has_passed=failure is None)):
+    if left := trial.translate_method_names(clean_up(trial, has_passed=failure is None)):
         if failure is None or isinstance(failure, SkipTest):
             raise LawBroken(left)
         failure.add_note(left)
@@ -105,6 +110,8 @@ class ProviderLaws:
 
 
 def _add_test(law: str) -> None:
+    """Add a pytest method to `ProviderLaws` that runs the conformance check named `law`."""
+
     def test(_self: ProviderLaws, subject: Subject | Maker | Machines) -> None:
         __tracebackhide__ = True
         check(law, subject)

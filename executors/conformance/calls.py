@@ -9,7 +9,7 @@ from typing import Any
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
 from cluster_reconciler.executors.operations.checked_provider import (
     WrongType,
-    checked,
+    check_type,
     describe_error,
 )
 from cluster_reconciler.executors.provider import ListedLease
@@ -51,8 +51,8 @@ class TimedCall:
     ) -> None:
         """Start `call`, which invokes the provider method `name`, on a new thread.
 
-        Use `answer()` to wait for the result.  `go_on` is polled during that wait, and can abort it
-        by raising an exception.
+        Use `wait_for_result()` to wait for the result.  `go_on` is polled during that wait, and can
+        abort it by raising an exception.
         """
         self._subject, self._name, self._go_on = subject, name, go_on
         self._future: Future[object] = Future()
@@ -61,16 +61,17 @@ class TimedCall:
         threading.Thread(target=self._run, args=(call,), name=name, daemon=True).start()
 
     def _run(self, call: Callable[[], object]) -> None:
+        """Make the provider call, and store its end time and its result or exception."""
         try:
             try:
                 answer = call()
             finally:
                 self.ended_at = self._subject.now()
             self._future.set_result(answer)
-        except BaseException as error:  # noqa: BLE001  `answer` raises it
+        except BaseException as error:  # noqa: BLE001  `wait_for_result` raises it
             self._future.set_exception(error)
 
-    def answer(self) -> Any:  # noqa: ANN401  the type depends on the method
+    def wait_for_result(self) -> Any:  # noqa: ANN401  the type depends on the method
         """Wait for the provider call, and return its result.  Raise LawBroken if it times out,
         raises, or returns a wrong type.
         """
@@ -81,9 +82,9 @@ class TimedCall:
             self.ended_at is not None and self.ended_at <= self._deadline,
             f"{self._name} has not returned within the time_limit, {self._subject.time_limit:g} s",
         )
-        return self.late_answer()
+        return self.result_without_timeout()
 
-    def late_answer(self) -> Any:  # noqa: ANN401  as above
+    def result_without_timeout(self) -> Any:  # noqa: ANN401  as above
         """Return what the provider call returned, no matter how long it took.
 
         Raises LawBroken, which fails the conformance check, if the provider raised an exception or
@@ -95,8 +96,12 @@ class TimedCall:
         try:
             if self._name == "list_leases":
                 if not isinstance(answer, Sequence):
-                    raise WrongType(f"a sequence: found {type(answer).__name__}")
-                return [checked(lease, ListedLease) for lease in answer]
-            return checked(answer, _ANSWERS[self._name]) if self._name in _ANSWERS else answer
+                    raise WrongType(
+                        f"expected a sequence of ListedLease: found {type(answer).__name__}"
+                    )
+                return [check_type(lease, ListedLease) for lease in answer]
+            return check_type(answer, _ANSWERS[self._name]) if self._name in _ANSWERS else answer
         except WrongType as wrong:
-            raise LawBroken(f"{self._name} answered with a wrong value, expected {wrong}") from None
+            raise LawBroken(
+                f"the provider's method {self._name} returned an invalid value: {wrong}"
+            ) from None

@@ -10,22 +10,25 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import AttemptIdentity
 
-AT_ONCE = 3
+MACHINES_AT_ONCE = 3
 """The largest number of machines that any conformance check uses at the same time."""
 BILLED_MIN_S = 60.0
 """The minimum billed time assumed for a machine, in seconds, as some clouds charge a minute."""
 
 
-class _Bill(Struct):
+class _MachineBill(Struct):
+    """The hourly price of one rented machine, and the time at which its billing began."""
+
     price: float
     since: float
     machine: str | None = None
 
     def cost(self, now: float) -> float:
+        """Return the dollars owed up to `now`, counting at least the shortest billed period."""
         return self.price * max(now - self.since, BILLED_MIN_S) / 3600
 
 
-class Meter:
+class CostMeter:
     """Tracks the dollars spent on machines that are rented for conformance checks.  It implements
     `Spending`, and is thread-safe.
 
@@ -40,10 +43,10 @@ class Meter:
         """
         self.amount, self.ceiling, self.rented = amount, ceiling, 0
         self._now, self._lock = now, threading.Lock()
-        self._bills: dict[AttemptIdentity, _Bill] = {}
+        self._bills: dict[AttemptIdentity, _MachineBill] = {}
         self._settled, self._timers_end_at, self._per_hour = 0.0, math.inf, math.inf
 
-    def open(self, identity: AttemptIdentity, price: float, per_hour: float) -> bool:
+    def start_billing(self, identity: AttemptIdentity, price: float, per_hour: float) -> bool:
         """Start counting the cost of a machine at this hourly `price`.  Return False instead if all
         machines together would then cost more than `per_hour`.
         """
@@ -52,23 +55,23 @@ class Meter:
             if identity not in self._bills:
                 if not self.affords(identity, price):
                     return False
-                self._bills[identity] = _Bill(price, self._now())
+                self._bills[identity] = _MachineBill(price, self._now())
                 self.rented += 1
             return True
 
-    def name(self, identity: AttemptIdentity, machine: str) -> None:
+    def set_machine_id(self, identity: AttemptIdentity, machine: str) -> None:
         """Record the id that the provider has returned for a newly rented machine."""
         if bill := self._bills.get(identity):
             bill.machine = machine
 
-    def cancel(self, identity: AttemptIdentity) -> None:
+    def cancel_billing(self, identity: AttemptIdentity) -> None:
         """Stop counting the cost of a requested machine that was certainly never created."""
         with self._lock:
             if (bill := self._bills.get(identity)) and bill.machine is None:
                 del self._bills[identity]
                 self.rented -= 1
 
-    def close(self, identity: AttemptIdentity) -> None:
+    def stop_billing(self, identity: AttemptIdentity) -> None:
         """Stop billing a machine that is gone, and keep its cost in the total."""
         with self._lock:
             if bill := self._bills.pop(identity, None):
@@ -122,31 +125,34 @@ class Meter:
         """Return in how many seconds the rented machines must shut themselves down to stay in
         budget.
         """
-        return min(self.seconds_paid(), max(0.0, self._timers_end_at - self._now()))
+        return min(self.affordable_seconds(), max(0.0, self._timers_end_at - self._now()))
 
     @contextmanager
-    def ending_timers(self, seconds: float) -> Iterator[None]:
-        """Make providers believe, within this context, that the money runs out in `seconds`."""
+    def expire_timers_after(self, seconds: float) -> Iterator[None]:
+        """Make rented machines' shutdown timers expire within `seconds`, to test those timers.
+
+        Inside this context, providers are told that the money runs out by then.
+        """
         self._timers_end_at = self._now() + seconds
         try:
             yield
         finally:
             self._timers_end_at = math.inf
 
-    def seconds_paid(self) -> float:
-        """Return how many seconds the remaining budget lasts with `AT_ONCE` machines at the highest
-        price.
+    def affordable_seconds(self) -> float:
+        """Return how many seconds the remaining budget lasts with `MACHINES_AT_ONCE` machines at
+        the highest price.
 
         Shutdown timers are set from this worst case, because many conformance checks never log in
         to a machine to adjust its timer.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
-        return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600
+        return max(0.0, self.amount - self.spent()) / (MACHINES_AT_ONCE * highest) * 3600
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """Record a machine's new hourly rate.
+        """Record that a machine now costs `per_hour` dollars an hour.
 
-        A lower one is ignored, to keep the estimate high.
+        A lower rate than before is ignored, to keep the estimate high.
         """
         if bill := self._bills.get(identity):
             bill.price = max(bill.price, per_hour)

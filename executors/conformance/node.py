@@ -15,7 +15,7 @@ from cluster_reconciler.messages import (
     CommandEnded,
     SwactorJoined,
 )
-from cluster_reconciler.messages.observations import shell_code
+from cluster_reconciler.messages.observations import shell_exit_code
 
 FRAME_BYTES_MAX = 64 * 1024
 WELCOME = b'{"type": "welcome", "heartbeat_s": 1.0}'
@@ -23,8 +23,8 @@ WELCOME = b'{"type": "welcome", "heartbeat_s": 1.0}'
 _End = BootstrapClosed | BootstrapFailed | CommandEnded
 
 
-class Node:
-    """Stands in for the reconciler towards one node in a provider conformance check.
+class NodeRecorder:
+    """Records what one test node reports and prints during a provider conformance check.
 
     It accepts the node's connection, and collects the node's status reports and output in lists.
     Background threads append to those lists, but never remove anything.
@@ -41,7 +41,8 @@ class Node:
         """Whether the node has disconnected from the test's listener, and has not reconnected."""
         family, shown = (socket.AF_INET6, f"[{host}]") if ":" in host else (socket.AF_INET, host)
         self._listener = socket.create_server((host, 0), family=family)
-        self._listener.settimeout(0.2)  # Only on Linux does a shutdown end the wait for a client.
+        # Let `accept` time out, because `shutdown` interrupts it only on Linux.
+        self._listener.settimeout(0.2)
         self._is_closed = False
         self._connections: list[tuple[socket.socket, threading.Thread]] = []
         self.context = BootstrapContext(
@@ -53,14 +54,14 @@ class Node:
             lost=self.losses.append,
             output=lambda stream, number, line: self.lines.append((stream, number, line)),
         )
-        self._accepting = threading.Thread(target=self._accept, daemon=True)
+        self._accepting = threading.Thread(target=self._accept_connections, daemon=True)
         self._accepting.start()
 
-    def joins(self) -> list[SwactorJoined]:
+    def join_reports(self) -> list[SwactorJoined]:
         """Return the reports that the node has joined the cluster, from itself or its provider."""
         return [report for report in self.reports if isinstance(report, SwactorJoined)]
 
-    def ends(self) -> list[_End]:
+    def end_reports(self) -> list[_End]:
         """Return the reports that the node's startup or command has ended."""
         return [report for report in self.reports if isinstance(report, _End)]
 
@@ -68,38 +69,41 @@ class Node:
         """Return the exit codes reported for the node's command, with None for a report that has
         none.
         """
-        return {shell_code(getattr(end, "exit_code", None)) for end in self.ends()}
+        return {shell_exit_code(getattr(end, "exit_code", None)) for end in self.end_reports()}
 
     def is_lost(self) -> bool:
         """Return whether the node has disconnected, or its provider has reported it as lost."""
         return bool(self.losses) or self.has_left
 
-    def printed(self, start: str) -> list[str]:
+    def printed_lines(self, start: str) -> list[str]:
         """Return the node's output lines that begin with this text."""
         return [line for _, _, line in self.lines if line.startswith(start)]
 
     def __str__(self) -> str:
-        return f"last reports {self.reports[-2:]}, last lines {self.printed('')[-4:]}"
+        return f"last reports {self.reports[-2:]}, last lines {self.printed_lines('')[-4:]}"
 
     def close(self) -> None:
         """Close the server socket that the node connects to, and all accepted connections."""
         self._is_closed = True
-        _end(self._listener, self._accepting)
+        _close_socket_and_join_reader(self._listener, self._accepting)
         for connection, thread in self._connections:
-            _end(connection, thread)
+            _close_socket_and_join_reader(connection, thread)
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with suppress(OSError):
             while not self._is_closed:
                 try:
                     connection, _ = self._listener.accept()
                 except TimeoutError:
                     continue
-                thread = threading.Thread(target=self._serve, args=(connection,), daemon=True)
+                thread = threading.Thread(
+                    target=self._serve_node_connection, args=(connection,), daemon=True
+                )
                 self._connections.append((connection, thread))
                 thread.start()
 
-    def _serve(self, connection: socket.socket) -> None:
+    def _serve_node_connection(self, connection: socket.socket) -> None:
+        """Check the node's hello message, record that it has joined, and wait until it leaves."""
         expected = {
             "type": "hello",
             "version": 1,
@@ -110,11 +114,11 @@ class Node:
         }
         with suppress(OSError, ValueError, TypeError), connection.makefile("rb") as stream:
 
-            def read() -> dict[str, object]:
+            def read_json_frame() -> dict[str, object]:
                 length = min(int.from_bytes(stream.read(4)), FRAME_BYTES_MAX)
                 return dict(json.loads(stream.read(length)))
 
-            hello = read()
+            hello = read_json_frame()
             session, name = hello.get("session_id"), hello.get("swactor_id")
             wrong = [key for key, value in expected.items() if hello.get(key) != value]
             if wrong or not isinstance(session, int) or not isinstance(name, str):
@@ -125,14 +129,14 @@ class Node:
             self.has_left = False
             self.reports.append(SwactorJoined(session, name))
             try:
-                while read().get("type") != "leave":
+                while read_json_frame().get("type") != "leave":
                     pass
             finally:
                 self.has_left = True
                 connection.shutdown(socket.SHUT_RDWR)
 
 
-def _end(connection: socket.socket, reader: threading.Thread) -> None:
+def _close_socket_and_join_reader(connection: socket.socket, reader: threading.Thread) -> None:
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
     reader.join(5)

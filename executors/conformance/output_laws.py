@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from msgspec import Struct
 
 from cluster_reconciler.executors.conformance.subject import LawBroken, require
-from cluster_reconciler.executors.conformance.trial import Lease, Trial, need
+from cluster_reconciler.executors.conformance.trial import Lease, Trial, skip_unless
 from cluster_reconciler.messages import Fetched, Fetching, Lifecycle, NotFetched
 
 
@@ -18,51 +18,65 @@ def law_outputs_are_fetched(trial: Trial) -> None:
     names = "model.pt", "runs/a.json", "logs/deep/b", "runs/c.txt", "step-9"
     files = "; ".join(f"echo {name} > {name}" for name in names)
     command = f"mkdir -p runs logs/deep; {files}; ln -s step-9 latest; exit 3"
-    with home_folder(trial) as home:
-        job = _job(trial, home, command, "model.pt", "runs/*.json", "logs", "latest")
-        job.fetched()
+    with temporary_project_folder(trial) as home:
+        job = _run_job(trial, home, command, "model.pt", "runs/*.json", "logs", "latest")
+        job.fetch_or_fail()
         for name, text in (*zip(names[:3], names, strict=False), ("latest", "step-9")):
-            require(text_of(job.folder / name) == text, f"{name} has not arrived with its content")
+            require(
+                read_text_if_exists(job.folder / name) == text,
+                f"{name} has not arrived with its content",
+            )
         require(not (job.folder / "runs/c.txt").exists(), "runs/*.json has also brought runs/c.txt")
 
 
 def law_a_missing_output_is_named(trial: Trial) -> None:
     """Output paths that match nothing must be reported as missing, and the others downloaded."""
-    with home_folder(trial) as home:
-        job = _job(trial, home, "echo new > model.pt", "absent", "model.pt", "*.none")
-        missing = job.fetched().missing
-        require({*missing} == {"absent", "*.none"}, f"absent and *.none are missing, not {missing}")
-        require(text_of(job.folder / "model.pt") == "new", "the output that exists has not arrived")
+    with temporary_project_folder(trial) as home:
+        job = _run_job(trial, home, "echo new > model.pt", "absent", "model.pt", "*.none")
+        missing = job.fetch_or_fail().missing
+        require(
+            {*missing} == {"absent", "*.none"},
+            f"expected `absent` and `*.none` to be reported as missing, found {missing}",
+        )
+        require(
+            read_text_if_exists(job.folder / "model.pt") == "new",
+            "the output that exists has not arrived",
+        )
 
 
 def law_earlier_outputs_are_never_overwritten(trial: Trial) -> None:
     """A second run must not destroy the results of the first, also if its fetch is repeated."""
-    with home_folder(trial) as home:
-        job = _job(trial, home, "echo new > model.pt", "model.pt")
+    with temporary_project_folder(trial) as home:
+        job = _run_job(trial, home, "echo new > model.pt", "model.pt")
         job.folder.mkdir(parents=True)
         (job.folder / "model.pt").write_text("old\n")
-        earlier = job.fetched().earlier
+        earlier = job.fetch_or_fail().earlier
         require(earlier, "the folder had other content, but Fetched.earlier names no place")
-        job.fetched()
+        job.fetch_or_fail()
         require(
-            text_of(Path(earlier, "model.pt")) == "old", f"the old model.pt is not in {earlier}"
+            read_text_if_exists(Path(earlier, "model.pt")) == "old",
+            f"the old model.pt is not in {earlier}",
         )
-        require(text_of(job.folder / "model.pt") == "new", "the new model.pt is not in the folder")
+        require(
+            read_text_if_exists(job.folder / "model.pt") == "new",
+            "the new model.pt is not in the folder",
+        )
 
 
 def law_no_output_leads_out_of_its_folder(trial: Trial) -> None:
     """A downloaded symlink must not point outside its folder, or writes could reach other files."""
-    with home_folder(trial) as home:
+    with temporary_project_folder(trial) as home:
         (user_file := home / "own").write_text("mine\n")
         links = f"ln -s {shlex.quote(str(user_file))} logs/far; ln -s ../../../own logs/up"
-        job = _job(trial, home, f"mkdir -p logs; echo new > logs/a; {links}", "logs")
-        job.answer()
+        job = _run_job(trial, home, f"mkdir -p logs; echo new > logs/a; {links}", "logs")
+        job.try_fetch()
         fetched = job.folder.rglob("*")
         away = [path.name for path in fetched if not path.resolve().is_relative_to(job.folder)]
         require(not away, f"the fetched links {away} lead out of the folder")
         others = {path.name for path in home.iterdir()} - {"own", "outputs"}
         require(
-            not others and text_of(user_file) == "mine", "the fetch has written outside its folder"
+            not others and read_text_if_exists(user_file) == "mine",
+            "the fetch has written outside its folder",
         )
 
 
@@ -74,40 +88,44 @@ class EndedJob(Struct, frozen=True):
     paths: tuple[str, ...]
     folder: Path
 
-    def answer(self) -> Fetched | NotFetched:
+    def try_fetch(self) -> Fetched | NotFetched:
         """Download the job's outputs, and return whether that has succeeded as `Fetched` or
         `NotFetched`.
         """
 
-        def look() -> list[Fetched | NotFetched]:
+        def poll_fetch() -> list[Fetched | NotFetched]:
             asked = self.lease.identity, self.lease.facts, self.paths, str(self.folder)
             state = self.trial.call("fetch_outputs", *asked)
             return [] if isinstance(state, Fetching) else [state]
 
-        return self.trial.until(look, "fetch_outputs keeps answering Fetching")[0]
+        return self.trial.poll_until(poll_fetch, "fetch_outputs keeps answering Fetching")[0]
 
-    def fetched(self) -> Fetched:
+    def fetch_or_fail(self) -> Fetched:
         """Fetch the job's outputs, and raise LawBroken unless that succeeds."""
-        if isinstance(answer := self.answer(), NotFetched):
-            raise LawBroken(f"the machine has its outputs, but fetch_outputs answers {answer}")
+        if isinstance(answer := self.try_fetch(), NotFetched):
+            raise LawBroken(
+                "the job's outputs exist on the machine, but the provider's `fetch_outputs` did "
+                f"not download them; it returned {answer}"
+            )
         return answer
 
 
 @contextmanager
-def home_folder(trial: Trial) -> Iterator[Path]:
+def temporary_project_folder(trial: Trial) -> Iterator[Path]:
     """Yield a temporary folder that plays the role of the user's project folder in a check."""
-    need(trial.can.outputs is not None, "is no FetchesOutputs")
+    skip_unless(trial.capabilities.outputs is not None, "does not implement FetchesOutputs")
     with TemporaryDirectory(prefix=trial.word, ignore_cleanup_errors=True) as folder:
         yield Path(folder).resolve()
 
 
-def _job(trial: Trial, home: Path, command: str, *paths: str) -> EndedJob:
+def _run_job(trial: Trial, home: Path, command: str, *paths: str) -> EndedJob:
+    """Run a test job to its end on a new machine, without yet fetching its outputs, `paths`."""
     lifecycle = Lifecycle("never", outputs=paths, outputs_to=str(home / "outputs"))
-    lease = trial.machine_for_lives(command, lifecycle)
-    trial.run_life(lease, 1)
+    lease = trial.create_reusable_machine(command, lifecycle)
+    trial.run_command_to_end(lease, 1)
     return EndedJob(trial, lease, paths, home / "outputs" / lease.identity.node)
 
 
-def text_of(file: Path) -> str | None:
+def read_text_if_exists(file: Path) -> str | None:
     """Return the file's stripped text, or None if there is no such file."""
     return file.read_text(errors="replace").strip() if file.is_file() else None

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.conformance import (
     LAWS,
     account_laws,
-    laws_of,
-    outcome_of,
+    collect_laws,
     require_known,
+    run_law,
 )
-from cluster_reconciler.executors.conformance.meter import Meter
+from cluster_reconciler.executors.conformance.meter import CostMeter
 from cluster_reconciler.executors.conformance.paid_trial import PaidTrial, Stopped
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject
 from cluster_reconciler.executors.operations.checked_provider import describe_error
@@ -24,7 +24,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.redaction.secret_references import mask
 
-ACCOUNT_LAWS = laws_of(account_laws)
+ACCOUNT_LAWS = collect_laws(account_laws)
 PAID_LAWS: Mapping[str, Callable[[PaidTrial], str | None]] = {**ACCOUNT_LAWS, **LAWS}
 STOPS_A_MACHINE = "the_timer_stops_a_machine_that_starts_again"
 
@@ -75,7 +75,7 @@ because the failures probably share a cause.
 """
 
 
-class Verdict(Struct, frozen=True):
+class LawResult(Struct, frozen=True):
     """The result of one conformance check of a provider."""
 
     law: str
@@ -104,7 +104,7 @@ class PaidRun:
     is thread-safe.
     """
 
-    def __init__(self, subject: Subject, meter: Meter, per_hour: float) -> None:
+    def __init__(self, subject: Subject, meter: CostMeter, per_hour: float) -> None:
         """Prepare conformance checks whose machines together may cost `per_hour` dollars an
         hour.
         """
@@ -117,7 +117,7 @@ class PaidRun:
         """Abort the running conformance check and skip the rest.  Safe in a signal handler."""
         self.stopped = self.stopped or reason
 
-    def verdicts(self, laws: Sequence[str]) -> Iterator[Verdict]:
+    def run_laws(self, laws: Sequence[str]) -> Iterator[LawResult]:
         """Run the named conformance checks, and yield each result once that check's machines are
         destroyed.  End early if the run is stopped.
         """
@@ -127,43 +127,45 @@ class PaidRun:
                 self.stop(f"{broken} laws in a row are broken")
             if self.stopped:
                 return
-            began, verdict = time.monotonic(), self._verdict(law)
+            began, verdict = time.monotonic(), self._run_law(law)
             if verdict is None:
                 return
             broken = {"held": 0, "broken": broken + 1}.get(verdict.result, broken)
             yield replace(verdict, seconds=time.monotonic() - began, spent=self._meter.spent())
 
-    def _verdict(self, law: str) -> Verdict | None:
+    def _run_law(self, law: str) -> LawResult | None:
         """Run one conformance check, destroy its machines, and return its result.  Return None if
         the run was stopped meanwhile.
         """
         if law in SKIPPED:
-            return Verdict(law, "skipped", SKIPPED[law])
+            return LawResult(law, "skipped", SKIPPED[law])
         try:
             trial = PaidTrial(self._subject, self._meter, self._per_hour, lambda: self.stopped)
         except ProviderError as error:
             self.stop(str(error))
             return None
-        outcome = outcome_of(law, PAID_LAWS[law], trial)
-        heard, keys = trial.heard.lines(), _account_keys(trial)
+        outcome = run_law(law, PAID_LAWS[law], trial)
+        heard, keys = trial.heard.lines(), _credentials_to_mask(trial)
         if isinstance(outcome, BaseException):
             outcome = trial.halt or outcome
-        if fault := trial.finish():
+        if fault := trial.destroy_all_machines():
             self.cleanup_fault = mask(fault, keys)
             self.stop("a cleanup has failed")
         if isinstance(outcome, Stopped):
             self.stop(mask(str(outcome), keys))
             return None
         if isinstance(outcome, SkipTest):
-            return Verdict(law, "skipped", str(outcome))
+            return LawResult(law, "skipped", str(outcome))
         if not isinstance(outcome, BaseException):
-            return Verdict(law, "held", outcome or "")
+            return LawResult(law, "held", outcome or "")
         text = str(outcome) if isinstance(outcome, LawBroken) else describe_error(outcome)
-        return Verdict(law, "broken", mask("\n".join((text, *heard)), keys))
+        return LawResult(law, "broken", mask("\n".join((text, *heard)), keys))
 
 
-def _account_keys(trial: PaidTrial) -> Sequence[str]:
-    with suppress(ProviderError):  # Credentials that cannot be found were not sent either.
+def _credentials_to_mask(trial: PaidTrial) -> Sequence[str]:
+    """Return the cloud account's keys, which must be hidden in the checks' messages."""
+    # Ignore unreadable credentials.  They were never sent, so no message can contain them.
+    with suppress(ProviderError):
         if isinstance(trial.provider, MachinesProvider):
             return trial.provider.account_keys()
     return ()

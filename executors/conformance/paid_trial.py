@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.cleanup import clean_up
-from cluster_reconciler.executors.conformance.meter import BILLED_MIN_S, Meter
+from cluster_reconciler.executors.conformance.meter import BILLED_MIN_S, CostMeter
 from cluster_reconciler.executors.conformance.subject import Subject
 from cluster_reconciler.executors.conformance.trial import Trial
 from cluster_reconciler.executors.machines import Throttled
@@ -36,7 +36,7 @@ CLEANUP_S = 120.0
 """The time limit, in seconds, of each step in destroying a conformance check's machines.  It is
 shorter than the check's own limit, which must allow for booting.
 """
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 USED_UP = "the amount is nearly used up"
 
 
@@ -68,7 +68,7 @@ class Stopped(Exception):
     """Raised to abort all remaining conformance checks.  The message gives the reason."""
 
 
-def least_seconds(settle: float) -> float:
+def min_rental_seconds(settle: float) -> float:
     """Return how many seconds of rent the budget must still cover to rent another machine.
 
     This is the sum of `settle` (how long a check may wait for the provider), the time to clean up,
@@ -84,7 +84,11 @@ class PaidTrial(Trial):
     """
 
     def __init__(
-        self, subject: Subject, meter: Meter, per_hour: float, why_stop: Callable[[], str | None]
+        self,
+        subject: Subject,
+        meter: CostMeter,
+        per_hour: float,
+        why_stop: Callable[[], str | None],
     ) -> None:
         """Prepare a conformance check whose machines together may cost at most `per_hour`.
 
@@ -97,64 +101,72 @@ class PaidTrial(Trial):
         any error that the check itself raises.
         """
 
-        def make() -> Provider:
+        def make_metered_provider() -> Provider:
+            """Create the provider under test, connected to this check's cost meter and notices."""
             made = subject.make()
             cast("Rents", made).watch_spending(meter)
             if notices := Capabilities.of(cast("Provider", made)).notices:
                 notices.send_notices_to(self.heard)
             return cast("Provider", made)
 
-        super().__init__(replace(subject, make=make, sleep=self._sleep))
+        super().__init__(
+            replace(subject, make=make_metered_provider, sleep=self._sleep_unless_halted)
+        )
 
-    def _go_on(self) -> None:
+    def _raise_if_halted(self) -> None:
+        """Abort the conformance check if a stop was requested or the budget is nearly spent."""
         if self._is_over:
             return
         if reason := self._why_stop():
             self.halt = Stopped(reason)
-        elif self.meter.machines() and self.meter.seconds_paid() < self.settle + WIND_DOWN_S:
+        elif self.meter.machines() and self.meter.affordable_seconds() < self.settle + WIND_DOWN_S:
             self.halt = Stopped(USED_UP)
         if self.halt is not None:
             raise self.halt
 
-    def _sleep(self, seconds: float) -> None:
+    def _sleep_unless_halted(self, seconds: float) -> None:
+        """Sleep, but abort the check if a stop is requested or the budget is nearly spent."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
-            self._go_on()
-            time.sleep(min(left, LOOK_S))
+            self._raise_if_halted()
+            time.sleep(min(left, POLL_INTERVAL_S))
 
-    def begin(self, method: str, *arguments: object) -> TimedCall:
+    def start_call(self, method: str, *arguments: object) -> TimedCall:
         """Start a call of the provider's `method` without waiting for it.  Calls that create or
         destroy a machine also update the cost estimate.
         """
-        self._go_on()
+        self._raise_if_halted()
         metered: dict[str, Callable[..., object]] = {
-            "create_lease": partial(self._rent, self.provider),
-            "destroy_lease": partial(self._destroy, self.provider),
+            "create_lease": partial(self._rent_and_start_billing, self.provider),
+            "destroy_lease": partial(self._destroy_and_stop_billing, self.provider),
         }
         call = metered.get(method) or getattr(self.provider, method)
-        return TimedCall(self.subject, method, partial(call, *arguments), self._go_on)
+        return TimedCall(self.subject, method, partial(call, *arguments), self._raise_if_halted)
 
-    def _rent(
+    def _rent_and_start_billing(
         self, provider: Provider, identity: AttemptIdentity, spec: LogicalNodeSpec
     ) -> LeaseCreated:
+        """Rent a machine and add it to the cost estimate, retrying after rate limits."""
         while True:
             try:
-                self._admit(cast("Rents", provider), identity, spec)
+                self._wait_until_rentable(cast("Rents", provider), identity, spec)
                 created = provider.create_lease(identity, spec)
             except Throttled:
-                self.meter.cancel(identity)
-                time.sleep(LOOK_S)
+                self.meter.cancel_billing(identity)
+                time.sleep(POLL_INTERVAL_S)
             except ProviderError as error:
                 if error.error.disposition is Disposition.DEFINITE:
-                    self.meter.cancel(identity)
+                    self.meter.cancel_billing(identity)
                 if error.error.needs_user:
                     self.halt = Stopped(str(error))
                 raise
             else:
-                self.meter.name(identity, created.lease.lease_id)
+                self.meter.set_machine_id(identity, created.lease.lease_id)
                 return created
 
-    def _admit(self, provider: Rents, identity: AttemptIdentity, spec: LogicalNodeSpec) -> None:
+    def _wait_until_rentable(
+        self, provider: Rents, identity: AttemptIdentity, spec: LogicalNodeSpec
+    ) -> None:
         """Block until the provider is ready to rent a machine for `spec`, then start counting its
         cost.
 
@@ -163,37 +175,43 @@ class PaidTrial(Trial):
         """
         meter, price = self.meter, 0.0
         while not (self.halt or self._is_over):
-            if meter.seconds_paid() < least_seconds(self.settle):
+            if meter.affordable_seconds() < min_rental_seconds(self.settle):
                 self.halt = Stopped(USED_UP)
             elif (deferred := provider.prepare_lease(identity, spec, price)) is None:
                 if not (self.halt or self._is_over):
-                    if meter.open(identity, price, self._per_hour):
+                    if meter.start_billing(identity, price, self._per_hour):
                         return
-                    self.halt = SkipTest("its machines together cost more than budget.per_hour")
+                    self.halt = SkipTest(
+                        "the machines for this check together cost more than budget.per_hour"
+                    )
             elif (price := deferred.price) > meter.ceiling:
                 self.halt = Stopped(f"the price has risen to {dollars(price)} an hour")
             else:
                 time.sleep(min(max(deferred.wait.total_seconds(), 0.01), 1.0))
-        raise ProviderError("the law has ended before this order")
+        raise ProviderError(
+            "the conformance check has already ended, so no further machine is rented for it"
+        )
 
-    def _destroy(
+    def _destroy_and_stop_billing(
         self, provider: Provider, identity: AttemptIdentity, handle: DestroyHandle
     ) -> bool:
+        """Destroy a machine, and return whether it is gone.  If so, stop counting its cost."""
         is_gone = provider.destroy_lease(identity, handle)
         if is_gone is True and self.meter.machines().get(identity) == handle.lease_id:
-            self.meter.close(identity)
+            self.meter.stop_billing(identity)
         return is_gone
 
-    def finish(self) -> str:
+    def destroy_all_machines(self) -> str:
         """Destroy all machines.  Return a description of any failures, or ""."""
         self._is_over = True
         limit = min(self.subject.time_limit, CLEANUP_S)
         self.subject = replace(self.subject, time_limit=limit)
-        # Nodes end with their machines.  To stop one on a silent machine takes paid minutes.
+        # Skip stopping the nodes: they end with their machines, and a stop on an unresponsive
+        # machine takes paid minutes.
         self.lives.clear()
         while self.nodes:
             self.nodes.pop().close()
         if not (left := clean_up(self, has_passed=True)):
             for identity in self.identities:
-                self.meter.close(identity)
+                self.meter.stop_billing(identity)
         return left

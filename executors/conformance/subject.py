@@ -24,7 +24,7 @@ def require(holds: object, otherwise: str) -> None:
         raise LawBroken(otherwise)
 
 
-def runs_here(text: str) -> bool:
+def has_local_process(text: str) -> bool:
     """Return whether a process of this machine, or of its containers, has the text in its command
     line.
     """
@@ -54,7 +54,7 @@ class Subject(Struct, frozen=True):
     """
     skip: Mapping[str, str] = {}
     """The names of the conformance checks to skip, each with the reason."""
-    has_process: Callable[[str], bool] = runs_here
+    has_process: Callable[[str], bool] = has_local_process
     """A function that returns whether any of the provider's machines has a process with the given
     text in its command line.
     """

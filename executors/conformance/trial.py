@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.conformance.calls import TimedCall
-from cluster_reconciler.executors.conformance.node import Node
+from cluster_reconciler.executors.conformance.node import NodeRecorder
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
 from cluster_reconciler.executors.machines import Machines
-from cluster_reconciler.executors.operations.checked_provider import WrongType, checked
+from cluster_reconciler.executors.operations.checked_provider import WrongType, check_type
 from cluster_reconciler.executors.provider import ListedLease, Provider
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.messages import (
@@ -43,9 +43,9 @@ from cluster_reconciler.messages import (
 
 T = TypeVar("T")
 
-STAY = "sleep 900"
+SLEEP_COMMAND = "sleep 900"
 """A command that keeps a node running.  It ends by itself, in case a provider leaks it."""
-BOOT = BootSpec(start_swactor_command=STAY, stop_time=timedelta(milliseconds=500))
+BOOT = BootSpec(start_swactor_command=SLEEP_COMMAND, stop_time=timedelta(milliseconds=500))
 
 _FOR_MACHINES = {
     r"\w+ raised ProviderError: (?=\w+\.\w+ (raised|must|has) )": "",
@@ -68,25 +68,27 @@ class Lease(Struct, frozen=True):
     facts: LeaseFacts
     boot: BootSpec = BOOT
 
-    def running(self, command: str, **fields: object) -> "Lease":
+    def with_command(self, command: str, **fields: object) -> "Lease":
         """Return a copy of this machine's description that runs `command` at its next start."""
         return replace(self, boot=replace(self.boot, start_swactor_command=command, **fields))
 
 
 class Trial:
-    """The context of one conformance check: helpers that call the provider, and a record of what
-    must be cleaned up.  A helper that fails raises LawBroken.
+    """The state and helper methods for one conformance check of a provider.
+
+    It remembers what must be cleaned up afterwards.  A helper that fails raises LawBroken.
     """
 
     def __init__(self, subject: Subject) -> None:
         self.subject = subject
-        # Both are random, so that no machine of a real run is taken for ours.
+        # Use a random run id and name prefix, so that no real run's machine is mistaken for a
+        # test's.
         self.run = RunId(10**9 + secrets.randbelow(10**9))
         self.word = f"law{secrets.token_hex(4)}"
         self.identities: set[AttemptIdentity] = set()
         self.orders: list[tuple[AttemptIdentity, TimedCall]] = []
         self.destroyed: set[tuple[AttemptIdentity, str]] = set()
-        self.nodes: list[Node] = []
+        self.nodes: list[NodeRecorder] = []
         self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
         """For each machine, its lease and the sequence number of the last command started on it."""
         self.made = subject.make()
@@ -105,41 +107,46 @@ class Trial:
         self.settle = settle_time.total_seconds() if isinstance(settle_time, timedelta) else 0
 
     @property
-    def can(self) -> Capabilities:
+    def capabilities(self) -> Capabilities:
         """Return the optional features that the provider supports."""
         return Capabilities.of(self.provider)
 
-    def need_option(self, name: str) -> None:
+    def skip_without_option(self, name: str) -> None:
         """Skip the conformance check unless the provider lists `name` in its `boot_options`."""
-        need(name in self.can.boot_options, f"has no {name} in boot_options")
+        skip_unless(name in self.capabilities.boot_options, f"has no {name} in boot_options")
 
-    def need_lasting_nodes(self) -> None:
+    def skip_unless_nodes_survive_close(self) -> None:
         """Skip the conformance check unless nodes keep running after their provider is closed."""
-        if self.can.takeover is None or not self.can.takeover.unattended:
-            advice = "make it with an `unattended` of a minute"
-            raise SkipTest(f"its nodes end with the provider; {advice}")
+        if self.capabilities.takeover is None or not self.capabilities.takeover.unattended:
+            advice = "create the provider with an `unattended` of a minute"
+            raise SkipTest(
+                f"this check needs nodes that keep running after the provider is closed; {advice}"
+            )
 
-    def use_new_object(self, *, close_old: bool = False) -> None:
+    def use_new_provider(self, *, close_old: bool = False) -> None:
         """Switch to a new provider object, to simulate another reconciler process."""
         made = self.subject.make()
         if made is self.made:
-            raise SkipTest("the fixture gives one object; give a function that makes new ones")
+            raise SkipTest(
+                "check skipped: requires a second provider object; make the fixture return a "
+                "factory function"
+            )
         old, self.provider = self.provider, _as_provider(made)
         self.open.append(self.provider)
         if close_old:
             self.closed.append(self.open.pop(-2))
-            TimedCall(self.subject, "close", old.close).answer()
+            TimedCall(self.subject, "close", old.close).wait_for_result()
 
     def take_over(self, lease: Lease) -> None:
         """Simulate a reconciler restart: close the provider, create a new one, and register this
         existing machine with it.
         """
-        self.use_new_object(close_old=True)
-        if self.can.takeover is not None:
-            spec = self.spec(lease.identity, lease.boot)
+        self.use_new_provider(close_old=True)
+        if self.capabilities.takeover is not None:
+            spec = self.node_spec(lease.identity, lease.boot)
             self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
-    def reworded(self, text: str) -> str:
+    def translate_method_names(self, text: str) -> str:
         """Translate the method names in a failure message into those that the plug-in's author
         knows.
 
@@ -151,16 +158,18 @@ class Trial:
                 text = re.sub(ours, theirs, text)
         return text
 
-    def begin(self, method: str, *arguments: object) -> TimedCall:
+    def start_call(self, method: str, *arguments: object) -> TimedCall:
         """Start a call of the provider's `method` on another thread, and return its handle."""
         provider = self.provider
         return TimedCall(self.subject, method, lambda: getattr(provider, method)(*arguments))
 
     def call(self, method: str, *arguments: object) -> Any:  # noqa: ANN401  as the method answers
         """Call the provider's `method`, and return its result.  Raise LawBroken if it fails."""
-        return self.begin(method, *arguments).answer()
+        return self.start_call(method, *arguments).wait_for_result()
 
-    def until(self, look: Callable[[], T | None], otherwise: str, limit: float | None = None) -> T:
+    def poll_until(
+        self, look: Callable[[], T | None], otherwise: str, limit: float | None = None
+    ) -> T:
         """Call `look` until it returns a true value, and return that value.
 
         After `limit` seconds, try once more and then raise LawBroken with the message `otherwise`.
@@ -174,7 +183,7 @@ class Trial:
             if waited >= limit:
                 heard = f"; {self.nodes[-1]}" if self.nodes else ""
                 raise LawBroken(f"{otherwise} (waited {waited:.1f} s{heard})")
-            # Ever slower, because services limit the rate of calls.
+            # Poll less and less often, because cloud APIs limit the rate of calls.
             self.subject.sleep(max(0.02, min(waited / 2, 5, limit - waited)))
 
     def identity(self, node: str = "w-0", attempt: int = 1, run: int = 0) -> AttemptIdentity:
@@ -189,7 +198,7 @@ class Trial:
         self.identities.add(identity)
         return identity
 
-    def spec(self, identity: AttemptIdentity, boot: BootSpec) -> LogicalNodeSpec:
+    def node_spec(self, identity: AttemptIdentity, boot: BootSpec) -> LogicalNodeSpec:
         """Build the node configuration that the provider needs to create a test machine."""
         return LogicalNodeSpec(
             identity.run_id,
@@ -201,71 +210,79 @@ class Trial:
             boot,
         )
 
-    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> TimedCall:
+    def start_create(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> TimedCall:
         """Start a `create_lease` call without waiting, and remember it for the cleanup."""
-        call = self.begin("create_lease", identity, self.spec(identity, boot))
+        call = self.start_call("create_lease", identity, self.node_spec(identity, boot))
         self.orders.append((identity, call))
         return call
 
     def create(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
         """Create a machine, without waiting for it to appear in listings."""
         identity = identity or self.identity()
-        facts = self.order(identity, boot).answer().lease
-        self.destroyed.discard((identity, facts.lease_id))  # An id may be used again.
+        facts = self.start_create(identity, boot).wait_for_result().lease
+        # Remove this id from `destroyed`.  The provider may reuse the ids of destroyed machines,
+        # and the cleanup would then skip the new machine.
+        self.destroyed.discard((identity, facts.lease_id))
         return Lease(identity, facts, boot)
 
-    def machine(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
+    def create_and_find(
+        self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT
+    ) -> Lease:
         """Create a machine, and wait until `find_lease` finds it."""
         lease = self.create(identity, boot)
-        self.found(lease)
+        self.wait_until_found(lease)
         return lease
 
-    def found(self, lease: Lease) -> LeaseFacts:
+    def wait_until_found(self, lease: Lease) -> LeaseFacts:
         """Poll the provider's `find_lease` until it finds the machine `lease`, and return its
         details.
         """
         missed = f"find_lease does not find the machine {lease.facts.lease_id}"
-        created = self.until(lambda: self.call("find_lease", lease.identity), missed + self._hint)
+        created = self.poll_until(
+            lambda: self.call("find_lease", lease.identity), missed + self._hint
+        )
         return cast("LeaseFacts", created.lease)
 
-    def entries(self, identity: AttemptIdentity) -> list[ListedLease]:
+    def listed_leases(self, identity: AttemptIdentity) -> list[ListedLease]:
         """List the provider's machines, and return those that belong to `identity`."""
         listing = self.call("list_leases", identity.run_id)
         return [entry for entry in listing if entry.identity == identity]
 
-    def listed(self, lease: Lease) -> ListedLease:
+    def wait_until_listed(self, lease: Lease) -> ListedLease:
         """Wait until the provider lists this machine, and return its entry."""
         missed = f"list_leases does not show the machine {lease.facts.lease_id} as {lease.identity}"
-        return self.until(lambda: self.entries(lease.identity), missed + self._hint)[0]
+        return self.poll_until(lambda: self.listed_leases(lease.identity), missed + self._hint)[0]
 
-    def endpoint(self, lease: Lease) -> Endpoint:
+    def wait_for_endpoint(self, lease: Lease) -> Endpoint:
         """Wait until the machine can be reached."""
 
-        def look() -> Endpoint | None:
+        def poll_endpoint() -> Endpoint | None:
             answer = self.call("lookup_endpoint", lease.identity, lease.facts)
             return getattr(answer, "endpoint", None)
 
-        return self.until(look, f"lookup_endpoint gives no endpoint of {lease.facts.lease_id}")
+        return self.poll_until(
+            poll_endpoint, f"lookup_endpoint gives no endpoint of {lease.facts.lease_id}"
+        )
 
     def destroy(self, lease: Lease) -> None:
         """Request the machine's destruction until the provider confirms that it is gone."""
-        self.until(
+        self.poll_until(
             lambda: self.call("destroy_lease", lease.identity, lease.facts.handle),
             f"destroy_lease keeps answering False for {lease.facts.lease_id}",
         )
         self.destroyed.add((lease.identity, lease.facts.lease_id))
 
-    def unlisted(self, lease: Lease, limit: float | None = None) -> None:
+    def wait_until_unlisted(self, lease: Lease, limit: float | None = None) -> None:
         """Wait until the provider no longer lists a destroyed machine."""
         stays = f"destroy_lease answered True, but {lease.facts.lease_id} is still listed"
-        self.until(lambda: not self.entries(lease.identity), stays, limit)
+        self.poll_until(lambda: not self.listed_leases(lease.identity), stays, limit)
 
-    def boot(self, command: str, **fields: object) -> BootSpec:
+    def boot_spec_or_skip(self, command: str, **fields: object) -> BootSpec:
         """Return the start settings for running `command`.  Skip the conformance check if the
         provider cannot run commands.
         """
         if not self.subject.runs_commands:
-            raise SkipTest("the provider runs no commands")
+            raise SkipTest("check skipped: the provider does not support running commands")
         return replace(BOOT, start_swactor_command=command, **fields)
 
     def start(
@@ -274,15 +291,17 @@ class Trial:
         env: dict[str, str] | None = None,
         endpoint: Endpoint | None = None,
         life: LifeSpec | None = None,
-    ) -> Node:
+    ) -> NodeRecorder:
         """Ask the provider to start the configured command on the machine `lease`.
 
         Return an object that collects the command's output and status reports.  `env` has
         additional environment variables, such as secrets.
         """
-        identity, endpoint = lease.identity, endpoint or self.endpoint(lease)
+        identity, endpoint = lease.identity, endpoint or self.wait_for_endpoint(lease)
         session = BootstrapSessionId(7 + len(self.nodes))
-        node = Node(identity, session, {**lease.boot.env, **(env or {})}, self.subject.swarm_host)
+        node = NodeRecorder(
+            identity, session, {**lease.boot.env, **(env or {})}, self.subject.swarm_host
+        )
         self.nodes.append(node)
         join = SwarmJoinSpec(node.context.ticket.address, "", identity.node)
         where = identity.run_id, identity.node, lease.facts.lease_id, endpoint
@@ -292,48 +311,56 @@ class Trial:
         self.call("start_bootstrap", spec, node.context)
         return node
 
-    def node(self, boot: BootSpec = BOOT) -> Node:
+    def start_new_node(self, boot: BootSpec = BOOT) -> NodeRecorder:
         """Create a machine, start the command of `boot` on it, and return the recorder of its
         reports and output.
         """
-        return self.start(self.machine(boot=boot))
+        return self.start(self.create_and_find(boot=boot))
 
-    def joined(self, node: Node) -> None:
+    def wait_until_joined(self, node: NodeRecorder) -> None:
         """Wait until the node has joined the cluster.  Raise LawBroken if it ends before that."""
-        self.until(
-            lambda: node.joins() or node.ends(),
+        self.poll_until(
+            lambda: node.join_reports() or node.end_reports(),
             "the node has not joined, neither with its ticket nor by a report of SwactorJoined",
         )
-        require(node.joins(), f"the session has ended before the node joined: {node}")
+        require(node.join_reports(), f"the session has ended before the node joined: {node}")
 
-    def hand_over(self, node: Node) -> None:
+    def hand_over(self, node: NodeRecorder) -> None:
         """Wait until the node has joined the cluster, and then notify the provider of that."""
-        self.joined(node)
-        self.call("accept_convergence", node.identity, node.session, node.joins()[0].swactor_id)
+        self.wait_until_joined(node)
+        self.call(
+            "accept_convergence", node.identity, node.session, node.join_reports()[0].swactor_id
+        )
 
-    def ended(self, node: Node, otherwise: str = "the end of the session is not reported") -> None:
+    def wait_until_ended(
+        self, node: NodeRecorder, otherwise: str = "the end of the session is not reported"
+    ) -> None:
         """Poll the provider until it reports that the node has ended.  On a timeout, fail the check
         with the message `otherwise`.
         """
 
-        def look() -> bool:
+        def has_ended() -> bool:
             self.call("find_bootstrap", node.identity)
-            return bool(node.ends())
+            return bool(node.end_reports())
 
-        self.until(look, otherwise)
+        self.poll_until(has_ended, otherwise)
 
-    def exited(self, boot: BootSpec, env: dict[str, str] | None = None) -> tuple[Lease, Node]:
+    def run_until_exit(
+        self, boot: BootSpec, env: dict[str, str] | None = None
+    ) -> tuple[Lease, NodeRecorder]:
         """Run a command on a new machine until it exits.  Skip the conformance check if the
         provider reports no exit code.
         """
-        with suppress(LawBroken):  # Other laws name that fault, and may be skipped on purpose.
-            lease = self.machine(boot=boot)
-            self.ended(node := self.start(lease, env))
+        # If the command cannot be run at all, skip this check instead of failing it.  Other checks
+        # cover that failure, and the user may have disabled them on purpose.
+        with suppress(LawBroken):
+            lease = self.create_and_find(boot=boot)
+            self.wait_until_ended(node := self.start(lease, env))
             if node.exit_codes() - {None}:
                 return lease, node
-        raise SkipTest("the provider reports no exit_code, which is optional")
+        raise SkipTest("optional check skipped: the provider reports no exit_code")
 
-    def cancel(self, node: Node) -> None:
+    def cancel(self, node: NodeRecorder) -> None:
         """Ask the provider to cancel the node's startup, which ends its processes."""
         self.call("cancel_bootstrap", node.identity, node.session)
 
@@ -346,83 +373,94 @@ class Trial:
         """
         return cast("LifeEnd | None", self.call("stop_command", lease.identity, lease.facts, life))
 
-    def line_of(self, node: Node, start: str) -> str:
+    def wait_for_line(self, node: NodeRecorder, start: str) -> str:
         """Wait until the node prints a line that begins with `start`, and return the rest of it."""
         missed = f"output has not got the line {start!r} that the command prints"
-        return self.until(lambda: node.printed(start), missed)[0].removeprefix(start)
+        return self.poll_until(lambda: node.printed_lines(start), missed)[0].removeprefix(start)
 
     def child_command(self) -> str:
         """Return a command that starts a child process with a recognisable command line."""
-        # The shell removes the quotes, so only the child has the whole word in its command line.
-        return f"/bin/sh -c 'echo started && {STAY} && :' {self.word}'-child' & wait"
+        # `is_child_running` searches command lines for WORD-child.  The quotes split that text in
+        # the parent's command line, so only the child matches.
+        return f"/bin/sh -c 'echo started && {SLEEP_COMMAND} && :' {self.word}'-child' & wait"
 
-    def child_runs(self) -> bool:
+    def is_child_running(self) -> bool:
         """Return whether the child process started by `child_command()` is still running."""
         return self.subject.has_process(f"{self.word}-child")
 
-    def need_visible_child(self) -> None:
+    def skip_unless_child_visible(self) -> None:
         """Skip the conformance check unless it can see the child process that `child_command()` has
         started on the node's machine.
         """
-        if not self.child_runs():
-            advice = "give Subject a has_process"
-            raise SkipTest(f"the node's processes cannot be seen from here; {advice}")
+        if not self.is_child_running():
+            raise SkipTest(
+                "check skipped: cannot see the node's processes; pass `Subject` a `has_process` "
+                "function that searches the node's machine"
+            )
 
-    def machine_for_lives(self, command: str, lifecycle: Lifecycle | None = None) -> Lease:
+    def create_reusable_machine(self, command: str, lifecycle: Lifecycle | None = None) -> Lease:
         """Create a machine on which commands can be started repeatedly.  Skip the conformance check
         if the provider does not support that.
         """
-        need(self.can.lives is not None, "is no RunsLives")
-        return self.machine(boot=self.boot(command, lifecycle=lifecycle or Lifecycle()))
+        skip_unless(self.capabilities.lives is not None, "does not implement RunsLives")
+        return self.create_and_find(
+            boot=self.boot_spec_or_skip(command, lifecycle=lifecycle or Lifecycle())
+        )
 
-    def end_of(self, node: Node) -> LifeEnd:
+    def wait_for_life_end(self, node: NodeRecorder) -> LifeEnd:
         """Wait until the provider reports that the node's command has ended, and return how."""
-        self.until(node.ends, "the end of the life is not reported")
+        self.poll_until(node.end_reports, "the end of the life is not reported")
         try:
             [ended, *_] = [
-                cast("CommandEnded", checked(report, CommandEnded)) for report in node.ends()
+                cast("CommandEnded", check_type(report, CommandEnded))
+                for report in node.end_reports()
             ]
         except WrongType as wrong:
-            raise LawBroken(f"the end of a life is reported wrongly, expected {wrong}") from None
+            raise LawBroken(
+                f"the provider sent an invalid `CommandEnded` report: {wrong}"
+            ) from None
         require(ended.session_id == node.session, f"{ended} does not name session {node.session}")
         return ended.end
 
-    def run_life(self, lease: Lease, number: int, env: dict[str, str] | None = None) -> LifeEnd:
+    def run_command_to_end(
+        self, lease: Lease, number: int, env: dict[str, str] | None = None
+    ) -> LifeEnd:
         """Start the command on the machine `lease`, wait for it to end, and return how it ended.
 
         `number` tells this start from other starts on the same machine.  Like the reconciler, this
         method also sends a stop request once the command has ended.
         """
-        end = self.end_of(self.start(lease, env, life=LifeSpec(number)))
+        end = self.wait_for_life_end(self.start(lease, env, life=LifeSpec(number)))
         self.stop(lease, number)
         return end
 
-    def require_stopped(self, lease: Lease) -> None:
+    def check_stop_is_reported(self, lease: Lease) -> None:
         """Start the machine's command and stop it.  Fail the check unless the provider reports it
         as stopped, without an exit code.
         """
-        self.line_of(self.start(lease, life=LifeSpec(1)), "started")
-        end = self.stop(lease, 1) or self.end_of(self.start(lease, life=LifeSpec(1)))
+        self.wait_for_line(self.start(lease, life=LifeSpec(1)), "started")
+        end = self.stop(lease, 1) or self.wait_for_life_end(self.start(lease, life=LifeSpec(1)))
         require(
             (end.cause, end.exit_code) == (EndCause.STOPPED, None),
             f"expected the cause STOPPED without an exit_code, found {end}",
         )
 
 
-def need(is_there: bool, otherwise: str) -> None:
+def skip_unless(is_there: bool, otherwise: str) -> None:
     """Skip the conformance check unless `is_there`.  `otherwise` says which optional feature the
     provider lacks.
     """
     if not is_there:
-        raise SkipTest(f"the provider {otherwise}, which is optional")
+        raise SkipTest(f"optional check skipped: the provider {otherwise}")
 
 
 def _as_provider(made: object) -> Provider:
+    """Return the plug-in as a `Provider`, wrapping it if it implements only `Machines`."""
     if hasattr(made, "create_lease"):
         return cast("Provider", made)
     if hasattr(made, "create"):
         return MachinesProvider(cast("Machines", made), unattended=timedelta(minutes=5))
     raise TypeError(
-        f"the fixture has made a {type(made).__name__}; make a Provider, or a Machines with "
-        "create, list, address and destroy"
+        "the fixture must supply a `Provider`, or an object with the methods create, list, "
+        f"address and destroy; found {type(made).__name__}"
     )

@@ -2,6 +2,8 @@
 
 A built-in kind is a module with a `Kind` called `KIND`, and a line in `BUILT_IN`.  The module is
 imported when a file needs it, and imports its provider only in `make`.
+
+Read `kind.py` first, and then `process.py` as a short example.
 """
 
 from importlib import import_module
@@ -42,7 +44,7 @@ VARIABLES = {
 should not have to import the kinds for that.
 """
 
-ONCE_FREE = BUILT_IN.keys() - {"process", "ssh", "docker"}
+LATER_BUILT_IN = BUILT_IN.keys() - {"process", "ssh", "docker"}
 """The provider kinds, such as "ec2", that were not always built in.  A run that an older release
 saved may use one of these names for a plug-in.
 """
@@ -66,7 +68,7 @@ def kind_of(name: str) -> Kind:
     return kind
 
 
-def built_in() -> dict[str, Kind]:
+def built_in_kinds() -> dict[str, Kind]:
     """Return the built-in kinds of providers, such as "ssh", by name."""
     return {name: kind_of(name) for name in BUILT_IN}
 
@@ -75,7 +77,7 @@ def all_group_keys() -> dict[str, Key]:
     """Return the group settings of all built-in provider kinds, by name.  If several kinds declare
     a name, the first kind's declaration is used.
     """
-    kinds = reversed(built_in().values())
+    kinds = reversed(built_in_kinds().values())
     return {name: key for kind in kinds for name, key in kind.group_keys.items()}
 
 
@@ -84,24 +86,25 @@ def remote_group_keys() -> dict[str, Key]:
 
     They are collected from the built-in providers that run nodes on other machines.
     """
-    remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
+    remote = (kind for kind in reversed(built_in_kinds().values()) if not kind.local_address({}))
     keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
-    # The `disk` key of Kubernetes sets an option that only pods have.
+    # Several kinds define `disk`.  Use Vast.ai's definition, because the Kubernetes one stores the
+    # size in an option that other providers do not read.
     keys["disk"] = kind_of("vast").group_keys["disk"]
     return {name: key for name, key in keys.items() if name != "workdir"}
 
 
-def for_kind(key: str) -> str | None:
+def wrong_kind_hint(key: str) -> str | None:
     """Return a hint that names the built-in provider kinds that accept the setting `key`, or None
     if none does.
     """
-    names = [name for name, kind in built_in().items() if key in kind.provider_keys()]
+    names = [name for name, kind in built_in_kinds().items() if key in kind.provider_keys()]
     owners = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
     return f"this key is for kind {owners}" if owners else None
 
 
-def instead_of(key: str, kind: str) -> str | None:
-    """Return what to write in place of a `key` that the provider kind lacks, if there is a way."""
+def alternative_setting_hint(key: str, kind: str) -> str | None:
+    """Suggest an alternative to a setting that this kind of provider lacks, or return None."""
     if key == "image" and kind in {"slurm", "ssh"}:
         return (
             'to run in a container there, give the group shell = "apptainer exec --nv IMAGE sh"; '

@@ -4,13 +4,14 @@ from typing import Any, Self
 
 import msgspec
 
-from cluster_reconciler.executors.kinds import ONCE_FREE, PLUG_IN, kind_of
+from cluster_reconciler.executors.kinds import LATER_BUILT_IN, PLUG_IN, kind_of
 from cluster_reconciler.executors.kinds.kind import Values
 from cluster_reconciler.executors.redaction.secret_references import is_reference
-from cluster_reconciler.executors.redaction.secret_words import without_evident_secrets
+from cluster_reconciler.executors.redaction.secret_words import mask_secrets_except_login_keys
 
 
-class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
+# Instances are unhashable on purpose, like the dicts of settings that they hold.
+class ProviderEntry:  # noqa: PLW1641
     """The configuration of one provider, from a `[providers.NAME]` table of the shape file.
 
     It is not a Struct, as its stored fields depend on its kind.
@@ -33,9 +34,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         """Settings that the run took from the environment at its start, such as a kube context."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ProviderEntry) and self._table() == other._table()
+        return (
+            isinstance(other, ProviderEntry) and self._comparison_key() == other._comparison_key()
+        )
 
-    def _table(self) -> tuple[str, Values, Values]:
+    def _comparison_key(self) -> tuple[str, Values, Values]:
         return self.kind, self.settings, self.arguments
 
     def __repr__(self) -> str:
@@ -50,37 +53,37 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         return type(self)(self.kind, settings, self.arguments, self.pinned)
 
-    def in_effect(self) -> Values:
+    def effective_settings(self) -> Values:
         """Return the provider's effective settings: those in the file, plus the defaults that were
         taken from the environment when the run started.
         """
         return {**self.pinned, **self.settings}
 
-    def pinning(self, earlier: "ProviderEntry | None" = None) -> Self:
-        """Return a copy of this provider configuration in which the defaults are fixed.
+    def with_pinned_defaults(self, earlier: "ProviderEntry | None" = None) -> Self:
+        """Return a copy of this provider configuration with its defaults looked up and stored.
 
         Some defaults, such as the kube context, come from the user's environment, which may change
         during a run.  `earlier` is the previous version of this configuration.  Its values are
         reused, and only the missing ones are looked up.
         """
-        kept = (earlier or self).in_effect()
+        kept = (earlier or self).effective_settings()
         pinned: dict[str, Any] = {}
         for name, key in kind_of(self.kind).settings.items():
             if key.looks_up and name not in self.settings:
                 pinned[name] = kept.get(name) or key.looks_up(pinned | {**self.settings})
-        return type(self)(*self._table(), {k: v for k, v in pinned.items() if v})
+        return type(self)(*self._comparison_key(), {k: v for k, v in pinned.items() if v})
 
     def local_address(self) -> str | None:
         """Return the address of the provider's nodes if they are local processes, or else None."""
         return kind_of(self.kind).local_address(self.settings)
 
-    def place(self, name: str) -> str:
+    def location_id(self, name: str) -> str:
         """Return a string that identifies where the provider keeps its machines.  Providers with
         equal strings see the same machines.
         """
-        return kind_of(self.kind).place(name, self.settings)
+        return kind_of(self.kind).location_id(name, self.settings)
 
-    def whereabouts(self) -> dict[str, object]:
+    def location_settings(self) -> dict[str, object]:
         """Return the settings that determine where the provider looks for its machines.
 
         If one of them changed during a run, the existing machines would no longer be found.  For a
@@ -88,12 +91,14 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         count, so that the user can rotate them.
         """
         keys = kind_of(self.kind).settings
-        settings = {name: self.in_effect().get(name) for name in keys if keys[name].locates}
+        settings = {
+            name: self.effective_settings().get(name) for name in keys if keys[name].locates
+        }
         arguments = {
             name: value
             for name, value in self.arguments.items()
             if not is_reference(str(value))
-            and without_evident_secrets(str(value), name) == str(value)
+            and mask_secrets_except_login_keys(str(value), name) == str(value)
         }
         return {"kind": self.kind, **settings, **arguments}
 
@@ -102,7 +107,7 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         keys = kind_of(self.kind).settings
         return {name: self.settings.get(name) for name in keys if keys[name].is_live}
 
-    def following(self, new: "ProviderEntry") -> Self:
+    def with_live_edits(self, new: "ProviderEntry") -> Self:
         """Return this provider configuration with edits from `new` applied, as far as a running
         provider can accept them.
 
@@ -112,13 +117,13 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return type(self)(self.kind, {**self.settings, **live}, self.arguments, self.pinned)
 
     def watched_files(self) -> list[str]:
-        """Return the paths of the files in the settings that `--watch` must follow."""
+        """Return the files named in the provider's settings that `--watch` checks for edits."""
         keys = kind_of(self.kind).settings
         return [
             path for name, path in self.settings.items() if name in keys and keys[name].is_watched
         ]
 
-    def stored(self) -> dict[str, Any]:
+    def to_stored(self) -> dict[str, Any]:
         """Return this provider's configuration as a dict, to be saved in the run's `run.json`.
 
         msgspec cannot encode this class itself, so this method is passed to it as `enc_hook`.
@@ -128,7 +133,7 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return {"kind": self.kind, **settings, "arguments": self.arguments, **pinned}
 
     @classmethod
-    def restored(cls, _wanted: type, stored: object) -> Self:
+    def from_stored(cls, _wanted: type, stored: object) -> Self:
         """Rebuild a provider's configuration from the dict `stored`, as saved in the run's
         `run.json`.
 
@@ -155,8 +160,10 @@ def _stored_kind(table: Values) -> str:
     A built-in kind stores all its settings, even unset ones, so their absence reveals a plug-in.
     """
     kind = msgspec.convert(table.get("kind"), str)
-    if kind not in ONCE_FREE:
+    if kind not in LATER_BUILT_IN:
         return kind
-    is_of_0_2 = "containment" in table  # That version stored the settings of all its kinds.
-    was_plug_in = is_of_0_2 or table.keys() <= ProviderEntry(PLUG_IN).stored().keys()
+    # Detect a table saved by version 0.2, which wrote `containment` for every provider.  That
+    # version did not have this built-in kind, so the name must refer to a plug-in.
+    is_of_0_2 = "containment" in table
+    was_plug_in = is_of_0_2 or table.keys() <= ProviderEntry(PLUG_IN).to_stored().keys()
     return PLUG_IN + kind if was_plug_in else kind

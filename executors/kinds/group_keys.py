@@ -4,14 +4,12 @@ from cluster_reconciler.executors.kinds import docker, ec2, kubernetes, process,
 
 
 class KindKeys(
-    docker.GroupKeys,
-    process.GroupKeys,
-    slurm.GroupKeys,
-    ssh.GroupKeys,
-    kubernetes.GroupKeys,
-    vast.GroupKeys,
-    ec2.GroupKeys,
+    docker.DockerGroupKeys,
+    process.ProcessGroupKeys,
+    slurm.SlurmGroupKeys,
+    ssh.SshGroupKeys,
+    kubernetes.KubernetesGroupKeys,
+    vast.VastGroupKeys,
+    ec2.Ec2GroupKeys,
 ):
-    """All provider-specific group settings, declared so that type checkers accept them as
-    arguments of `Group(...)`.
-    """
+    """All provider-specific group settings, so that type checkers accept them in `Group(...)`."""

@@ -11,8 +11,8 @@ beside that file which leads to the caller's folder.
 """
 
 
-def base_folder(file: str) -> str:
-    """Return the folder at which a shape file's relative paths begin, normally its own."""
+def shape_file_base_folder(file: str) -> str:
+    """Return the folder against which relative paths in the shape file `file` are resolved."""
     folder, name = os.path.split(os.path.abspath(file))
     if name == FROM_PYTHON:
         with suppress(OSError):
@@ -20,29 +20,27 @@ def base_folder(file: str) -> str:
     return folder
 
 
-def full_path(file: str, path: str) -> str:
-    """Make `path` absolute: expand ~ and $HOME, and resolve a relative path against the base folder
-    of `file`.
-    """
-    return os.path.join(base_folder(file), os.path.expanduser(HOME.sub("~/", path)))
+def resolve_from_shape_file(file: str, path: str) -> str:
+    """Make `path` absolute, relative to the shape file `file`.  Expand ~ and $HOME too."""
+    return os.path.join(shape_file_base_folder(file), os.path.expanduser(HOME.sub("~/", path)))
 
 
-def is_rooted(path: str) -> bool:
+def is_absolute_or_from_home(path: str) -> bool:
     """Return whether the path is absolute, or begins at the home folder."""
     return path.startswith(("/", "~")) or bool(HOME.match(path))
 
 
-def full_mount(file: str, text: str) -> str:
+def with_absolute_mount_source(file: str, text: str) -> str:
     """Return the mount `SOURCE:TARGET` with its source made absolute if that begins with `.` or
     `~`.  Other relative sources are volume names, and stay unchanged.
     """
     source, colon, rest = text.partition(":")
     if source.startswith(".") or HOME.match(source):
-        source = os.path.normpath(full_path(file, source))
+        source = os.path.normpath(resolve_from_shape_file(file, source))
     return source + colon + rest
 
 
-def full_reference(file: str, text: str) -> str:
+def with_absolute_file_reference(file: str, text: str) -> str:
     """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
 
     The path is resolved against the folder of the shape file, `file`.  If nothing exists there, the
@@ -51,5 +49,5 @@ def full_reference(file: str, text: str) -> str:
     kind, _, path = text.partition(":")
     if kind != "file" or not path:
         return text
-    candidates = full_path(file, path), os.path.abspath(path)
+    candidates = resolve_from_shape_file(file, path), os.path.abspath(path)
     return f"file:{next(filter(os.path.exists, candidates), candidates[0])}"

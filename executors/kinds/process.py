@@ -6,15 +6,21 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
 from cluster_reconciler.executors.kinds import common_keys
-from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
-from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Values, check_address
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared_keys
+from cluster_reconciler.executors.kinds.kind import (
+    GroupTable,
+    Kind,
+    ProviderRequest,
+    Values,
+    check_address,
+)
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
 
 
-class GroupKeys(common_keys.DeviceKeys, total=False):
+class ProcessGroupKeys(common_keys.DeviceKeys, total=False):
     """Declares the settings that a group can have when its nodes are local processes."""
 
     workdir: Annotated[
@@ -24,24 +30,24 @@ class GroupKeys(common_keys.DeviceKeys, total=False):
             "Not with `copy`.",
             to="shape.options.workdir",
             is_path=True,
-            check=common_keys.check_folder,
+            check=common_keys.check_folder_exists,
         ),
     ]
     inherit_env: Annotated[
         bool | None,
         Key(
-            "Give the nodes all variables of the reconciler, and not only a few.",
+            "Give the nodes all of the reconciler's environment variables, instead of a basic set.",
             to="shape.options.inherit_env",
             default="false",
         ),
     ]
 
 
-class _Settings:
+class _ProcessSettings:
     state_dir: Annotated[
         str | None,
         Key(
-            "The folder for the files of its nodes.  Default: the state directory.",
+            "The folder that holds the nodes' files.  Default: the state directory.",
             is_path=True,
             unique=True,
             locates=True,
@@ -50,23 +56,29 @@ class _Settings:
     containment: Annotated[
         str | None,
         Key(
-            "How all processes of a node are found.  Default: namespace where allowed.",
+            "How a node's processes are tracked, so that all of them can be stopped.  Default: "
+            '"namespace", if the system allows it.',
             choices=("namespace", "subreaper"),
         ),
     ]
     address: Annotated[
         str | None,
-        Key("Where other nodes reach this machine.  Default: 127.0.0.1.", check=check_address),
+        Key(
+            "The address at which other nodes reach this machine.  Default: 127.0.0.1.",
+            check=check_address,
+        ),
     ]
 
 
-class _Process(Kind):
-    settings = declared(_Settings)
-    group_keys = declared(GroupKeys)
-    opt_in = OF_PROCESS
-    unread = "a process provider does not read this: its nodes are this machine as it is"
+class _ProcessKind(Kind):
+    """Declares the settings of `process` providers, validates them, and creates such providers."""
 
-    def make(self, request: Request) -> "Provider":
+    settings = declared_keys(_ProcessSettings)
+    group_keys = declared_keys(ProcessGroupKeys)
+    opt_in = OF_PROCESS
+    unread = "a process provider does not read this key: its nodes run directly on this machine"
+
+    def make(self, request: ProviderRequest) -> "Provider":
         from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 
         containment = request.settings.get("containment")
@@ -74,21 +86,24 @@ class _Process(Kind):
             _state_dir(request.name, request.settings),
             containment=Containment(containment) if containment else None,
             address=request.settings.get("address"),
-            **request.common(),
+            **request.common_arguments(),
         )
 
     def check_group(
         self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
+        """Report the group's settings that conflict with its `workdir`, such as `copy`."""
         common_keys.check_workdir(findings, key_path, group, settings, is_remote=False)
 
     def local_address(self, settings: Values) -> str:
         return str(settings.get("address", "127.0.0.1"))
 
-    def place(self, name: str, settings: Values) -> str:
+    def location_id(self, name: str, settings: Values) -> str:
+        """Return the provider's state directory, which identifies where it keeps its nodes."""
         return os.path.realpath(_state_dir(name, settings))
 
-    def known_providers(self) -> Iterable[str]:
+    def extra_providers_for_gc(self) -> Iterable[str]:
+        """Return the names of the local providers in which `gc` looks for leftover nodes."""
         from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
         if sys.platform != "linux":
@@ -107,4 +122,4 @@ def _state_dir(name: str, settings: Values) -> str:
     return str(settings.get("state_dir") or default_state_dir().joinpath(*subfolder))
 
 
-KIND = _Process()
+KIND = _ProcessKind()

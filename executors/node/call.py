@@ -26,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Callable
 
-# Importing `json` and `pickle` would take a third of a trivial call.  Their C parts are enough.
+# On CPython, import the C modules directly, because their Python wrappers are slow to import.
 if TYPE_CHECKING or sys.implementation.name != "cpython":
     import pickle
     import signal
@@ -55,25 +55,31 @@ def as_json(value: Any) -> str:
         quote = core.encode_basestring_ascii
         encode = core.make_encoder({}, None, quote, None, ": ", ", ", False, False, True)
         return "".join(encode(value, 0))
-    except (ImportError, AttributeError, TypeError):  # That interface is private, and may change.
+    except (ImportError, AttributeError, TypeError):
+        # Fall back to `json`, because the interface of `_json` is private and may change.
         import json
 
         return json.dumps(value)
 
 
-def plain(value: Any) -> Any:
+def encode_plain_data(value: Any) -> Any:
     """Convert plain data to JSON, with a tag for each type that JSON lacks, or raise TypeError."""
     kind = type(value)
-    if kind is int and value.bit_length() > 64:  # Python limits the length of decimal numbers.
+    # Write large integers in hex, because Python limits the length of decimal conversions.
+    if kind is int and value.bit_length() > 64:
         return {"int": hex(value)}
     if value is None or kind in (bool, int, float, str):
         return value
     if kind is list:
-        return [plain(item) for item in value]
+        return [encode_plain_data(item) for item in value]
     if kind in (tuple, set, frozenset):
-        return {kind.__name__: [plain(item) for item in value]}
+        return {kind.__name__: [encode_plain_data(item) for item in value]}
     if kind is dict:
-        return {"dict": [[plain(key), plain(item)] for key, item in value.items()]}
+        return {
+            "dict": [
+                [encode_plain_data(key), encode_plain_data(item)] for key, item in value.items()
+            ]
+        }
     if kind is bytes:
         import binascii
 
@@ -84,14 +90,17 @@ def plain(value: Any) -> Any:
     is_numpy = numpy and (kind is numpy.ndarray or isinstance(value, numpy.generic))
     if is_numpy and value.dtype.kind in ARRAY_KINDS and value.dtype.itemsize:
         shape = list(value.shape) if kind.__name__ == "ndarray" else None
-        return {"numpy": [value.dtype.str, shape, plain(value.tobytes())]}
-    raise TypeError(name_of(kind))
+        return {"numpy": [value.dtype.str, shape, encode_plain_data(value.tobytes())]}
+    raise TypeError(qualified_name(kind))
 
 
 def setting_text(value: Any) -> str | None:
-    """Return a text for a small, simple value that is alike in every process, or else None."""
+    """Convert a module variable's value to text that is the same in every process, so that the
+    caller's and the node's values can be compared.  Return None for large or complex values.
+    """
     parts, texts = [value], []
-    for part in parts:  # The list grows meanwhile.
+    # Walk the value breadth first: the loop appends each container's items to `parts`.
+    for part in parts:
         kind = type(part)
         if part is None or kind in (bool, int, float, complex, str, bytes):
             texts.append(hex(part) if kind is int else ascii(part))
@@ -112,14 +121,18 @@ def setting_text(value: Any) -> str | None:
 
 
 def checksum(text: str | None) -> int:
-    """Return a checksum of a setting's text, which is too short to reveal a secret to a node."""
+    """Return a checksum of a variable's value.  It has only 16 bits, to reveal no secret."""
     import binascii
 
     return binascii.crc_hqx((text or "").encode(), 0)
 
 
-def _differing(settings: dict[tuple[str, str], int]) -> list[str]:
-    """Take the imported modules' settings out of `settings`, and name those that differ here."""
+def _pop_differing_settings(settings: dict[tuple[str, str], int]) -> list[str]:
+    """Return the names of the module variables whose values differ from those in the user's script.
+
+    `settings` has the script's checksum for each (module, variable).  Only modules that are already
+    imported are checked, and their entries are removed from `settings`.
+    """
     return [
         f"{module}.{name}"
         for module, name in [key for key in settings if key[0] in sys.modules]
@@ -128,18 +141,21 @@ def _differing(settings: dict[tuple[str, str], int]) -> list[str]:
     ]
 
 
-def name_of(kind: type) -> str:
+def qualified_name(kind: type) -> str:
     """Return a class's module and qualified name, as in `json.decoder:JSONDecodeError`."""
     return f"{kind.__module__}:{kind.__qualname__}"
 
 
-def numbers_in(value: Any, path: tuple[str, ...] = ()) -> dict[str, float]:
-    """Return the numbers of a returned value, by the names of their columns in `results`."""
+def extract_metrics(value: Any, path: tuple[str, ...] = ()) -> dict[str, float]:
+    """Return the metrics in a returned value, by the names of their columns in `results`."""
     if isinstance(value, dict) and len(path) < 4 and len(value) <= NUMBERS_MAX:
-        parts = (numbers_in(item, (*path, key)) for key, item in value.items() if type(key) is str)
+        parts = (
+            extract_metrics(item, (*path, key)) for key, item in value.items() if type(key) is str
+        )
         return dict([pair for part in parts for pair in part.items()][:NUMBERS_MAX])
     try:
-        if hasattr(type(value), "item") and value.shape == ():  # A scalar of NumPy or PyTorch.
+        # Convert a NumPy or PyTorch scalar to a Python number.
+        if hasattr(type(value), "item") and value.shape == ():
             value = value.item()
     except Exception:
         return {}
@@ -176,40 +192,45 @@ class _Interruption:
     def __enter__(self) -> None:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._interrupt)
-            # `multiprocessing` ends its workers with this signal.  One that came before the child
-            # has dropped our handler would be lost, so it is held back during the fork.
+            # `multiprocessing` stops its workers with SIGTERM.  A new worker would lose that signal
+            # while it still has our handler, so block SIGTERM until the child has reset the
+            # handler.
             os.register_at_fork(
-                before=self._hold, after_in_parent=self._release, after_in_child=self._reset_child
+                before=self._block_sigterm,
+                after_in_parent=self._restore_signal_mask,
+                after_in_child=self._reset_sigterm_in_child,
             )
 
     def __exit__(self, *_: object) -> None:
-        self._disarm()
+        self._remove_handler()
         if self._has_come:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             atexit._run_exitfuncs()
             signal.raise_signal(signal.SIGTERM)
 
     def _interrupt(self, *_: object) -> None:
-        if not self._has_come:  # A scheduler may repeat the signal while the function saves.
+        # Ignore a repeated SIGTERM, which could interrupt the user's function while it saves its
+        # work.
+        if not self._has_come:
             self._has_come = True
             raise KeyboardInterrupt
 
-    def _hold(self) -> None:
+    def _block_sigterm(self) -> None:
         self._masks[get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
-    def _release(self) -> None:
+    def _restore_signal_mask(self) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, self._masks.pop(get_ident()))
 
-    def _reset_child(self) -> None:
-        self._disarm()
-        self._release()
+    def _reset_sigterm_in_child(self) -> None:
+        self._remove_handler()
+        self._restore_signal_mask()
 
-    def _disarm(self) -> None:
+    def _remove_handler(self) -> None:
         if signal.getsignal(signal.SIGTERM) == self._interrupt:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def _pickled(value: Any, classes: dict[str, type]) -> bytes:
+def _pickle_value(value: Any, classes: dict[str, type]) -> bytes:
     """Pickle a value.  The `classes` that came with the call go back as names, so that the caller
     gets instances of its own classes, even after a restart.
     """
@@ -226,17 +247,17 @@ def _pickled(value: Any, classes: dict[str, type]) -> bytes:
     return file.getvalue()
 
 
-def _install(files: dict[str, bytes], data: dict[str, str]) -> None:
-    """Make the user's modules importable, in the version from which the call's key was made.
+def _install_user_modules(files: dict[str, bytes], data: dict[str, str]) -> None:
+    """Write the user's modules that were sent with the call to disk, and make them importable.
 
-    `data` names, for a folder of modules, the place where the files beside them may be.
+    `data` maps each folder of modules to a folder with data files, which are linked beside them.
     """
     if os.path.exists(MODULES):
         import shutil
 
         shutil.rmtree(MODULES)
     installed = [os.path.abspath(f"{MODULES}/{path}") for path in files]
-    atexit.register(_uninstall, installed, os.getpid())
+    atexit.register(_uninstall_user_modules, installed, os.getpid())
     for path, content in files.items():
         os.makedirs(os.path.dirname(f"{MODULES}/{path}"), exist_ok=True)
         with open(f"{MODULES}/{path}", "wb") as file:
@@ -244,7 +265,8 @@ def _install(files: dict[str, bytes], data: dict[str, str]) -> None:
     for folder, place in data.items():
         for entry in os.scandir(os.path.abspath(place)) if os.access(place, os.R_OK) else ():
             link = os.path.join(MODULES, folder, entry.name)
-            # Code that the key does not cover must stay out of reach.
+            # Do not link Python code.  The call's cache key covers only the code in `files`, so
+            # after an edit of linked code, the user would get an outdated result.
             is_code = entry.name.endswith(".py") or os.path.exists(f"{entry.path}/__init__.py")
             if not (is_code or entry.name in (MODULES, "__pycache__") or os.path.lexists(link)):
                 os.symlink(entry.path, link)
@@ -252,9 +274,10 @@ def _install(files: dict[str, bytes], data: dict[str, str]) -> None:
     sys.path.insert(0, os.path.abspath(MODULES))
 
 
-def _uninstall(paths: list[str], pid: int) -> None:
+def _uninstall_user_modules(paths: list[str], pid: int) -> None:
     """Delete the files that process `pid` installed, so that they do not count as lost results."""
-    if os.getpid() == pid:  # A forked child exits while its parent still needs them.
+    # Do nothing when a forked child exits, because its parent still needs the files.
+    if os.getpid() == pid:
         for path in filter(os.path.lexists, paths):
             os.unlink(path)
 
@@ -267,13 +290,16 @@ def _set_log_levels(levels: dict[str, int]) -> None:
 
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
-    # With a handler on the root, the function's own `basicConfig` would do nothing.
+    # Print log messages through the fallback handler, `lastResort`.  Adding a handler to the root
+    # logger would turn a `basicConfig` call in the user's function into a no-op.
     if logging.lastResort:
         logging.lastResort.setLevel(logging.NOTSET)
         logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
 
 
-def _failure(kind: str, error: BaseException, lines: dict[str, dict[int, str]]) -> dict[str, Any]:
+def _describe_failure(
+    kind: str, error: BaseException, lines: dict[str, dict[int, str]]
+) -> dict[str, Any]:
     """Describe an exception, and log where it was raised.
 
     The log does not get the exception's message, which often quotes an argument.
@@ -290,39 +316,42 @@ def _failure(kind: str, error: BaseException, lines: dict[str, dict[int, str]]) 
         stderr.write(f"{''.join(log)}{type(error).__name__} (the caller gets its message)\n")
     return {
         "kind": kind,
-        "type": name_of(type(error)),
+        "type": qualified_name(type(error)),
         "message": "".join(traceback.format_exception_only(type(error), error)).strip(),
         "traceback": "".join(traceback.format_exception(type(error), error, frames)),
     }
 
 
-def _plain_fields(value: Any) -> dict[str, Any]:
+def _json_field_if_plain_data(value: Any) -> dict[str, Any]:
     try:
-        return {"plain": as_json(plain(value))}
+        return {"plain": as_json(encode_plain_data(value))}
     except (TypeError, RecursionError):
         return {}
 
 
-def _raised(
+def _exception_outcome(
     error: BaseException, head: dict[str, Any], classes: dict[str, type]
 ) -> tuple[dict[str, Any], bytes]:
-    """Complete the outcome of a call that has raised `error`."""
+    """Return the JSON header and the pickled exception for a function that has raised `error`."""
     if isinstance(error, SystemExit):
-        return {**head, "kind": "exited", **_plain_fields(error.code)}, b""
+        return {**head, "kind": "exited", **_json_field_if_plain_data(error.code)}, b""
     if isinstance(error, ModuleNotFoundError):
         return {**head, "kind": "missing"}, b""
     head.update(("type", name) for name, kind in classes.items() if kind is type(error))
     arguments = error.args
     if isinstance(error, OSError) and error.filename is not None:
         arguments = error.errno, error.strerror, str(error.filename)
-    head.update(_plain_fields((arguments, vars(error))) or _plain_fields((arguments, {})))
+    head.update(
+        _json_field_if_plain_data((arguments, vars(error)))
+        or _json_field_if_plain_data((arguments, {}))
+    )
     try:
-        return head, _pickled(error, classes)
+        return head, _pickle_value(error, classes)
     except Exception:
         return head, b""
 
 
-def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str, Any]]:
+def _unpickle_call(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str, Any]]:
     """Return the call, the classes that came with it, and the variables for `__main__`.
 
     Plain pickle, as in `torch.save`, looks for the script's definitions in `__main__`.  A process
@@ -344,52 +373,65 @@ def _reader(loader: Any) -> Callable[[str], bytes]:
 
 
 def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
-    """Make the call, and note what it reads.  Return the outcome's line and its pickle."""
+    """Run the user's function, and record which files, variables and libraries it reads.
+
+    Return the outcome's JSON header, and the pickled return value or exception.
+    """
     files, data, lines, settings = marshal.loads(read("modules"))
-    _install(files, data)
+    _install_user_modules(files, data)
     scope = marshal.loads(read("scope"))
     if scope is None:
-        return _outcome(read, lines, settings)
+        return _load_and_call(read, lines, settings)
     watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
-    head, body = _outcome(read, lines, settings)
+    head, body = _load_and_call(read, lines, settings)
     try:
         return {**head, "reads": watcher.notes(has_failed=head["kind"] != "returned")}, body
-    except Exception:  # The result matters more.  Without notes it counts as not checked.
+    except Exception:
+        # The watcher failed to list what the function has read.  Return the outcome without
+        # `reads`, rather than lose the function's result.
         return head, body
 
 
-def _outcome(
+def _load_and_call(
     read: Callable[[str], bytes],
     lines: dict[str, dict[int, str]],
     settings: dict[tuple[str, str], int],
 ) -> tuple[dict[str, Any], bytes]:
-    """Load and make the call."""
+    """Unpickle and call the user's function.  Return a JSON header and the pickled outcome."""
     script = sys.modules["__main__"] = types.ModuleType("__main__")
     try:
-        (function, args, kwargs), classes, of_script = _load(read)
+        (function, args, kwargs), classes, of_script = _unpickle_call(read)
     except BaseException as error:
         kind = "missing" if isinstance(error, ModuleNotFoundError) else "unloadable"
-        return _failure(kind, error, lines), b""
+        return _describe_failure(kind, error, lines), b""
     vars(script).update(of_script)
     _set_log_levels(marshal.loads(read("logging")))
-    differing = _differing(settings)  # The function may change them.
+    # Find the global variables whose values differ between this node and the calling script.  Do so
+    # before `function` runs, because it might change them.
+    differing = _pop_differing_settings(settings)
     try:
         with _Interruption():
             value = function(*args, **kwargs)
-    except KeyboardInterrupt:  # This is a signal from outside, so another try may succeed.
+    except KeyboardInterrupt:
+        # `_Interruption` turns SIGTERM into KeyboardInterrupt.  Do not record that as the
+        # function's failure, because another try might succeed.
         raise
     except BaseException as error:
-        return _raised(error, _failure("raised", error, lines), classes)
-    head = {"kind": "returned", "type": name_of(type(value)), **_plain_fields(value)}
+        return _exception_outcome(error, _describe_failure("raised", error, lines), classes)
+    head = {
+        "kind": "returned",
+        "type": qualified_name(type(value)),
+        **_json_field_if_plain_data(value),
+    }
     try:
-        body = pickle.dumps(value, 5) if "plain" in head else _pickled(value, classes)
+        body = pickle.dumps(value, 5) if "plain" in head else _pickle_value(value, classes)
     except Exception as error:
-        return _failure("unpicklable", error, lines), b""
-    head["differing"] = differing + _differing(settings)
-    return {**head, "numbers": numbers_in(value)}, body
+        return _describe_failure("unpicklable", error, lines), b""
+    head["differing"] = differing + _pop_differing_settings(settings)
+    return {**head, "numbers": extract_metrics(value)}, body
 
 
-def _write(path: str, mode: int, *parts: bytes) -> None:
+def _write_atomically(path: str, mode: int, *parts: bytes) -> None:
     with open(f"{path}.part", "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
         file.writelines(parts)
     os.replace(f"{path}.part", path)
@@ -404,11 +446,13 @@ def _lingering_threads() -> list[str]:
 
 
 def _awaits_outside_work() -> bool:
-    """Return whether a lingering thread waits for a subprocess or a request, such as an upload."""
+    """Return whether a non-daemon thread waits for a subprocess, the network or a file copy."""
     frames = sys._current_frames()
     for thread in sys.modules["threading"].enumerate():
         frame = None if thread.daemon else frames.get(thread.ident)
-        if frame and "system" in frame.f_code.co_names:  # `os.system` has no frame of its own.
+        # Assume that the thread is in `os.system` if its current function uses the name "system".
+        # That C function has no Python frame for the loop below to find.
+        if frame and "system" in frame.f_code.co_names:
             return True
         while frame:
             if frame.f_globals.get("__name__") in ("subprocess", "http.client", "ssl", "shutil"):
@@ -418,7 +462,10 @@ def _awaits_outside_work() -> bool:
 
 
 def _exit_when_idle(code: int) -> None:
-    """Exit in spite of lingering threads once they are idle.  A busy thread may be saving files."""
+    """Exit the process once the threads that the user's function left running are idle.
+
+    Busy threads are waited for, because they may be saving files.
+    """
     import time
 
     while True:
@@ -435,9 +482,10 @@ def _exit_when_idle(code: int) -> None:
 
 
 def _adopt_hash_seed(seed: str) -> None:
-    """Start this Python again with the script's PYTHONHASHSEED, unless the node has its own.
+    """Restart this interpreter with the script's PYTHONHASHSEED, unless the node sets its own.
 
-    In the group's `env`, the variable would repeat all calls that were made without it.
+    The seed is not passed in the group's `env`, because changing `env` would make all earlier calls
+    run again.
     """
     if seed and not os.environ.get("PYTHONHASHSEED"):
         words = [sys.executable, *sys.orig_argv[1:]]
@@ -457,10 +505,12 @@ def main(read: Callable[[str], bytes]) -> int:
         message = f"the call was made with {python}, but the node's {sys.executable} is {PYTHON}"
         head, body = {"kind": "python", "message": message}, b""
         sys.stderr.write(f"{message}\n")
-    if os.getpid() == pid:  # A child that the function has forked must not answer for it.
-        _write(summary, 0o666, as_json(head.pop("numbers", {})).encode())
-        # A value or a message may quote a secret argument.
-        _write(outcome, 0o600, as_json({"key": key, **head}).encode(), b"\n", body)
+    # Only the original process writes the outcome, not a child that the function has forked.
+    if os.getpid() == pid:
+        _write_atomically(summary, 0o666, as_json(head.pop("numbers", {})).encode())
+        # Only the owner may read the outcome (0o600), because the function's return value or error
+        # message might contain a secret.
+        _write_atomically(outcome, 0o600, as_json({"key": key, **head}).encode(), b"\n", body)
     code = 0 if head["kind"] == "returned" else FAILED
     if _lingering_threads():
         sys.modules["threading"].Thread(target=_exit_when_idle, args=[code], daemon=True).start()
@@ -468,9 +518,11 @@ def main(read: Callable[[str], bytes]) -> int:
 
 
 if __name__ == "__main__":
-    sys.path[0] = os.path.abspath(sys.path[0])  # The function may change the directory.
-    gc.freeze()  # The collections at the exit need not visit the modules so far.
+    # Make the import path absolute, because the function may change the working directory.
+    sys.path[0] = os.path.abspath(sys.path[0])
+    # Exempt the modules loaded so far from garbage collection, to speed up the exit.
+    gc.freeze()
     _this: Any = sys.modules[__name__]
     sys.exit(main(_reader(_this.__loader__)))
 elif __name__ == "__mp_main__":
-    globals().update(_load(_reader(globals()["__loader__"]))[2])
+    globals().update(_unpickle_call(_reader(globals()["__loader__"]))[2])

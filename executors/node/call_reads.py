@@ -34,25 +34,35 @@ _READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED = range(6)
 _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
 _READERS_OF_CODE = ("importlib", "_frozen_importlib", "zipimport", "linecache", "tokenize")
-_GO_BETWEENS = ("os", "collections.abc", "genericpath", "pathlib", "pathlib._abc", "pathlib._local")
+_WRAPPER_MODULES = (
+    "os",
+    "collections.abc",
+    "genericpath",
+    "pathlib",
+    "pathlib._abc",
+    "pathlib._local",
+)
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
 
 
 def digest_of(content: bytes) -> str:
-    """Return the digest by which a file, a listing or the value of a variable is compared."""
+    """Return a short SHA-256 hash, used to detect changes in what a user's function has read."""
     from hashlib import sha256
 
     return sha256(content).hexdigest()[:24]
 
 
-def hint_of(fingerprint: str) -> str:
-    """Return enough of a variable's fingerprint to compare it, but too little to guess it."""
+def short_fingerprint(fingerprint: str) -> str:
+    """Shorten the hash of an environment variable, so that it cannot reveal the value."""
     return fingerprint if fingerprint == SECRET else fingerprint[:4]
 
 
-def stamp_of(path: str) -> str | None:
-    """Return a file's size and times, or ABSENT.  Return None for a folder, pipe or device."""
+def size_and_times_of(path: str) -> str | None:
+    """Return a file's size, mtime and ctime as one string, to detect changes without reading it.
+
+    Return the marker `ABSENT` if the file cannot be found, and None for a folder, pipe or device.
+    """
     try:
         facts = os.stat(path)
     except (OSError, ValueError):
@@ -63,7 +73,7 @@ def stamp_of(path: str) -> str | None:
 
 
 def digest_of_file(path: str) -> str:
-    """Return the digest of a file's content, or MIXED if it cannot be read."""
+    """Return a hash of a small file's content, or the marker `MIXED` if the file is unreadable."""
     try:
         with open(path, "rb") as file:
             return digest_of(file.read(HASHED_BYTES_MAX + 1))
@@ -72,22 +82,25 @@ def digest_of_file(path: str) -> str:
 
 
 def names_in(folder: str) -> list[str]:
-    """Return the names in a folder, or none if it cannot be listed."""
+    """Return the names of a folder's files and subfolders, or [] if it cannot be listed."""
     try:
         return os.listdir(folder)
     except (OSError, ValueError):
         return []
 
 
-def names_like(names: Iterable[str], suffix: str) -> set[str]:
-    """Return the visible names that have this suffix, or all for "*"."""
+def names_with_suffix(names: Iterable[str], suffix: str) -> set[str]:
+    """Return the file names with this extension ("*" for any), except dotfiles and __pycache__."""
     visible = (name for name in names if not name.startswith((".", "__pycache__")))
     return {name for name in visible if suffix in ("*", os.path.splitext(name)[1])}
 
 
 def digest_of_listing(names: Iterable[str], suffix: str) -> str:
-    """Return the digest of the names that count for this suffix."""
-    return digest_of(ascii(sorted(names_like(names, suffix))).encode())
+    """Hash the file names with this extension, to detect later that files were added or removed.
+
+    Dotfiles and `__pycache__` are ignored.
+    """
+    return digest_of(ascii(sorted(names_with_suffix(names, suffix))).encode())
 
 
 def folders_above(paths: Iterable[str]) -> set[str]:
@@ -103,8 +116,11 @@ def inode_of(path: str) -> int:
         return 0
 
 
-class _Stat:
-    """Stands for `os.stat`.  A plain function would become a method if a class held it."""
+class _StatWrapper:
+    """Wraps the replacement for `os.stat`, so that it behaves like a built-in function.
+
+    A plain function would become a bound method if a class stored it as an attribute.
+    """
 
     def __init__(self, function: Callable[..., os.stat_result]) -> None:
         self._function = function
@@ -118,7 +134,10 @@ class _Stat:
 
 
 class Watcher:
-    """Watches the rest of this process, and the children that it forks."""
+    """Records which files, environment variables and libraries a user's function reads.
+
+    Forked children are watched too.  The record later shows whether the call's result is stale.
+    """
 
     def __init__(self, scope: dict[str, Any], modules_folder: str) -> None:
         """Begin to watch.  `modules_folder` has the user's own modules."""
@@ -126,7 +145,7 @@ class Watcher:
         self._modules_folder = modules_folder
         self._own_folder = os.path.join(os.getcwd(), "")
         self._modules_before = set(sys.modules)
-        self._shared = self._shared_of(scope["roots"])
+        self._shared = self._folders_shared_with_caller(scope["roots"])
         self._uses: dict[tuple[str, int], Any] = {}
         """The stamp or the listing of each path, when it was first used in each way."""
         self._variables: dict[str, bytes | None] = {}
@@ -137,26 +156,31 @@ class Watcher:
         self._pid = os.getpid()
         self._from_children: BinaryIO | None = None
         self._handlers: dict[str, Callable[..., None]] = {
-            "open": self._opened,
-            "os.listdir": self._listed,
-            "os.scandir": self._listed,
-            "os.mkdir": self._made,
-            "os.remove": self._changed,
-            "os.rename": self._renamed,
-            "os.link": self._linked,
-            "os.symlink": self._linked,
-            "sqlite3.connect": self._connected,
-            "subprocess.Popen": self._started,
+            "open": self._on_open,
+            "os.listdir": self._on_listdir,
+            "os.scandir": self._on_listdir,
+            "os.mkdir": self._on_mkdir,
+            "os.remove": self._on_remove,
+            "os.rename": self._on_rename,
+            "os.link": self._on_link,
+            "os.symlink": self._on_link,
+            "sqlite3.connect": self._on_sqlite_connect,
+            "subprocess.Popen": self._on_popen,
         }
-        for path in scope["arguments"]:  # C code may open them, which Python does not report.
-            self._handed_over(path)
-        self._watch_events()
-        self._watch_probes()
-        self._watch_variables()
-        os.register_at_fork(before=self._prepare_fork)
+        # Assume that the function uses every path that it gets as an argument.  C code could open
+        # such a path without triggering the audit hook.
+        for path in scope["arguments"]:
+            self._record_path_argument(path)
+        self._install_audit_hook()
+        self._watch_stat_calls()
+        self._watch_env_variable_reads()
+        os.register_at_fork(before=self._open_child_report_file)
 
-    def _shared_of(self, roots: dict[str, int]) -> tuple[str, ...]:
-        """Return the roots that are the same here as on the caller's machine, with a final "/"."""
+    def _folders_shared_with_caller(self, roots: dict[str, int]) -> tuple[str, ...]:
+        """Return the folders that both this node and the calling program see, ending in "/".
+
+        `roots` maps each candidate folder to its inode on the calling program's machine.
+        """
         return tuple(
             os.path.join(root, "")
             for root, inode in roots.items()
@@ -165,10 +189,12 @@ class Watcher:
 
     # -- files ------------------------------------------------------------------------------------
 
-    def _watch_events(self) -> None:
+    def _install_audit_hook(self) -> None:
+        """Make Python report file operations, such as `open`, to this watcher's handlers."""
         handlers = self._handlers
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:
+            """Pass one of Python's audit events, such as "open", to its handler if it has one."""
             if event in handlers:
                 try:  # noqa: SIM105 - `contextlib` is slow to import
                     handlers[event](*arguments)
@@ -177,88 +203,111 @@ class Watcher:
                     ValueError,
                     TypeError,
                     KeyError,
-                ):  # The call must not fail by this.
+                ):
+                    # An error in tracking the reads must not fail the user's call.
                     pass
 
         sys.addaudithook(hook)
 
-    def _watch_probes(self) -> None:
+    def _watch_stat_calls(self) -> None:
         """Note each path that the user's own code finds missing, as with `os.path.exists`."""
         original = os.stat
 
-        def watched(path: Any, **options: Any) -> os.stat_result:
+        def watched_stat(path: Any, **options: Any) -> os.stat_result:
+            """Call the real `os.stat`, and record a path that the user's code finds missing."""
             try:
                 return original(path, **options)
             except FileNotFoundError:
-                is_plain = options.get("dir_fd") is None and not _is_compiling()
-                if self._handlers and is_plain and self._is_users(sys._getframe(2)):
-                    self._note(path, _READ)
+                is_plain = options.get("dir_fd") is None and not _is_torch_compiling()
+                if self._handlers and is_plain and self._is_user_code(sys._getframe(2)):
+                    self._record_path_access(path, _READ)
                 raise
 
-        os.stat = _Stat(watched)
+        os.stat = _StatWrapper(watched_stat)
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
             functions.update([os.stat] if original in functions else [])
 
-    def _opened(self, path: Any, _mode: object, flags: int) -> None:
+    def _on_open(self, path: Any, _mode: object, flags: int) -> None:
+        """Record that the user's function opens a file, as a read or write according to `flags`."""
         if flags & (os.O_WRONLY | os.O_TRUNC):
-            self._note(path, _WRITTEN)
-        elif not _is_incidental():
-            self._note(path, _MAY_WRITE if flags & os.O_RDWR else _READ)
+            self._record_path_access(path, _WRITTEN)
+        elif not _is_incidental_access():
+            self._record_path_access(path, _MAY_WRITE if flags & os.O_RDWR else _READ)
 
-    def _listed(self, path: Any) -> None:
-        if not _is_incidental():
-            self._note("." if path is None else path, _LISTED)
+    def _on_listdir(self, path: Any) -> None:
+        """Record that the user's function lists a folder, unless an import or the like does so."""
+        if not _is_incidental_access():
+            self._record_path_access("." if path is None else path, _LISTED)
 
-    def _changed(self, path: Any, *_: object) -> None:
-        self._note(path, _WRITTEN)
+    def _on_remove(self, path: Any, *_: object) -> None:
+        """Record that the user's function deletes a file, which counts as writing it."""
+        self._record_path_access(path, _WRITTEN)
 
-    def _made(self, path: Any, *_: object) -> None:
-        self._note(path, _MADE)
+    def _on_mkdir(self, path: Any, *_: object) -> None:
+        """Record that the user's function creates a folder."""
+        self._record_path_access(path, _MADE)
 
-    def _renamed(self, source: Any, target: Any, *_: object) -> None:
-        self._note(source, _WRITTEN)
-        self._note(target, _WRITTEN)
+    def _on_rename(self, source: Any, target: Any, *_: object) -> None:
+        """Record that the user's function renames a file, which counts as writing both paths."""
+        self._record_path_access(source, _WRITTEN)
+        self._record_path_access(target, _WRITTEN)
 
-    def _linked(self, _source: Any, target: Any, *_: object) -> None:
-        self._note(target, _LINKED)
+    def _on_link(self, _source: Any, target: Any, *_: object) -> None:
+        """Record that the user's function creates a hard or symbolic link at `target`."""
+        self._record_path_access(target, _LINKED)
 
-    def _connected(self, path: Any) -> None:
-        self._note(path, _MAY_WRITE if stamp_of(path) else _WRITTEN)
+    def _on_sqlite_connect(self, path: Any) -> None:
+        """Record that the user's function opens a SQLite database, which it may also write."""
+        self._record_path_access(path, _MAY_WRITE if size_and_times_of(path) else _WRITTEN)
 
-    def _handed_over(self, path: Any) -> None:
-        if stamp_of(path):
-            self._note(path, _MAY_WRITE)
+    def _record_path_argument(self, path: Any) -> None:
+        """Record that a file passed to the function or a subprocess may be read or written."""
+        if size_and_times_of(path):
+            self._record_path_access(path, _MAY_WRITE)
 
-    def _started(self, _program: object, words: Any, folder: Any, _variables: object) -> None:
+    def _on_popen(self, _program: object, words: Any, folder: Any, _variables: object) -> None:
+        """Record the files in a subprocess's arguments, which it may read or write unobserved."""
         for word in words:
-            self._handed_over(os.path.join(os.fsdecode(folder or ""), os.fsdecode(word)))
+            self._record_path_argument(os.path.join(os.fsdecode(folder or ""), os.fsdecode(word)))
 
-    def _note(self, given: Any, use: int) -> None:
-        if isinstance(given, int):  # A descriptor, whose path was noted when it was opened.
+    def _record_path_access(self, given: Any, use: int) -> None:
+        """Record a read, write or listing of a path, with its current metadata or list of names."""
+        # Skip a file descriptor, whose path was recorded when it was opened.
+        if isinstance(given, int):
             return
         path = os.path.abspath(os.fsdecode(given))
-        if path.startswith(f"{self._own_folder}.call.pyz"):  # Libraries search all of `sys.path`.
+        # Ignore `.call.pyz`, the archive of the call's code.  Libraries access it when they search
+        # `sys.path`.
+        if path.startswith(f"{self._own_folder}.call.pyz"):
             return
         if path.startswith(self._own_folder):
             if use in (_READ, _LISTED) and not os.path.exists(path):
-                self._note_lacking(path[len(self._own_folder) :])
-            path = os.path.realpath(path)  # Links lead to the data beside the user's modules.
-        if (path, use) in self._uses or not self._counts(path, use):
+                self._record_missing_file(path[len(self._own_folder) :])
+            # Resolve symlinks, because the path may be one of the links that `call.py` makes from
+            # the working folder to the user's data files.
+            path = os.path.realpath(path)
+        if (path, use) in self._uses or not self._can_caller_check_for_changes(path, use):
             return
-        self._uses[path, use] = None  # The listing below comes back here as an event.
-        state = self._uses[path, use] = names_in(path) if use == _LISTED else stamp_of(path)
-        self._tell_parent(path, use, state)
+        # Add the key first to prevent recursion: `names_in` triggers the audit hook again.
+        self._uses[path, use] = None
+        state = self._uses[path, use] = (
+            names_in(path) if use == _LISTED else size_and_times_of(path)
+        )
+        self._report_to_parent(path, use, state)
         if len(self._uses) > FILES_MAX:
             self._handlers.clear()
 
-    def _note_lacking(self, name: str) -> None:
+    def _record_missing_file(self, name: str) -> None:
+        """Note a path that the user's function looked for in its working folder, but lacked."""
         if len(self._lacking_files) < FILES_MAX:
             self._lacking_files.add(name)
 
-    def _counts(self, path: str, use: int) -> bool:
-        """Return whether the path is the user's data, and the caller can compare it."""
+    def _can_caller_check_for_changes(self, path: str, use: int) -> bool:
+        """Return whether `path` is user data that the calling program can check for changes."""
         as_folder = path + "/"
-        if as_folder.startswith(self._own_folder):  # The job's record covers `copy` and `inputs`.
+        # Skip the working folder.  Its files come from `copy` and `inputs`, which are already
+        # checked for changes.
+        if as_folder.startswith(self._own_folder):
             return False
         root = max(
             (root for root in self._shared if as_folder.startswith(root)), key=len, default=""
@@ -267,36 +316,44 @@ class Watcher:
         if any(name.startswith(".") or name in _INSTALLED for name in folders):
             return False
         if not root:
-            self._note_other(path, use)
+            self._record_uncheckable_path(path, use)
             return False
-        # A search through the whole project meets the results, which each call changes.
+        # Do not track a listing of the outputs folder, which `os.walk` on the project would cause.
+        # Every call adds files to that folder, so this call's result would always look stale.
         outputs = self._scope["outputs"] + "/"
         return not (
             use == _LISTED and as_folder.startswith(outputs) and not root.startswith(outputs)
         )
 
-    def _note_other(self, path: str, use: int) -> None:
+    def _record_uncheckable_path(self, path: str, use: int) -> None:
+        """Record the use of a path that the caller's machine cannot check for changes."""
         if path in self._others or path.startswith(_SYSTEM) or len(self._others) >= FILES_MAX:
             return
         self._others[path] = use
-        self._tell_parent(path, use, _OTHER)
+        self._report_to_parent(path, use, _OTHER)
 
-    def _tell_parent(self, path: str, use: int, state: Any) -> None:
+    def _report_to_parent(self, path: str, use: int, state: Any) -> None:
+        """In a forked child, log a file access for the parent process to collect."""
         if self._from_children and os.getpid() != self._pid:
             self._from_children.write(marshal.dumps((path, use, state)))
 
     def _may_have_missed_files(self) -> bool:
-        """Return whether the call may have read a file of the user's that has no fingerprint."""
+        """Return whether the call may have read a user's file whose changes would go unnoticed."""
         read = (path for path, use in self._others.items() if use in (_READ, _MAY_WRITE))
         if any(map(os.path.isfile, read)):
             return True
         used = {path for path, _ in self._uses}
         unseen = set(self._scope["named"]) - used
-        unseen.update(self._folders_read_unseen(used))
-        return self._has_missed_files or any(self._counts(path, _READ) for path in unseen)
+        unseen.update(self._folders_with_untracked_reads(used))
+        return self._has_missed_files or any(
+            self._can_caller_check_for_changes(path, _READ) for path in unseen
+        )
 
-    def _folders_read_unseen(self, used: set[str]) -> Iterator[str]:
-        """Yield the folders whose files, if any, only C code or another program has opened."""
+    def _folders_with_untracked_reads(self, used: set[str]) -> Iterator[str]:
+        """Yield the folders that the call received or listed, but in which no access was seen.
+
+        C code or another program may have read their files unnoticed.
+        """
         for folder in filter(os.path.isdir, map(os.path.normpath, self._scope["arguments"])):
             if not any(f"{path}/".startswith(f"{folder}/") for path in used):
                 yield folder
@@ -306,8 +363,8 @@ class Watcher:
             if is_data and names and folder not in parents:
                 yield folder
 
-    def _prepare_fork(self) -> None:
-        """Open a file through which forked workers, as of a DataLoader, report what they read."""
+    def _open_child_report_file(self) -> None:
+        """Open the file in which forked children, such as DataLoader workers, report reads."""
         if self._from_children is None and self._handlers:
             import tempfile
 
@@ -316,7 +373,8 @@ class Watcher:
             except OSError:
                 self._has_missed_files = True
 
-    def _take_from_children(self) -> None:
+    def _merge_child_reports(self) -> None:
+        """Add the file accesses that forked children have logged to this process's own."""
         if self._from_children is None:
             return
         with open(self._from_children.fileno(), "rb", closefd=False) as reports:
@@ -324,7 +382,9 @@ class Watcher:
             while reports.peek(1) and len(self._uses) <= FILES_MAX:
                 try:
                     path, use, state = marshal.load(reports)  # noqa: S302
-                except (EOFError, ValueError, TypeError):  # The disk was full.
+                except (EOFError, ValueError, TypeError):
+                    # Mark the list of files as incomplete, because a child's report is truncated.
+                    # That happens on a full disk.
                     self._has_missed_files = True
                     return
                 if state is _OTHER:
@@ -332,18 +392,20 @@ class Watcher:
                 else:
                     self._uses.setdefault((path, use), state)
 
-    def _files(self, written: set[str]) -> dict[str, str]:
+    def _file_fingerprints(self, written: set[str]) -> dict[str, str]:
         """Return the fingerprint of each file that the call has read, and has not written."""
         files = {}
         hashed_bytes = 0
         for (path, use), before in self._uses.items():
             if use not in (_READ, _MAY_WRITE) or before is None or path in written or path in files:
                 continue
-            now = stamp_of(path)
+            now = size_and_times_of(path)
             if before != now:
-                # C code may have written a file that it was given, or that was not there.
+                # The file has changed, although we saw no write.  Assume that it is the call's own
+                # output if it is new, or if the call never opened it read-only.
                 is_own = before == ABSENT or ((path, _READ) not in self._uses)
                 if not is_own:
+                    # An input changed during the call.  `MIXED` makes the result stale.
                     files[path] = MIXED
                 continue
             size = int(before.partition(" ")[0] or 0)
@@ -354,19 +416,20 @@ class Watcher:
                 files[path] = before
         return files
 
-    def _listings(self, read: Iterable[str], written: set[str]) -> dict[str, str]:
-        """Return the digest of each folder that the call has listed, by a pattern as `data/*.csv`.
+    def _listing_digests(self, read: Iterable[str], written: set[str]) -> dict[str, str]:
+        """Hash the file names in each folder that the call has listed, keyed like `data/*.csv`.
 
-        Only names count that end like some that were there, so that a new kind of file makes
-        nothing stale.  The project's own folder gains all kinds, so there only those count that
-        the call has gone on to use.
+        Only the suffixes that the folder had are covered, so that a new kind of file makes nothing
+        stale.  In the project's top folder, where unrelated files often appear, only the suffixes
+        of files that the call has used are covered.
         """
         listed = {path: names for (path, use), names in self._uses.items() if use == _LISTED}
         used = _names_by_folder([*read, *listed])
         made = _names_by_folder(path for path in written if os.path.lexists(path))
         listings = {}
         for folder, names in listed.items():
-            if (folder, _MADE) in self._uses and folder not in used:  # It is for the outputs.
+            # If the call created the folder and read nothing in it, the folder holds only outputs.
+            if (folder, _MADE) in self._uses and folder not in used:
                 continue
             is_project = folder == self._scope["project"]
             typical = used.get(folder, ()) if is_project else names or ()
@@ -375,8 +438,11 @@ class Watcher:
                 listings[f"{folder}/*{suffix}"] = digest_of_listing(then, suffix)
         return listings
 
-    def _names_beside(self, made: list[str]) -> dict[str, list[str]]:
-        """Return the names in the listed folders that the call adds to, and in those below them."""
+    def _names_in_output_folders(self, made: list[str]) -> dict[str, list[str]]:
+        """Return the file names in each folder that the call has both listed and added files to.
+
+        Subfolders that the call has listed are included.  `made` has the paths that it created.
+        """
         listed = {path: names for (path, use), names in self._uses.items() if use == _LISTED}
         tops = tuple(f"{top}/" for top in listed.keys() & folders_above(made))
         own = _names_by_folder(filter(os.path.lexists, made))
@@ -388,8 +454,8 @@ class Watcher:
 
     # -- variables --------------------------------------------------------------------------------
 
-    def _watch_variables(self) -> None:
-        """Note each variable that the user's own code asks for by name, with its value."""
+    def _watch_env_variable_reads(self) -> None:
+        """Patch `os.environ` to record each variable that the user's own code reads by name."""
         kind: Any = type(os.environ)
         get, iterate = kind.__getitem__, kind.__iter__
         at_start = dict(os.environb)
@@ -401,25 +467,33 @@ class Watcher:
                 yield name
 
         def __getitem__(environ: Any, name: Any) -> Any:  # noqa: N807
-            # A copy of all variables asks with the very strings that the iteration has made.
-            is_by_name = type(name) is str and not _is_compiling() and listed.get(name) is not name
-            if is_by_name and name not in self._variables and self._is_users(sys._getframe(1)):
+            # `os.environ["X"]` shows that the call depends on X, but `dict(os.environ)` does not.
+            # In the second case, `name` is the very object that `__iter__` has stored in `listed`.
+            is_by_name = (
+                type(name) is str and not _is_torch_compiling() and listed.get(name) is not name
+            )
+            if is_by_name and name not in self._variables and self._is_user_code(sys._getframe(1)):
                 key = os.fsencode(name)
-                if os.environb.get(key) == at_start.get(key):  # Else the call has set it itself.
+                # Record the variable only if it still has its initial value.  A value that the call
+                # has set itself is not an input of the call.
+                if os.environb.get(key) == at_start.get(key):
                     self._variables[name] = at_start.get(key)
             return get(environ, name)
 
         kind.__getitem__, kind.__iter__ = __getitem__, __iter__
 
-    def _is_users(self, frame: FrameType) -> bool:
-        while frame.f_back and frame.f_globals.get("__name__") in _GO_BETWEENS:
+    def _is_user_code(self, frame: FrameType) -> bool:
+        """Return whether this stack frame is in the user's script or modules, not a library."""
+        while frame.f_back and frame.f_globals.get("__name__") in _WRAPPER_MODULES:
             frame = frame.f_back
         is_of_script = frame.f_globals.get("__name__") == "__main__"
         return is_of_script or frame.f_code.co_filename.startswith(self._modules_folder)
 
-    def _inherited(self) -> tuple[dict[str, str], list[str]]:
-        """Return the fingerprints of the variables that are as in the script, and the names of
-        those whose value in the script has not arrived.
+    def _compare_env_with_script(self) -> tuple[dict[str, str], list[str]]:
+        """Compare the environment variables that the call has read with those of the user's script.
+
+        Return the hashes to record for the variables, and the names of the variables that did not
+        get the script's value.
         """
         inherited: dict[str, str] = {}
         lacking = []
@@ -428,24 +502,28 @@ class Watcher:
                 continue
             in_script = self._scope["variables"].get(name, ABSENT)
             here = ABSENT if value is None else digest_of(value)
-            if hint_of(here) == in_script:
+            if short_fingerprint(here) == in_script:
                 inherited[name] = here
             elif here == ABSENT:
                 lacking.append(name)
             elif self._scope["is_local"] and in_script not in (ABSENT, SECRET):
-                # Other machines have their own values.  Here, an earlier script has started the
-                # reconciler with this one, so that a repeat gets the right one.  That does not hold
-                # if it comes from a file, or if the script has set it after the run's start.
+                # The node's value is outdated: a local node inherits its variables from the
+                # reconciler, which keeps the values that it was started with.
                 lacking.append(name)
+                # Record the outdated value, so that the call counts as stale and runs again.  Skip
+                # this if a rerun would get the same value.  That is the case if there is an
+                # `env_file`, or if the script set the variable after the run had started.
                 if not (self._scope["has_env_file"] or name in self._scope["set_later"]):
                     inherited[name] = here
         return inherited, lacking
 
     # -- libraries --------------------------------------------------------------------------------
 
-    def _libraries(self) -> tuple[dict[str, str], bool]:
-        """Return the versions of the imported distributions, by their folder and name, and whether
-        the caller can compare them all.
+    def _imported_library_versions(self) -> tuple[dict[str, str], bool]:
+        """Return the versions of the libraries that the user's function has imported.
+
+        They are keyed by "FOLDER/NAME".  Also return whether the calling program's machine can
+        check all of them for changes.
         """
         packages: dict[str, set[str]] = {}
         for name in sys.modules.keys() - self._modules_before:
@@ -453,22 +531,22 @@ class Watcher:
             for folder in _INSTALLED:
                 above, is_installed, below = file.rpartition(f"/{folder}/")
                 if is_installed:
-                    packages.setdefault(f"{above}/{folder}", set()).add(_top_of(below))
-        shared = self._shared_of(self._scope["sites"])
+                    packages.setdefault(f"{above}/{folder}", set()).add(_top_level_package(below))
+        shared = self._folders_shared_with_caller(self._scope["sites"])
         sites = [site for site in packages if self._scope["is_local"] or f"{site}/" in shared]
         libraries = {
             f"{site}/{name}": version
             for site in sites
-            for name, version in _distributions_with(site, packages[site]).items()
+            for name, version in _distributions_for_packages(site, packages[site]).items()
         }
         return libraries, len(sites) == len(packages)
 
     def notes(self, *, has_failed: bool) -> dict[str, Any]:
-        """Stop watching, and return what the call has read, as JSON values."""
+        """Stop watching, and return a JSON report of the files, variables and libraries used."""
         self._handlers.clear()
-        self._take_from_children()
-        libraries, has_all_libraries = self._libraries()
-        variables, lacking_variables = self._inherited()
+        self._merge_child_reports()
+        libraries, has_all_libraries = self._imported_library_versions()
+        variables, lacking_variables = self._compare_env_with_script()
         unchecked = [] if has_all_libraries else ["libraries"]
         is_past_limit = len(self._uses) > FILES_MAX
         if is_past_limit or self._may_have_missed_files():
@@ -476,15 +554,17 @@ class Watcher:
         if is_past_limit:
             self._uses.clear()
         written = {path for path, use in self._uses if use in (_WRITTEN, _MADE)}
-        files = self._files(written)
+        files = self._file_fingerprints(written)
         made = [
             path
             for (path, use), before in self._uses.items()
             if use != _READ and before == ABSENT and files.get(path) != ABSENT
         ]
-        if has_failed:  # Some libraries look for a file in a way that Python does not report.
+        # A failed call might have needed a missing file that a library tried to open without our
+        # noticing.  So also check each relative path that the call mentions.
+        if has_failed:
             self._lacking_files.update(self._scope["relative"])
-        # The call has found a file of such a name in another way, or has made it.
+        # Do not report `data.csv` as missing if the call has used a `data.csv` in another folder.
         found = {os.path.basename(path) for path, _ in self._uses if files.get(path) != ABSENT}
         lacking_files = [
             name
@@ -492,19 +572,19 @@ class Watcher:
             if os.path.basename(name) not in found and not os.path.exists(self._own_folder + name)
         ]
         return {
-            "files": self._in_project(files),
-            "listings": self._in_project(self._listings(files, written)),
+            "files": self._relative_to_project(files),
+            "listings": self._relative_to_project(self._listing_digests(files, written)),
             "variables": variables,
             "libraries": libraries,
             "unchecked": unchecked,
             "lacking_files": lacking_files,
             "lacking_variables": lacking_variables,
-            "made": [*self._in_project(dict.fromkeys(made))],
-            "names": self._in_project(self._names_beside(made)),
+            "made": [*self._relative_to_project(dict.fromkeys(made))],
+            "names": self._relative_to_project(self._names_in_output_folders(made)),
         }
 
-    def _in_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
-        """Make the project's paths relative, so that they hold in a copy of it."""
+    def _relative_to_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
+        """Make the paths inside the project relative, so that they stay valid if it is copied."""
         project = os.path.join(self._scope["project"], "")
         return {
             path[len(project) :] if path.startswith(project) else path: fingerprint
@@ -512,22 +592,23 @@ class Watcher:
         }
 
 
-def versions_in(site: str) -> dict[str, str]:
+def installed_versions_in(site: str) -> dict[str, str]:
     """Return the version of each distribution that is installed in a folder, by its name."""
     stems = (name[:-10] for name in names_in(site) if name.endswith(".dist-info"))
     return {name: version for name, _, version in (stem.rpartition("-") for stem in stems)}
 
 
-def _distributions_with(site: str, packages: set[str]) -> dict[str, str]:
+def _distributions_for_packages(site: str, packages: set[str]) -> dict[str, str]:
     """Return the names and versions of the distributions that have these top-level packages."""
-    versions = versions_in(site)
+    versions = installed_versions_in(site)
     found = {name: version for name, version in versions.items() if name.lower() in packages}
     others = packages - {name.lower() for name in found}
     for name, version in versions.items() if others else ():
-        # Lists of files are long, and a package of the distribution's own name is mostly all.
+        # Skip a distribution that is named like its package, such as numpy.  It rarely provides
+        # other packages, and its file list is slow to read.
         if os.path.isdir(f"{site}/{name.lower()}"):
             continue
-        if others & _packages_of(f"{site}/{name}-{version}.dist-info"):
+        if others & _packages_in_dist_info(f"{site}/{name}-{version}.dist-info"):
             found[name] = version
     return found
 
@@ -539,15 +620,17 @@ def _file_of(module: object) -> str:
     return str(object.__getattribute__(module, "__dict__").get("__file__"))
 
 
-def _packages_of(metadata: str) -> set[str]:
+def _packages_in_dist_info(metadata: str) -> set[str]:
+    """Return the top-level package names that the `.dist-info` folder `metadata` lists."""
     for name in ("top_level.txt", "RECORD"):
         if os.access(f"{metadata}/{name}", os.R_OK):
             with open(f"{metadata}/{name}", errors="replace") as lines:
-                return set(map(_top_of, lines))
+                return set(map(_top_level_package, lines))
     return set()
 
 
-def _top_of(path: str) -> str:
+def _top_level_package(path: str) -> str:
+    """Return the package of a path within site-packages, such as "numpy" for "numpy/lib/a.py"."""
     return path.partition("/")[0].partition(".")[0].strip()
 
 
@@ -558,16 +641,20 @@ def _names_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
     return names
 
 
-def _is_incidental() -> bool:
-    """Return whether the event comes from an import, a traceback or the removal of a folder."""
-    frame = sys._getframe(2).f_back  # Past the event's handler and the hook.
+def _is_incidental_access() -> bool:
+    """Return whether the current file access comes from an import, a traceback or `rmtree`.
+
+    Such an access does not mean that the user's function depends on the file.
+    """
+    # Find the frame that accessed the file.  Skip this function, its caller and the audit hook.
+    frame = sys._getframe(2).f_back
     if frame is None:
         return False
     is_of_code = str(frame.f_globals.get("__name__")).startswith(_READERS_OF_CODE)
     return is_of_code or "rmtree" in frame.f_code.co_name
 
 
-def _is_compiling() -> bool:
-    """Return whether `torch.compile` is tracing this code.  It cannot trace a look at the stack."""
+def _is_torch_compiling() -> bool:
+    """Return whether `torch.compile` is tracing this code.  It cannot trace `sys._getframe`."""
     compiler = sys.modules.get("torch.compiler")
     return bool(compiler and hasattr(compiler, "is_compiling") and compiler.is_compiling())

@@ -19,22 +19,31 @@ ATTRIBUTE, ITEM, INDEX = ".", "[", "#"
 
 
 def apply(values: dict[tuple[str, ...], Any], aliases: dict[tuple[str, ...], Any]) -> None:
-    """Set the fields in `values`, and let each field in `aliases` refer to another."""
+    """Set module variables on this node to the values that the calling program has given them.
+
+    Each key is the path of a variable (a field).  `values` gives its new value, and `aliases`
+    another field whose object it must share.
+    """
     for module, *_ in (*values, *aliases, *aliases.values()):
-        __import__(module)  # Each import must see the other modules as they were at first.
+        # Import all modules before setting any field, so that each import sees the original values.
+        __import__(module)
     for field, value in values.items():
-        _set(field, value)
+        _set_object_at_path(field, value)
     for field, other in aliases.items():
-        _set(field, _get(other))
+        _set_object_at_path(field, _get_object_at_path(other))
 
 
 def imported(field: tuple[str, ...]) -> Any:
-    """Import a field's module, and return the field's object."""
+    """Import the module `field[0]`, and return the object that the rest of `field` leads to.
+
+    The rest is a path of attributes, keys and indexes.
+    """
     __import__(field[0])
-    return _get(field)
+    return _get_object_at_path(field)
 
 
-def _get(field: tuple[str, ...]) -> Any:
+def _get_object_at_path(field: tuple[str, ...]) -> Any:
+    """Return the object at `field`: a module's name, followed by attributes, keys or indexes."""
     value: Any = sys.modules[field[0]]
     for step in field[1:]:
         name = step[1:]
@@ -49,9 +58,9 @@ def _get(field: tuple[str, ...]) -> Any:
     return value
 
 
-def _set(field: tuple[str, ...], value: object) -> None:
-    """Set a field without the checks of its owner's class, which may be frozen."""
-    owner, name = _get(field[:-1]), field[-1][1:]
+def _set_object_at_path(field: tuple[str, ...], value: object) -> None:
+    """Assign `value` to the attribute or item at the path `field`, even in a frozen object."""
+    owner, name = _get_object_at_path(field[:-1]), field[-1][1:]
     if field[-1].startswith(ITEM):
         standard = ("builtins", "collections")
         base: Any = next(base for base in type(owner).__mro__ if base.__module__ in standard)
@@ -59,7 +68,7 @@ def _set(field: tuple[str, ...], value: object) -> None:
     elif type(owner) is list:
         owner[int(name)] = value
     elif type(owner) is tuple:
-        _set(field[:-1], (*owner[: int(name)], value, *owner[int(name) + 1 :]))
+        _set_object_at_path(field[:-1], (*owner[: int(name)], value, *owner[int(name) + 1 :]))
     elif _is_plain_attribute(owner, name):
         vars(owner)[name] = value
     elif isinstance(owner, type):
@@ -69,5 +78,6 @@ def _set(field: tuple[str, ...], value: object) -> None:
 
 
 def _is_plain_attribute(owner: object, name: str) -> bool:
+    """Return whether the attribute can be read and written through `vars(owner)`."""
     is_slot = isinstance(getattr(type(owner), name, None), types.MemberDescriptorType)
     return not (is_slot or isinstance(owner, (type, types.FunctionType)))

@@ -4,7 +4,7 @@ They are *at rest* when no process has one open for writing, and none has change
 program that saves more often than that gets a shorter time, once its interval is known.  Log files
 among the checkpoints change constantly, so they are ignored.
 
-    FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest `probe`,
+    FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest probe,
                               whose time is the file's mtime
 
 Functions raise OSError.
@@ -18,11 +18,11 @@ import stat
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.files import BEGUN, own_outputs
-from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, STATE_FILE, read_life
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
-from cluster_reconciler.executors.node.machine import read_record
-from cluster_reconciler.executors.node.trees.listing import name_of
+from cluster_reconciler.executors.node.files import BEGUN, list_outputs_of_node
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, STATE_FILE, read_life_record
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
+from cluster_reconciler.executors.node.machine import read_json_object
+from cluster_reconciler.executors.node.trees.listing import listing_digest
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ START_S = 120.0
 configuration files, so they do not prove that a new checkpoint was saved.
 """
 UNWATCHED_S = 600.0
-"""The seconds after the latest `probe` from which a save counts as unwatched.  The newest copy may
+"""The seconds after the latest probe from which a save counts as unwatched.  The newest copy may
 then be hours older than that save.
 """
 FULL_BYTES, FULL_FOR_ROOT_BYTES = 2**20, 2**25
@@ -65,10 +65,10 @@ class CheckpointScan:
 
     def __init__(self, work: str, paths: Sequence[str], folder: str = "") -> None:
         self.at = time.time()
-        self.outputs = outputs = own_outputs(folder, work, paths)
+        self.outputs = outputs = list_outputs_of_node(folder, work, paths)
         files = (entry for entry in outputs.entries if not stat.S_ISDIR(entry.mode))
         self.entries = [entry for entry in files if not is_log(entry.path)]
-        self.mark = name_of(self.entries)[:12]
+        self.mark = listing_digest(self.entries)[:12]
         """A fingerprint that changes whenever any checkpoint file changes."""
         self.written, self.newest = 0.0, ""
         """The ctime and path of the most recently changed file.  The mtime is not used, because a
@@ -85,7 +85,7 @@ class CheckpointScan:
                 self.written, self.newest = max((self.written, self.newest), (at, entry.path))
                 self._times.append(at)
 
-    def empty_save(self) -> str:
+    def empty_checkpoint_folder(self) -> str:
         """Return the path of a checkpoint folder, such as `step-500`, that was just created and is
         still empty, or "" if there is none.
 
@@ -111,7 +111,7 @@ class CheckpointScan:
         writes in the first `START_S` seconds are ignored.
         """
         with suppress(FileNotFoundError):
-            first = _time_of(folder, BEGUN)
+            first = _mtime(folder, BEGUN)
             begun += START_S * any(first < changed_at < begun for changed_at in self._times)
         return self.written > begun
 
@@ -123,14 +123,14 @@ class CheckpointScan:
         has_reserve = os.getuid() == 0 and disk.f_bfree * disk.f_frsize > FULL_FOR_ROOT_BYTES
         return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES and not has_reserve
 
-    def is_torn(self, open_mark: str) -> bool:
-        """Return whether the files show that a save was cut short.
+    def was_save_interrupted(self, open_mark: str) -> bool:
+        """Return whether the files show that the writing of a checkpoint was interrupted.
 
-        `open_mark` is the `mark` that they had when one was last seen to be open for writing.
+        `open_mark` is the files' fingerprint from when one of them was last seen open for writing.
         """
-        return self.mark == open_mark or self.is_disk_full() or bool(self.empty_save())
+        return self.mark == open_mark or self.is_disk_full() or bool(self.empty_checkpoint_folder())
 
-    def open_file(self) -> str:
+    def file_being_written(self) -> str:
         """Return a checkpoint file that /proc shows to be open for writing, or "" if there
         is none."""
         for pid in filter(str.isdigit, _names_in("/proc")):
@@ -148,20 +148,20 @@ def _names_in(folder: str) -> list[str]:
     return []
 
 
-def _time_of(folder: str, name: str) -> float:
+def _mtime(folder: str, name: str) -> float:
     """Return the file's mtime in seconds, which may come from the clock of a file server."""
     return os.stat(os.path.join(folder, name)).st_mtime_ns / 1e9
 
 
-def runs(folder: str, number: int) -> bool:
+def is_life_running(folder: str, number: int) -> bool:
     """Return whether, according to the record in `folder`, the `number`-th start of the node's
     command is still running.
     """
-    life = read_life(folder)
+    life = read_life_record(folder)
     return life is not None and life["number"] == number and life["end"] is None
 
 
-def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
+def fingerprint_checkpoints(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     """Return a fingerprint of the checkpoint files `paths`, which changes whenever the command
     saves.
 
@@ -171,20 +171,24 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     This also notes in `folder` whether a save is in progress, so that a half-written checkpoint can
     be recognized if the command dies.
     """
-    if not runs(folder, number):
+    if not is_life_running(folder, number):
         return ""
     scan = CheckpointScan(work, paths, folder)
-    has_saved = scan.has_save_since(folder, _time_of(folder, LIFE_FILE))
-    record = {"paths": list(paths), "open": scan.mark if has_saved and scan.open_file() else ""}
-    with suppress(OSError):  # The disk may be full or over quota.
-        if record == read_record(folder, RECORD_FILE):
+    has_saved = scan.has_save_since(folder, _mtime(folder, LIFE_FILE))
+    record = {
+        "paths": list(paths),
+        "open": scan.mark if has_saved and scan.file_being_written() else "",
+    }
+    # Return the fingerprint even if the record cannot be written, for example on a full disk.
+    with suppress(OSError):
+        if record == read_json_object(folder, RECORD_FILE):
             os.utime(os.path.join(folder, RECORD_FILE))
-        elif runs(folder, number):
-            write_atomically(os.path.join(folder, RECORD_FILE), encoded(record))
+        elif is_life_running(folder, number):
+            write_atomically(os.path.join(folder, RECORD_FILE), encode_json_line(record))
     return scan.mark if has_saved else ""
 
 
-def at_rest(
+def wait_until_written(
     work: str,
     paths: Sequence[str],
     patience: float,
@@ -207,7 +211,7 @@ def at_rest(
     versions: dict[str, set[float]] = {}
     while True:
         now, scan = time.monotonic(), CheckpointScan(work, paths, folder)
-        busy = scan.open_file()
+        busy = scan.file_being_written()
         check()
         if busy or scan.mark != mark or not scan.written:
             since = time.monotonic()
@@ -222,12 +226,15 @@ def at_rest(
                 return scan
         if now > until + quiet:
             how = "is open for writing" if busy else "keeps changing"
-            advice = "if it is no checkpoint, name `checkpoints` more narrowly"
-            raise OSError(f"{(busy or scan.newest or paths[0])[:200]!r} {how}; {advice}")
+            raise OSError(
+                "timed out waiting for a complete checkpoint: the file "
+                f"{(busy or scan.newest or paths[0])[:200]!r} {how}; if that file is not a "
+                "checkpoint, leave it out of `checkpoints`"
+            )
         time.sleep(max(POLL_S, 2 * (time.monotonic() - now)))
 
 
-def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
+def may_be_half_written(folder: str, work: str, stop_time: float) -> bool | None:
     """Return whether the node's checkpoint may be half-written, now that its command has ended.
     Return None if the node has no checkpoint paths on record.
 
@@ -236,35 +243,39 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
 
     `stop_time` is the number of seconds that the command was given to shut down.
     """
-    if not (record := read_record(folder, RECORD_FILE)):
+    if not (record := read_json_object(folder, RECORD_FILE)):
         return None
-    life = read_life(folder)
+    life = read_life_record(folder)
     if life is None or (end := life["end"]) is None:
         return True
-    scan, ended = CheckpointScan(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
+    scan, ended = CheckpointScan(work, record["paths"], folder), _mtime(folder, LIFE_FILE)
     if not scan.has_save_since(folder, life["begun"]):
-        return True  # An earlier life may have left them incomplete.
-    if end["code"] == 0 or scan.is_torn(record["open"]):
+        # The command has saved nothing since its last start.  The files are therefore older, and
+        # might come from a save that was interrupted.
+        return True
+    if end["code"] == 0 or scan.was_save_interrupted(record["open"]):
         return end["code"] != 0
     if end["cause"] != "exit" and scan.written > ended + HANDLER_S:
-        is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
-        return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S
-    return scan.written > ended - 2 * QUIET_S  # `probe` detects a save that stalled longer.
+        is_over = read_json_object(folder, STATE_FILE).get("stage") == "ended"
+        return not is_over or _mtime(folder, STATE_FILE) > ended + stop_time - HANDLER_S
+    # If the last write came just before the command ended, the save might have been cut short.
+    return scan.written > ended - 2 * QUIET_S
 
 
-def verdict(folder: str, work: str, stop_time: float) -> dict[str, bool | None]:
-    """Return `is_cut` for a fetch, and as `may_be_whole` whether that is a mere doubt.
+def completeness_report(folder: str, work: str, stop_time: float) -> dict[str, bool | None]:
+    """Report whether the checkpoints that are about to be fetched may be incomplete.
 
-    For a doubt about an unwatched save `is_cut` is None, so that the job can continue as if nobody
-    had ever looked at it, and not from a copy that was made back then.
+    "is_cut" says that they may be half-written, and "may_be_whole" that this is only a suspicion.
+    "is_cut" is None for a suspect save made long after the last probe, so that the job does not
+    fall back to a much older copy.
     """
-    answer = is_cut(folder, work, stop_time)
+    answer = may_be_half_written(folder, work, stop_time)
     if not answer:
         return {"is_cut": answer, "may_be_whole": False}
-    record = read_record(folder, RECORD_FILE)
+    record = read_json_object(folder, RECORD_FILE)
     scan = CheckpointScan(work, record["paths"], folder)
-    if scan.is_torn(record["open"]):
+    if scan.was_save_interrupted(record["open"]):
         return {"is_cut": True, "may_be_whole": False}
-    if scan.written > _time_of(folder, RECORD_FILE) + UNWATCHED_S:
+    if scan.written > _mtime(folder, RECORD_FILE) + UNWATCHED_S:
         return {"is_cut": None, "may_be_whole": True}
     return {"is_cut": True, "may_be_whole": True}

@@ -18,9 +18,9 @@ from functools import lru_cache
 from cluster_reconciler.executors.node.machine import (
     descendants,
     exit_code,
-    marked,
+    pids_by_marked_folder,
+    proc_stat_fields,
     send_signal,
-    stat,
 )
 
 TYPE_CHECKING = False
@@ -32,21 +32,21 @@ KILL_S = 5.0
 """How long processes may take to end after KILL."""
 
 
-class Processes:
+class DescendantProcesses:
     """Tracks, signals and reaps all descendants of the current process."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
         self.own_pid = os.getpid()
         self.has_namespace = self.own_pid == 1
-        self.adopts = self.has_namespace or _adopt_orphans()
+        self.adopts = self.has_namespace or _become_subreaper()
         self._ends: dict[int, Callable[[int], None]] = {}
 
     def on_end(self, pid: int, call: Callable[[int], None]) -> None:
-        """Register a callback that `collect` calls with the exit code of the child `pid`."""
+        """Register a callback that `reap_children` calls with the exit code of the child `pid`."""
         self._ends[pid] = call
 
-    def collect(self) -> bool:
+    def reap_children(self) -> bool:
         """Reap the children that have exited, and return whether any children remain."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
@@ -57,21 +57,21 @@ class Processes:
 
     def have_ended(self) -> bool:
         """Return whether all tracked processes have exited."""
-        return not self.collect() and (self.adopts or not self._all())
+        return not self.reap_children() and (self.adopts or not self._all_pids())
 
-    def living(self) -> set[int]:
+    def living_pids(self) -> set[int]:
         """Return the pids of the processes that are still alive.  This is fast if there are
         none."""
-        pids = () if self.have_ended() else self._all()
-        return {pid for pid in pids if stat(pid)[:1] not in ([], [b"Z"])}
+        pids = () if self.have_ended() else self._all_pids()
+        return {pid for pid in pids if proc_stat_fields(pid)[:1] not in ([], [b"Z"])}
 
-    def send(self, number: int, but: Collection[int] = ()) -> None:
+    def signal_all(self, number: int, but: Collection[int] = ()) -> None:
         """Send signal `number` once to each descendant of this process, except the pids in
         `but`.
         """
-        targets = {-1} if self.has_namespace else set(map(_group_of, self._all()))
+        targets = {-1} if self.has_namespace else set(map(_group_id_for_kill, self._all_pids()))
         if but:
-            targets = self._all() - {*but}
+            targets = self._all_pids() - {*but}
         for target in targets:
             send_signal(target, number)
 
@@ -81,18 +81,19 @@ class Processes:
         while not self.have_ended():
             if time.monotonic() >= deadline:
                 return False
-            self.send(signal.SIGKILL)
+            self.signal_all(signal.SIGKILL)
             time.sleep(0.005)
         return True
 
-    def _all(self) -> set[int]:
+    def _all_pids(self) -> set[int]:
+        """Return the pids of this process's descendants, including orphaned ones."""
         pids = {*self._ends, *descendants(os.getpid())}
         if not self.adopts:
-            pids.update(marked([self._folder]).get(self._folder, ()))
+            pids.update(pids_by_marked_folder([self._folder]).get(self._folder, ()))
         return pids - {os.getpid()}
 
 
-def _group_of(pid: int) -> int:
+def _group_id_for_kill(pid: int) -> int:
     """Return the argument for `os.kill` that signals the whole process group of `pid`.  Signalling
     the group also catches children that are just being forked.
 
@@ -115,6 +116,7 @@ def find_prctl() -> Callable[..., int] | None:
         return None
 
 
-def _adopt_orphans() -> bool:
+def _become_subreaper() -> bool:
+    """Ask Linux to make this process the parent of orphaned descendants.  Return True if it did."""
     prctl = find_prctl()
     return prctl is not None and prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0

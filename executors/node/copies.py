@@ -14,26 +14,48 @@ import stat
 import tarfile
 from typing import IO, Callable, Iterator
 
-from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.sync import (
     CONTENTS,
     PAGE_BYTES_MAX,
     PARTIAL,
     TOP,
     UNSIZED_BYTES_MAX,
+    atomic_replacement,
+    copy_name,
+    describe_os_error,
     destination_of,
-    listed,
-    name_of,
-    replacing,
-    to_its_end,
-    why,
+    list_tree,
+    read_unsized_file,
 )
-from cluster_reconciler.executors.node.trees.delivery import is_folder, make_bare, write_file
-from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream, Checker, Entry
-from cluster_reconciler.executors.node.trees.stream import Room, stamp
-from cluster_reconciler.executors.node.trees.tar import END, TarStream, entry_of, member_of
+from cluster_reconciler.executors.node.trees.delivery import (
+    create_link_or_empty_file,
+    is_folder,
+    write_file,
+)
+from cluster_reconciler.executors.node.trees.listing import (
+    PIECE_BYTES,
+    BadStream,
+    Entry,
+    ListingValidator,
+)
+from cluster_reconciler.executors.node.trees.stream import DiskSpaceChecker, set_mode_and_mtime
+from cluster_reconciler.executors.node.trees.tar import (
+    END,
+    TarStream,
+    encode_member,
+    entry_from_tar_member,
+)
 
-__all__ = ["CONTENTS", "PARTIAL", "UNSIZED_BYTES_MAX", "Packed", "name_of", "unpack", "why"]
+__all__ = [
+    "CONTENTS",
+    "PARTIAL",
+    "UNSIZED_BYTES_MAX",
+    "Packed",
+    "copy_name",
+    "describe_os_error",
+    "unpack",
+]
 
 
 class Packed:
@@ -48,13 +70,13 @@ class Packed:
         """The progress of the tar stream: `files` counts the files packed so far, and `size` their
         bytes.
         """
-        self._progress, self._path, self._name = progress, path, name_of(path)
-        self._entries = listed(path, self._name).entries
+        self._progress, self._path, self._name = progress, path, copy_name(path)
+        self._entries = list_tree(path, self._name).entries
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the tar stream in pieces of at most `PIECE_BYTES` bytes."""
         buffer = bytearray()
-        for piece in self._pieces():
+        for piece in self._tar_pieces():
             buffer += piece
             while len(buffer) >= PIECE_BYTES:
                 yield bytes(buffer[:PIECE_BYTES])
@@ -62,43 +84,46 @@ class Packed:
         if buffer:
             yield bytes(buffer)
 
-    def _full(self, entry: Entry) -> str:
+    def _full_path(self, entry: Entry) -> str:
         return self._path + entry.path[len(self._name) :]
 
-    def _pieces(self) -> Iterator[bytes]:
+    def _tar_pieces(self) -> Iterator[bytes]:
+        """Yield the tar archive in pieces, skipping files that were deleted since the listing."""
         gone: set[str] = set()
         for entry in self._entries:
             if stat.S_ISDIR(entry.mode):
-                yield from member_of(entry._replace(mode=entry.mode | 0o700))
+                yield from encode_member(entry._replace(mode=entry.mode | 0o700))
             elif stat.S_ISLNK(entry.mode) or (entry.link and entry.link not in gone):
-                yield from member_of(entry)
+                yield from encode_member(entry)
                 self.files += 1
             else:
                 try:
-                    with open(self._full(entry), "rb", buffering=0) as file:
-                        yield from self._file(entry.path, file)
+                    with open(self._full_path(entry), "rb", buffering=0) as file:
+                        yield from self._pack_file(entry.path, file)
                 except FileNotFoundError:
                     gone.add(entry.path)
         yield END
 
-    def _file(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+    def _pack_file(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
         """Yield the tar member for an open file.  The metadata is read from the descriptor, because
         a running node may replace the file at any time.
         """
         info = os.fstat(file.fileno())
         size = info.st_size
         if not info.st_blocks and size <= PAGE_BYTES_MAX:
-            whole = to_its_end(file)
+            whole = read_unsized_file(file)
             file, size = io.BytesIO(whole), len(whole)
         entry = Entry(name, info.st_mode, size, info.st_mtime_ns)
-        yield from member_of(entry, self._content(entry, file))
+        yield from encode_member(entry, self._read_file_pieces(entry, file))
         self.files += 1
 
-    def _content(self, entry: Entry, file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    def _read_file_pieces(self, entry: Entry, file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
         offset = 0
         while offset < entry.size:
             if not (piece := file.read(min(PIECE_BYTES, entry.size - offset))):
-                raise OSError(f"{self._full(entry)} has shrunk while it was read")
+                raise OSError(
+                    f"cannot copy {self._full_path(entry)}: the file shrank while it was being read"
+                )
             yield offset, piece
             offset, self.size = offset + len(piece), self.size + len(piece)
             self._progress(self.size)
@@ -124,73 +149,107 @@ def unpack(
         members = stream.members()
         if (top := next(members, None)) is None:
             raise BadStream("the archive is empty")
-        destination = destination_of(target, name or name_of(top.name), of_folder=top.isdir())
-        copy = _Copy(destination, top, progress)
+        destination = destination_of(target, name or copy_name(top.name), of_folder=top.isdir())
+        copy = _TarExtractor(destination, top, progress)
         copy.add(top, stream)
         for member in members:
             copy.add(member, stream)
         copy.finish()
     except BadStream as error:
         raise OSError(str(error)) from error
-    for _ in pieces:  # The sender may still have an error to report.
+    # Read the stream to its end, because the sender may still report an error.
+    for _ in pieces:
         pass
     return copy.files, copy.size
 
 
-class _Copy:
+class _TarExtractor:
+    """Extracts one file or folder from a tar stream, refusing entries that lead outside it."""
+
     def __init__(
         self, destination: str, top: tarfile.TarInfo, progress: Callable[[int], object]
     ) -> None:
         self.files = self.size = 0
-        self._destination, self._top, self._progress = destination, parts_of(top.name), progress
-        self._checker, self._room = Checker(), Room()
+        self._destination, self._top, self._progress = destination, path_parts(top.name), progress
+        self._checker, self._room = ListingValidator(), DiskSpaceChecker()
         self._made: list[tuple[str, Entry]] = []
 
     def add(self, member: tarfile.TarInfo, stream: TarStream) -> None:
-        first = self._path(member.linkname) if member.islnk() else ""
-        if (entry := entry_of(member, self._path(member.name), first)) is None:
+        """Validate one entry of the archive, and create its file, folder or link on disk."""
+        first = self._checked_member_path(member.linkname) if member.islnk() else ""
+        if (
+            entry := entry_from_tar_member(member, self._checked_member_path(member.name), first)
+        ) is None:
             return
         if entry.path == TOP and entry.link:
-            raise BadStream(f"the archive has a link that cannot be made: {member.name!r}")
+            raise BadStream(
+                f"cannot unpack the archive: its top entry {member.name!r} is a link instead of a "
+                "file or folder"
+            )
         try:
             self._checker.add(entry)
         except BadStream as error:
-            raise BadStream(f"the archive is refused: {error}") from error
-        full = self._full(entry.path)
+            raise BadStream(
+                f"the files cannot be copied, because the received archive is invalid: {error}"
+            ) from error
+        full = self._full_path(entry.path)
         if not member.isdir():
-            with replacing(full) as new:
-                self._make(entry, new, stream)
+            with atomic_replacement(full) as new:
+                self._create_entry(entry, new, stream)
             self.files += 1
         elif not os.path.lexists(full):
-            self._room.take(full.rstrip("/"), 0)
+            self._room.reserve_space(full.rstrip("/"), 0)
             os.mkdir(full, 0o700)
             self._made.append((full, entry._replace(mode=entry.mode | 0o700)))
-        elif not is_folder(full):  # Nothing replaces a folder, so none becomes a link later.
-            raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
+        elif not is_folder(full):
+            # `is_folder` also rejects a symlink to a folder, through which we could write outside
+            # the destination.  This check stays valid, because later entries cannot replace a
+            # folder.
+            raise OSError(
+                f"{full} already exists and is not a folder; remove it, or copy elsewhere"
+            )
 
     def finish(self) -> None:
+        """Give the created folders their final modes and modification times."""
         for full, entry in reversed(self._made):
-            stamp(full, entry)
+            set_mode_and_mtime(full, entry)
 
-    def _path(self, name: str) -> str:
-        parts = parts_of(name)
+    def _checked_member_path(self, name: str) -> str:
+        """Return an archive entry's path with its top folder renamed to `TOP`.
+
+        Raises BadStream if the entry lies outside that folder.
+        """
+        parts = path_parts(name)
         if parts[: len(self._top)] != self._top:
-            raise BadStream(f"the archive has {name[:200]!r}, which is outside what was asked for")
+            raise BadStream(
+                f"cannot unpack the archive: {name[:200]!r} is outside the requested paths"
+            )
         return "/".join([TOP, *parts[len(self._top) :]])
 
-    def _full(self, path: str) -> str:
+    def _full_path(self, path: str) -> str:
         return self._destination + path[len(TOP) :]
 
-    def _make(self, entry: Entry, new: str, stream: TarStream) -> None:
-        self._room.take(new, entry.size)
-        first = self._full(entry.link)
+    def _create_entry(self, entry: Entry, new: str, stream: TarStream) -> None:
+        """Write an archived file or link to the path `new`, after checking the disk space."""
+        self._room.reserve_space(new, entry.size)
+        first = self._full_path(entry.link)
         if not entry.link:
-            write_file(entry, stream.data(self._count), new)
-        elif stat.S_ISREG(entry.mode) and os.path.islink(first):  # The disk ignores case.
-            raise BadStream(f"the archive has a link that cannot be made: {entry.path!r}")
+            write_file(entry, stream.sparse_content(self._add_progress), new)
+        elif stat.S_ISREG(entry.mode) and os.path.islink(first):
+            # Refuse a hard link whose target has become a symlink.  On a case-insensitive disk, for
+            # example, the symlink "A" may have replaced the file "a".
+            raise BadStream(
+                f"cannot copy the hard link {entry.path!r}: it would point to a symbolic link; "
+                "check for file names that differ only in case"
+            )
         else:
-            make_bare(entry, new, first)
+            create_link_or_empty_file(entry, new, first)
 
-    def _count(self, size: int) -> None:
+    def _add_progress(self, size: int) -> None:
         self.size += size
         self._progress(self.size)
+
+
+# Plug-ins may import these names, which were in use up to version 0.8.0.
+name_of = copy_name
+why = describe_os_error

@@ -34,20 +34,36 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 
 from cluster_reconciler.executors.node.containment import KILL_S
-from cluster_reconciler.executors.node.files import has_unfetched, is_worth_keeping, left_behind
+from cluster_reconciler.executors.node.files import (
+    files_outside_outputs,
+    has_unfetched_results,
+    is_worth_keeping,
+)
 from cluster_reconciler.executors.node.identity import HOST_FILE, host_folder
 from cluster_reconciler.executors.node.keeper.connections import SOCKET
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, STATE_FILE
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
-from cluster_reconciler.executors.node.machine import is_locked, marked, read_record, send_signal
-from cluster_reconciler.executors.node.stable_paths import find_work, move_back
-from cluster_reconciler.executors.node.task_directories import current_task_in, end_turn, machine_of
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
+from cluster_reconciler.executors.node.machine import (
+    is_locked,
+    pids_by_marked_folder,
+    read_json_object,
+    send_signal,
+)
+from cluster_reconciler.executors.node.stable_paths import (
+    find_work_folder,
+    move_back_from_stable_path,
+)
+from cluster_reconciler.executors.node.task_directories import (
+    current_task_in,
+    machine_folder_of_task,
+    reset_after_task,
+)
 from cluster_reconciler.executors.node.trees.delivery import is_folder
 from cluster_reconciler.executors.node.trust import (
     VARIABLE,
-    make_private,
+    make_private_folder,
     secure_state_folder,
-    why_foreign_below,
+    why_stored_file_untrusted,
 )
 
 TYPE_CHECKING = False
@@ -96,28 +112,33 @@ class NodeDirectories:
         return self._find_root()
 
     def make_root(self, name: str = "") -> None:
-        """Create the root for the node `name`.  Raises OSError, also if there is a `refusal`."""
-        if not (refusal := self.refusal(name)):
-            make_private(self.root)
-            refusal = self.refusal(name)  # Another user may have made it first.
+        """Create the folder that holds the node directories, before the node `name` is added.
+
+        Raises OSError if that fails, or if another user controls the folder.
+        """
+        if not (refusal := self.ownership_error(name)):
+            make_private_folder(self.root)
+            # Check again, because another user may have created the folder first.
+            refusal = self.ownership_error(name)
         if refusal:
             raise PermissionError(refusal)
 
-    def refusal(self, name: str = "") -> str:
-        """Return the message that refuses a foreign folder for the node `name`, or "" if none is.
+    def ownership_error(self, name: str = "") -> str:
+        """Return an error message if another user controls the node's folder, or else "".
 
-        A `state_dir` from the shape file is used on purpose, so only the folders below it count.
-        They keep their modes, because the nodes of a colleague may run in them.
+        A `state_dir` that the user has set is trusted, so only the folders below it are checked.
+        Their permissions are left unchanged, because a colleague's nodes may run in them.
         """
         if base := self._default_folder:
             why, repair = secure_state_folder(base)
             way_out = "set the provider's `state_dir` to choose a folder on purpose"
             way_out = f"{repair}, or {way_out}" if repair else way_out
             return why and f"the state directory {base} is not used, because {why}; {way_out}"
-        # A node that an earlier release has started in a colleague's folder keeps running.
-        above = [] if name and self.has_lived(name) else [self._root_as_named()]
+        # For a node that has already started, do not check who owns the root folder.  Earlier
+        # releases allowed another user's root folder, and their nodes must stay reachable.
+        above = [] if name and self.has_started_command(name) else [self._unresolved_root()]
         for folder in (*above, self.folder(name)):
-            if why := why_foreign_below(self._named_folder, folder):
+            if why := why_stored_file_untrusted(self._named_folder, folder):
                 return (
                     f"{folder} is not used, because {why}, and its files can run programs as you; "
                     "set the provider's `state_dir` to a folder that only you use or, if you trust "
@@ -125,8 +146,11 @@ class NodeDirectories:
                 )
         return ""
 
-    def _root_as_named(self) -> str:
-        """Return the path of the root before its links were resolved, whose owners count too."""
+    def _unresolved_root(self) -> str:
+        """Return the path of the folder that holds the node directories, with symlinks kept.
+
+        The symlinks stay unresolved so that their owners can be checked.
+        """
         return self.root
 
     def aliases(self) -> list[str]:
@@ -137,11 +161,11 @@ class NodeDirectories:
         """Return the path of the node directory `name`."""
         return os.path.join(self.root, name)
 
-    def work(self, name: str) -> str:
+    def working_folder(self, name: str) -> str:
         """Return the path of the working folder in which the node's commands start."""
         return os.path.join(self.root, name, "work")
 
-    def user_of(self, name: str) -> str:
+    def current_task_directory(self, name: str) -> str:
         """Return "NAME/TASK", the directory of the current task on the reusable machine `name`.
 
         Return just `name` if the machine has no task.
@@ -149,7 +173,7 @@ class NodeDirectories:
         task_directory = current_task_in(self.folder(name))
         return name if task_directory is None else f"{name}/{task_directory}"
 
-    def has_lived(self, name: str) -> bool:
+    def has_started_command(self, name: str) -> bool:
         """Return whether a command or setup script has been started in the node directory
         `name`.
         """
@@ -158,7 +182,9 @@ class NodeDirectories:
     def age(self, name: str) -> float:
         """Return the seconds since the node directory was created, or 0 if it does not exist."""
         with suppress(OSError):
-            made = os.stat(os.path.join(self.root, machine_of(name), RECORD_FILE)).st_mtime
+            made = os.stat(
+                os.path.join(self.root, machine_folder_of_task(name), RECORD_FILE)
+            ).st_mtime
             return max(0.0, time.time() - made)
         return 0.0
 
@@ -174,11 +200,11 @@ class NodeDirectories:
         """Read a JSON file in the node directory.  Return an empty dict if it is missing or
         damaged.
         """
-        return read_record(self.folder(name), file)
+        return read_json_object(self.folder(name), file)
 
     def write(self, name: str, file: str, record: object) -> None:
         """Replace a JSON file in the node directory atomically."""
-        write_atomically(os.path.join(self.root, name, file), encoded(record))
+        write_atomically(os.path.join(self.root, name, file), encode_json_line(record))
 
     def listing(self) -> dict[str, NodeDirectoryInfo]:
         """Return a description of each node directory on this host, keyed by the directory's
@@ -187,9 +213,10 @@ class NodeDirectories:
         if not os.path.isdir(self.root):
             return {}
         with ExitStack() as stack:
-            with suppress(OSError):  # Without the lock, a dead directory may show as alive.
-                stack.enter_context(self._locked())
-            return self._listing()
+            # Continue without the lock if locking fails.  At worst, a dead node is listed as alive.
+            with suppress(OSError):
+                stack.enter_context(self._lock_root())
+            return self._list_without_locking()
 
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
@@ -204,13 +231,13 @@ class NodeDirectories:
                 reserve the slot.
         """
         self.make_root(name)
-        with self._locked():
-            existing = self._entry(name)
-            earlier = takes if takes and self._entry(takes) else name
+        with self._lock_root():
+            existing = self._directory_info(name)
+            earlier = takes if takes and self._directory_info(takes) else name
             slot = (
                 existing["slot"]
                 if existing and existing["taken"]
-                else self._free_slot(slots, earlier)
+                else self._choose_slot(slots, earlier)
             )
             if slot is None:
                 return None
@@ -221,24 +248,24 @@ class NodeDirectories:
                 self.write(name, RECORD_FILE, record)
             self.hold(name)
             if takes and takes.startswith(NEXT):
-                self.drop(takes)
+                self.drop_placeholder(takes)
             return slot
 
     def held_slot(self, name: str) -> int | None:
         """Return the node's index among the nodes on this host (its slot).  Return None if this
         process has not locked the node's directory.
         """
-        entry = self._entry(name) if name in self._held else None
+        entry = self._directory_info(name) if name in self._held else None
         return entry["slot"] if entry else None
 
-    def _free_slot(self, slots: int | None, earlier: str) -> int | None:
+    def _choose_slot(self, slots: int | None, earlier: str) -> int | None:
         """Pick an unused index (a slot) for a new node on this host.  Return None if the host
         already runs its limit of `slots` nodes.
 
         A restarting node keeps the slot of its previous directory, `earlier`, if possible.  If that
         slot is still reserved, the node gets it even on a full host.
         """
-        entries = self._listing()
+        entries = self._list_without_locking()
         before = entries.pop(earlier, None)
         used = {entry["slot"]: entry["counts"] for entry in entries.values() if entry["taken"]}
         has_capacity = slots is None or sum(used.values()) < slots
@@ -252,16 +279,16 @@ class NodeDirectories:
         """Lock the node's directory, so that other processes see it as in use while this process
         runs.
         """
-        lock = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
+        lock = _open_and_lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
         self.release(name)
         self._held[name] = lock
-        if name.startswith(NEXT) and _lingers(self.folder(name)):
+        if name.startswith(NEXT) and _is_reserved(self.folder(name)):
             self.write(name, UNTIL_FILE, {"at": time.time() + HANDOVER_S})
         else:
             with suppress(FileNotFoundError):
                 os.unlink(os.path.join(self.root, name, UNTIL_FILE))
 
-    def drop(self, name: str) -> None:
+    def drop_placeholder(self, name: str) -> None:
         """Cancel a restarting node's reservation on this host, by deleting its placeholder
         directory `name`.  Ordinary node directories are left alone.
         """
@@ -269,7 +296,7 @@ class NodeDirectories:
             self.release(name)
             _remove_tree(self.folder(name))
 
-    def leave(self, seconds: float) -> None:
+    def reserve_after_exit(self, seconds: float) -> None:
         """Prepare for this process to exit: mark the node directories that it has locked as in use
         for another `seconds` seconds.
         """
@@ -289,7 +316,8 @@ class NodeDirectories:
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(1.0)
         try:
-            os.chdir(self.folder(name))  # A socket's path has at most 108 bytes.
+            # Connect by a relative path, because a socket's path is limited to 108 bytes.
+            os.chdir(self.folder(name))
             connection.connect(SOCKET)
         except OSError as error:
             connection.close()
@@ -307,20 +335,28 @@ class NodeDirectories:
         that the node was already asked to stop.
         """
         kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", stop_time) + 2.0
-        while (keeper := self.connect(name)) or (self.has_lived(name) and self.has_keeper(name)):
+        while (keeper := self.connect(name)) or (
+            self.has_started_command(name) and self.has_keeper(name)
+        ):
             if time.monotonic() > kill_at + KILL_S:
-                raise OSError("the node's keeper does not end")
-            if keeper is None:  # It is just starting or ending.
+                raise OSError("the node's keeper process could not be stopped")
+            # Wait and retry if the keeper holds its lock but accepts no connection.  It is then
+            # starting or exiting.
+            if keeper is None:
                 time.sleep(0.005)
                 continue
             has_term = True
             with keeper, suppress(OSError):
-                _signal(keeper, signal.SIGKILL if time.monotonic() > kill_at else signal.SIGCONT)
-                keeper.sendall(encoded({"t": "stop"}))
+                _signal_keeper(
+                    keeper, signal.SIGKILL if time.monotonic() > kill_at else signal.SIGCONT
+                )
+                keeper.sendall(encode_json_line({"t": "stop"}))
                 keeper.recv(1)
         if not self.read(name, STATE_FILE).get("clean"):
-            has_term |= not os.path.isdir(self.folder(name))  # A keeper stops by itself then.
-            _end_marked(self.folder(name), kill_at, has_term=has_term)
+            # If the node's folder is gone, assume that its processes have already received SIGTERM.
+            # The keeper sends that signal when the folder is deleted.
+            has_term |= not os.path.isdir(self.folder(name))
+            _kill_marked_processes(self.folder(name), kill_at, has_term=has_term)
 
     def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
         """Delete the directory of the stopped node `name`.
@@ -331,22 +367,26 @@ class NodeDirectories:
         The result may have two keys.  "kept" is the path to which the working folder was moved.
         "lost" names some of the deleted files that the command had created.
         """
-        folder, user = self.folder(name), self.user_of(name)
+        folder, user = self.folder(name), self.current_task_directory(name)
         answer: dict[str, Any] = {}
         with suppress(OSError):
-            self._keep_logs(user)
-        with suppress(FileNotFoundError), self.in_use(name):
-            work = find_work(folder)
+            self._save_logs_if_failed(user)
+        with suppress(FileNotFoundError), self.lock_files(name):
+            work = find_work_folder(folder)
             if keep and is_worth_keeping(self.folder(user), work, self.folder(KEPT)):
-                answer["kept"] = self._keep(name, partial(os.rename, work))
-            move_back(folder)
-            answer["lost"] = left_behind(self.folder(user), self.work(name))
-            _remove_tree(self.work(name))  # Its record goes last.
+                answer["kept"] = self._preserve_files(name, partial(os.rename, work))
+            move_back_from_stable_path(folder)
+            answer["lost"] = files_outside_outputs(self.folder(user), self.working_folder(name))
+            # The node is listed for as long as `RECORD_FILE` exists.  Delete that file last, so
+            # that the node stays listed if its working folder cannot be deleted.
+            _remove_tree(self.working_folder(name))
             os.unlink(os.path.join(folder, RECORD_FILE))
-        move_back(folder)  # A directory without its record has skipped the steps above.
+        # The working folder can lie outside `folder`.  Move it back, so that it is deleted too.
+        # The block above has not done this if `RECORD_FILE` was missing.
+        move_back_from_stable_path(folder)
         _remove_tree(folder)
         with suppress(OSError):
-            self._sweep()
+            self._remove_expired()
         return answer
 
     def remove_task_directory(self, name: str, *, keep: bool) -> dict[str, Any]:
@@ -356,14 +396,15 @@ class NodeDirectories:
         working folder.  With `keep`, they are moved aside instead if they may include unfetched
         results.  The returned dict is the same as that of `remove`.
         """
-        folder, work = self.folder(name), self.work(machine_of(name))
+        folder, work = self.folder(name), self.working_folder(machine_folder_of_task(name))
         answer: dict[str, Any] = {}
 
-        def take(paths: list[str]) -> None:
+        def preserve_or_delete_files(paths: list[str]) -> None:
+            """Move the task's files aside if they may be unfetched results, or else delete them."""
             if keep and paths and is_worth_keeping(folder, work, self.folder(KEPT)):
-                answer["kept"] = self._keep(name, os.mkdir)
+                answer["kept"] = self._preserve_files(name, os.mkdir)
             else:
-                answer["lost"] = left_behind(folder, work)
+                answer["lost"] = files_outside_outputs(folder, work)
             for path in paths:
                 full = os.path.join(work, path)
                 if "kept" in answer:
@@ -373,17 +414,18 @@ class NodeDirectories:
                 else:
                     (_remove_tree if is_folder(full) else os.unlink)(full)
 
-        if os.path.islink(self.work(name)):
-            with self.in_use(name):
-                end_turn(folder, take)
+        if os.path.islink(self.working_folder(name)):
+            with self.lock_files(name):
+                reset_after_task(folder, preserve_or_delete_files)
         with suppress(OSError):
-            self._keep_logs(name)
+            self._save_logs_if_failed(name)
         _remove_tree(folder)
         with suppress(OSError):
-            self._sweep()
+            self._remove_expired()
         return answer
 
-    def _keep_logs(self, name: str) -> None:
+    def _save_logs_if_failed(self, name: str) -> None:
+        """Move a failed node's log files out of its directory, so that they outlast it."""
         folder, ended = self.folder(name), os.path.join(self.root, ENDED, name.replace("/", "."))
         state = self.read(name, STATE_FILE)
         if state.get("reason") and state.get("end", {}).get("code") != 0:
@@ -391,7 +433,7 @@ class NodeDirectories:
             for log in (file for file in os.listdir(folder) if file.endswith(".log")):
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
-    def _keep(self, name: str, make: Callable[[str], None]) -> str:
+    def _preserve_files(self, name: str, make: Callable[[str], None]) -> str:
         """Preserve the unfetched files of the node `name` in a new folder under `kept/`, and return
         its path.
 
@@ -404,11 +446,11 @@ class NodeDirectories:
         path = next(itertools.filterfalse(os.path.lexists, names))
         make(path)
         with suppress(OSError):
-            record = self.read(machine_of(name), RECORD_FILE)
+            record = self.read(machine_folder_of_task(name), RECORD_FILE)
             self.write(KEPT, f".{os.path.basename(path)}", record)
         return path
 
-    def kept(self) -> dict[str, dict[str, str]]:
+    def kept_folders(self) -> dict[str, dict[str, str]]:
         """Return the working folders that were preserved because they may hold unfetched results.
         Each folder's path maps to the tags of its former node.
         """
@@ -420,15 +462,17 @@ class NodeDirectories:
             if not name.startswith(".")
         }
 
-    def _sweep(self) -> None:
+    def _remove_expired(self) -> None:
         """Remove expired node directories, and the oldest logs of failed nodes."""
         cutoff = time.time() - KEPT_S
         others = (child for child in os.scandir(self.root) if child.name not in {ENDED, KEPT})
         if any(child.is_dir() and child.stat().st_mtime < cutoff for child in others):
             for name, entry in self.listing().items():
                 is_old = not entry["taken"] and os.stat(self.folder(name)).st_mtime < cutoff
-                if is_old and not has_unfetched(self.folder(name), self.work(name)):
-                    move_back(self.folder(name))
+                if is_old and not has_unfetched_results(
+                    self.folder(name), self.working_folder(name)
+                ):
+                    move_back_from_stable_path(self.folder(name))
                     _remove_tree(self.folder(name))
         ended = sorted(
             (child.stat().st_mtime, child.path) for child in os.scandir(self.folder(ENDED))
@@ -438,56 +482,69 @@ class NodeDirectories:
                 _remove_tree(path)
 
     @contextmanager
-    def in_use(self, name: str) -> Iterator[None]:
+    def lock_files(self, name: str) -> Iterator[None]:
         """Lock the node's files against other uploads and removals, waiting if necessary.
 
         Raises FileNotFoundError if the node directory is gone.
         """
-        name = machine_of(name)
-        with open(_lock(os.path.join(self.root, name, BUSY), fcntl.LOCK_EX), "rb", 0):
+        name = machine_folder_of_task(name)
+        with open(_open_and_lock(os.path.join(self.root, name, BUSY), fcntl.LOCK_EX), "rb", 0):
             os.stat(os.path.join(self.root, name, RECORD_FILE))
             yield
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _lock_root(self) -> Iterator[None]:
+        """Hold the lock on this host's set of node directories.  Raises OSError on a timeout."""
         try:
             lock = lock_within(os.path.join(self.root, "lock"), self._lock_s)
         except OSError:
-            self._lock_s = 0.05  # The waits of many requests must not add up.
+            # Shorten the timeout after a failure, so that the waits of many requests do not add up.
+            self._lock_s = 0.05
             raise
         self._lock_s = LOCK_S
         with open(lock, "rb", 0):
             yield
 
-    def _listing(self) -> dict[str, NodeDirectoryInfo]:
-        entries = ((name, self._entry(name)) for name in os.listdir(self.root))
+    def _list_without_locking(self) -> dict[str, NodeDirectoryInfo]:
+        """Describe each node directory by name, without taking the lock on the set of them."""
+        entries = ((name, self._directory_info(name)) for name in os.listdir(self.root))
         return {name: entry for name, entry in entries if entry is not None}
 
-    def _entry(self, name: str) -> NodeDirectoryInfo | None:
+    def _directory_info(self, name: str) -> NodeDirectoryInfo | None:
+        """Return a node directory's tags, slot and use, or None if it has no valid record."""
         record = self.read(name, RECORD_FILE)
         if not (isinstance(record.get("tags"), dict) and isinstance(record.get("slot"), int)):
             return None
-        is_alive = self._is_alive(name)
+        is_alive = self._may_be_in_use(name)
         return {
             "tags": record["tags"],
             "slot": record["slot"],
             "counts": record.get("counts", True),
             "alive": is_alive,
-            "taken": is_alive or _lingers(self.folder(name)),
+            "taken": is_alive or _is_reserved(self.folder(name)),
         }
 
-    def _is_alive(self, name: str) -> bool:
-        if name in self._held or self.has_lived(name):
+    def _may_be_in_use(self, name: str) -> bool:
+        """Return whether the node directory is in use, or True if that cannot be checked.
+
+        It is in use if it is locked, has a running keeper, or records the start of a command.
+        """
+        if name in self._held or self.has_started_command(name):
             return True
-        if self.has_lived(self.user_of(name)):  # Without a setup, only its task has a record.
+        # A pool's machine records each task's command in that task's directory, so check the
+        # current task's directory too.
+        if self.has_started_command(self.current_task_directory(name)):
             return True
         path = os.path.join(self.root, name, "held")
-        mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.
+        # Open the file for writing if possible, because NFS needs that for an exclusive lock.
+        mode = "r+b" if os.access(path, os.W_OK) else "rb"
         try:
             with suppress(FileNotFoundError), open(path, mode) as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             keeper = self.connect(name)
-        except OSError:  # It is held, or nobody can tell.
+        except OSError:
+            # Another process has locked the node's directory, or the check itself has failed.  In
+            # both cases, assume that the node is alive.
             return True
         if keeper is not None:
             keeper.close()
@@ -500,7 +557,7 @@ def state_folder(state_dir: str | None) -> str:
     return os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
 
 
-def next_of(name: str) -> str:
+def placeholder_name(name: str) -> str:
     """Return the name of the placeholder directory that holds a node's slot on the host while the
     node restarts.
 
@@ -514,14 +571,14 @@ def awaits_takeover(folder: str) -> bool:
     nodes stay reserved for a while, so that a new reconciler can continue the run.
     """
     root, name = os.path.split(folder)
-    return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
+    return _is_reserved(folder) or _is_reserved(os.path.join(root, placeholder_name(name)))
 
 
-def _lingers(folder: str) -> bool:
+def _is_reserved(folder: str) -> bool:
     """Return whether this node directory is still reserved, according to the expiry time that is
     stored in it.
     """
-    until = read_record(folder, UNTIL_FILE).get("at")
+    until = read_json_object(folder, UNTIL_FILE).get("at")
     return isinstance(until, float) and time.time() < until
 
 
@@ -530,13 +587,15 @@ def lock_within(path: str, seconds: float) -> int:
     end = time.monotonic() + seconds
     while True:
         with suppress(BlockingIOError):
-            return _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return _open_and_lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if time.monotonic() > end:
-            raise OSError(f"another process holds {path}; find it with `lslocks`, and end it")
+            raise OSError(
+                f"another process holds the lock {path}; find it with `lslocks`, and end it"
+            )
         time.sleep(0.005)
 
 
-def _lock(path: str, how: int) -> int:
+def _open_and_lock(path: str, how: int) -> int:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, how)
@@ -546,20 +605,21 @@ def _lock(path: str, how: int) -> int:
     return descriptor
 
 
-def _signal(keeper: socket.socket, number: int) -> None:
+def _signal_keeper(keeper: socket.socket, number: int) -> None:
     """Send signal `number` to the process at the other end of the Unix socket `keeper`, which is a
     node's supervisor.
 
     The kernel is asked for that process's pid, because a saved pid might have been reused.  This
     does nothing except on Linux.
     """
-    with suppress(AttributeError):  # Only Linux can.
+    # `socket.SO_PEERCRED` raises AttributeError on systems other than Linux.
+    with suppress(AttributeError):
         pid = struct.unpack("3i", keeper.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
         if pid > 0:
             os.kill(pid, number)
 
 
-def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
+def _kill_marked_processes(folder: str, kill_at: float, *, has_term: bool) -> None:
     """Stop a node's processes without the help of its supervisor, which may be dead or unreachable.
     They are found by an environment variable that names the node's `folder`.
 
@@ -567,9 +627,9 @@ def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
     monotonic time `kill_at`.  Raises OSError if any survive.
     """
     deadline = max(kill_at, time.monotonic()) + KILL_S
-    while pids := marked([folder]).get(folder):
+    while pids := pids_by_marked_folder([folder]).get(folder):
         if time.monotonic() > deadline:
-            raise OSError(f"some processes of the node do not end: {pids}")
+            raise OSError(f"some processes of the node could not be killed: {pids}")
         is_late = time.monotonic() > kill_at
         if is_late or not has_term:
             for pid in pids:

@@ -24,19 +24,31 @@ import time
 from contextlib import suppress
 from functools import lru_cache
 
-from cluster_reconciler.executors.node.globs import covers, fits, is_generated, parts_of
-from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord, signature
-from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
+from cluster_reconciler.executors.node.globs import (
+    glob_covers,
+    is_generated_folder,
+    matches_name,
+    path_parts,
+)
+from cluster_reconciler.executors.node.keeper.layer_record import (
+    PackageBuildRecord,
+    stat_fingerprint,
+)
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life_record
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
-from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
+from cluster_reconciler.executors.node.machine import read_file, read_json_object, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
-from cluster_reconciler.executors.node.trees.delivery import SENT_FILE, brought, forget_sent
+from cluster_reconciler.executors.node.trees.delivery import (
+    SENT_FILE,
+    delivered_paths,
+    forget_uploaded_file_states,
+)
 from cluster_reconciler.executors.node.trees.listing import (
     Entry,
-    Lister,
-    Source,
+    FileSource,
     Tree,
-    content_of,
+    TreeBuilder,
+    read_file_pieces,
     why_too_long,
 )
 
@@ -56,7 +68,7 @@ are checked before a folder is added, so a single folder may have any size.
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 TICK_MAX_MS = 20
 """The longest wait for the next tick of the clock that dates files.  Linux's takes up to 10 ms."""
-IN_VAIN = "in-vain"
+UNWRITTEN_MARKER = "in-vain"
 NO_RESULTS = "no-results"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
 """In a list of paths to fetch, `ALL_MADE` means "every file that the command has created".
@@ -75,10 +87,10 @@ _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 def paths_matching(work: str, pattern: str, failed: Callable[[str, OSError], None]) -> list[str]:
     """Return the relative paths in `work` that match an entry of `outputs`."""
-    return list(_expand(work, "", parts_of(pattern), failed))
+    return list(_expand_glob(work, "", path_parts(pattern), failed))
 
 
-def _expand(
+def _expand_glob(
     work: str, path: str, globs: list[str], failed: Callable[[str, OSError], None] | None = None
 ) -> Iterator[str]:
     """Yield the paths under `work/path` that match a glob, as paths relative to `work`.  `globs` is
@@ -102,27 +114,31 @@ def _expand(
             yield path
     elif stat.S_ISDIR(mode):
         if globs[0] == "**":
-            yield from _expand(work, path, globs[1:], failed)
+            yield from _expand_glob(work, path, globs[1:], failed)
         for name in names:
             inner = os.path.join(path, name)
-            if globs[0] != "**" and fits(globs[0], name):
-                if name == globs[0] or not _is_closed(os.path.join(work, inner), globs[1:]):
-                    yield from _expand(work, inner, globs[1:], failed)
-            elif globs[0] == "**" and fits("*", name) and _is_folder(os.path.join(work, inner)):
-                yield from _expand(work, inner, globs, failed)
+            if globs[0] != "**" and matches_name(globs[0], name):
+                if name == globs[0] or not _is_inaccessible(os.path.join(work, inner), globs[1:]):
+                    yield from _expand_glob(work, inner, globs[1:], failed)
+            elif (
+                globs[0] == "**"
+                and matches_name("*", name)
+                and _is_folder(os.path.join(work, inner))
+            ):
+                yield from _expand_glob(work, inner, globs, failed)
 
 
-def _is_closed(full: str, rest: list[str]) -> bool:
+def _is_inaccessible(full: str, rest: list[str]) -> bool:
     """Return whether glob matching should skip the folder `full`, because it belongs to another
     user and cannot be entered.  For example, `*/model.pt` skips lost+found.
 
     `rest` is the part of the pattern still to be matched.  If it is empty, the folder itself is the
     match and is not skipped.
     """
-    return bool(rest) and not os.access(full, os.X_OK) and not _is_ours(full)
+    return bool(rest) and not os.access(full, os.X_OK) and not _is_owned_by_user(full)
 
 
-def _is_ours(full: str) -> bool:
+def _is_owned_by_user(full: str) -> bool:
     return os.path.exists(full) and os.stat(full).st_uid == os.getuid()
 
 
@@ -142,7 +158,7 @@ class Outputs(NamedTuple):
     entries: list[Entry]
     missing: list[str]
     """The globs that match nothing."""
-    sources: MutableMapping[str, Source]
+    sources: MutableMapping[str, FileSource]
     unreadable: dict[str, str]
     """The error message for each path that could not be listed."""
     large_links: dict[str, int]
@@ -162,14 +178,14 @@ class Outputs(NamedTuple):
         return sum(entry.size for entry in self.entries)
 
     def tree(self, *, as_it_is: bool) -> Tree:
-        """Return the outputs as a `Tree` for a transfer.
+        """Return the list of output files to transfer, with the place to read each one from.
 
         With `as_it_is`, a file that has changed since the listing is still read, up to its listed
         size.
         """
         if as_it_is:
             return Tree(
-                self.entries, {key: Source(source.path) for key, source in self.sources.items()}
+                self.entries, {key: FileSource(source.path) for key, source in self.sources.items()}
             )
         return Tree(self.entries, self.sources)
 
@@ -201,25 +217,29 @@ def list_outputs(
     would break after a download, so they are followed, and the data behind them is listed.
     """
     work = os.path.realpath(work)
-    scan = _Scan(work, left_out)
+    scan = _OutputScan(work, left_out)
     matches = {
-        pattern: list(_expand(work, "", parts_of(pattern), scan.failed)) for pattern in patterns
+        pattern: list(_expand_glob(work, "", path_parts(pattern), scan.record_error))
+        for pattern in patterns
     }
-    scan.add_all({path for paths in matches.values() for path in paths})
+    scan.add_matched_paths({path for paths in matches.values() for path in paths})
     missing, (entries, sources) = (
         [pattern for pattern in matches if not matches[pattern]],
         scan.lister.tree,
     )
     first_names: dict[str, str] = {}
-    for index, entry in enumerate(entries):  # A file that several links lead to travels once.
+    # List duplicates as hard links, so that a file behind several links is sent only once.
+    for index, entry in enumerate(entries):
         if entry.size and (first := first_names.setdefault(entry.key, entry.path)) != entry.path:
             entries[index] = entry._replace(size=0, holes=0, link=first, key="")
     return Outputs(work, entries, missing, sources, scan.unreadable, scan.large_links)
 
 
-class _Scan:
+class _OutputScan:
+    """Walks the paths that match a node's `outputs`, and collects the files to download."""
+
     def __init__(self, work: str, left_out: Callable[[str], object]) -> None:
-        self.lister, self._work, self._left_out = Lister(), work, left_out
+        self.lister, self._work, self._left_out = TreeBuilder(), work, left_out
         self.unreadable: dict[str, str] = {}
         self.large_links: dict[str, int] = {}
         self._tops: set[str] = set()
@@ -228,16 +248,22 @@ class _Scan:
         sent.
         """
 
-    def failed(self, path: str, error: OSError) -> None:
+    def record_error(self, path: str, error: OSError) -> None:
+        """Remember why the output `path` is unreadable, unless it is missing or excluded."""
         if error.errno != errno.ENOENT and not self._left_out(path):
             self.unreadable[path or "."] = error.strerror or str(error)
 
-    def add_all(self, tops: set[str]) -> None:
+    def add_matched_paths(self, tops: set[str]) -> None:
+        """Add the paths that matched the output patterns, with their contents and
+        parent folders.
+        """
         self._tops, folders = tops, {""}
-        outermost = [top for top in sorted(tops) if not (top and self._is_sent(_above(top)))]
-        reals = {above: self._real(above) for above in set(map(_above, outermost))}
+        outermost = [
+            top for top in sorted(tops) if not (top and self._is_within_outputs(_parent(top)))
+        ]
+        reals = {above: self._real_path(above) for above in set(map(_parent, outermost))}
         full_paths = {
-            top: os.path.join(reals[_above(top)], os.path.basename(top)) for top in outermost
+            top: os.path.join(reals[_parent(top)], os.path.basename(top)) for top in outermost
         }
         self._paths = {full.rstrip("/"): top for top, full in full_paths.items()}
         for top in outermost:
@@ -247,17 +273,18 @@ class _Scan:
             for above in ("/".join(names[:depth]) for depth in range(1, len(names))):
                 if above not in folders:
                     folders.add(above)
-                    real = self._real(above)
+                    real = self._real_path(above)
                     self.lister.add(above, real, os.stat(real))
-            self._add(top, full_paths[top].rstrip("/"), (self._work,))
+            self._add_file_or_folder(top, full_paths[top].rstrip("/"), (self._work,))
 
-    def _real(self, path: str) -> str:
+    def _real_path(self, path: str) -> str:
         return os.path.realpath(os.path.join(self._work, path)) if path else self._work
 
-    def _is_sent(self, path: str) -> bool:
-        return path in self._tops or (bool(path) and self._is_sent(_above(path)))
+    def _is_within_outputs(self, path: str) -> bool:
+        """Return whether `path`, or a folder above it, has matched a pattern in `outputs`."""
+        return path in self._tops or (bool(path) and self._is_within_outputs(_parent(path)))
 
-    def _add(self, path: str, full: str, above: tuple[str, ...]) -> None:
+    def _add_file_or_folder(self, path: str, full: str, above: tuple[str, ...]) -> None:
         """Add a file, or a folder and its contents, to the list of outputs under the name `path`.
 
         `full` is its location on disk, with all symbolic links in its parent folders resolved.
@@ -276,13 +303,13 @@ class _Scan:
                 inside, above = path and f"{path}/", (*above, full)
                 for name in sorted(os.listdir(full)):
                     if not self._left_out(inside + name):
-                        self._add(inside + name, f"{full}/{name}", above)
+                        self._add_file_or_folder(inside + name, f"{full}/{name}", above)
         except OSError as error:
-            self.failed(path, error)
+            self.record_error(path, error)
 
     def _add_link(self, path: str, full: str, info: os.stat_result, above: tuple[str, ...]) -> None:
         entries = self.lister.tree.entries
-        if link := self._link_within(path, full):
+        if link := self._link_target_in_outputs(path, full):
             self.lister.add(path, full, info)
             entries[-1] = entries[-1]._replace(link=link)
             return
@@ -292,13 +319,13 @@ class _Scan:
             return
         is_new = real not in self._paths
         self._paths.setdefault(real, path)
-        self._add(path, real, above)
+        self._add_file_or_folder(path, real, above)
         if is_new:
             del self._paths[real]
         if (size := sum(entry.size - entry.holes for entry in entries[count:])) >= LARGE_BYTES:
             self.large_links[path] = size
 
-    def _link_within(self, path: str, full: str) -> str:
+    def _link_target_in_outputs(self, path: str, full: str) -> str:
         """Work out where a symbolic link among the outputs should point once they are downloaded.
         Return a relative target, or "" if the link leads outside the outputs.
 
@@ -313,15 +340,19 @@ class _Scan:
                 return ""
             top = parent
         target = os.path.normpath(os.path.join(self._paths[top], os.path.relpath(real_target, top)))
-        literal_target = os.path.normpath(os.path.join(_above(path), link))
-        is_plain = parts_of(link) == parts_of(os.path.normpath(link)) and not os.path.isabs(link)
+        literal_target = os.path.normpath(os.path.join(_parent(path), link))
+        is_plain = path_parts(link) == path_parts(os.path.normpath(link)) and not os.path.isabs(
+            link
+        )
         is_direct = full == os.path.join(self._work, path) and literal_target.split("/")[0] != ".."
-        if is_plain and (literal_target == target or (is_direct and self._is_sent(literal_target))):
+        if is_plain and (
+            literal_target == target or (is_direct and self._is_within_outputs(literal_target))
+        ):
             return link
-        return os.path.relpath(f"/{target}", f"/{_above(path)}")
+        return os.path.relpath(f"/{target}", f"/{_parent(path)}")
 
 
-def _above(path: str) -> str:
+def _parent(path: str) -> str:
     return path.rpartition("/")[0]
 
 
@@ -337,16 +368,18 @@ def outputs_to_fetch(
     The list is empty if the node's command never started.  Any matching files would then be a
     checkpoint that we uploaded, perhaps only in part, and must not replace the local original.
     """
-    if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
+    if not any(_exists(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
         return Outputs(
             work, [], [path for path in paths if not path.startswith(ALL_MADE)], {}, {}, {}
         )
-    with suppress(OSError):  # The group's `outputs` may have changed since the start.
-        note_unfetched(folder, paths)
-    return own_outputs(folder, work, with_made(folder, work, paths), left_out)
+    # Record the output patterns again, because the user may have edited `outputs` since the command
+    # started.
+    with suppress(OSError):
+        record_unfetched_outputs(folder, paths)
+    return list_outputs_of_node(folder, work, with_created_files(folder, work, paths), left_out)
 
 
-def own_outputs(
+def list_outputs_of_node(
     folder: str,
     work: str,
     paths: Sequence[str],
@@ -359,9 +392,13 @@ def own_outputs(
     """
     if not (workdir := folder and workdir_of(folder)):
         return list_outputs(work, paths, left_out)
-    if not (baseline := read_record(folder, FOUND_FILE)):
-        raise OSError(f"{folder}/{FOUND_FILE} is lost; take the outputs from {workdir} by hand")
-    os.close(os.open(workdir, os.O_RDONLY))  # Else a disk that is away would look like no result.
+    if not (baseline := read_json_object(folder, FOUND_FILE)):
+        raise OSError(
+            f"cannot tell new outputs from older files: {folder}/{FOUND_FILE} is missing or "
+            f"damaged; copy the outputs from {workdir} manually"
+        )
+    # Raise if the workdir is unreachable.  An unmounted disk must not look like missing results.
+    os.close(os.open(workdir, os.O_RDONLY))
     versions = baseline["versions"]
     is_fetched = re.compile(baseline["fetched"]).search
     unchanged = []
@@ -369,46 +406,56 @@ def own_outputs(
     began = os.stat(os.path.join(folder, FOUND_FILE)).st_mtime_ns
 
     def is_unchanged(path: str, full: str) -> bool:
-        if any(covers(glob, path) for glob in baseline["outputs"]) or os.path.isdir(full):
-            return path in versions and versions[path] == version_of(full)
-        return version_of(full)[-1] < began  # This output was declared after the start.
+        """Return whether the file is the same as before the node's command started."""
+        if any(glob_covers(glob, path) for glob in baseline["outputs"]) or os.path.isdir(full):
+            return path in versions and versions[path] == file_fingerprint(full)
+        # The user added this path to `outputs` after the command had started, so `versions` lacks
+        # it.  Treat the file as unchanged if its ctime is earlier than that start.
+        return file_fingerprint(full)[-1] < began
 
-    def is_foreign(path: str) -> object:
+    def is_excluded(path: str) -> object:
+        """Return a true value if `path` must not be downloaded as an output, for example because
+        the command has not changed it.  Such unchanged paths are added to `unchanged`.
+        """
         with suppress(OSError):
             if is_unchanged(path, os.path.join(workdir, path)):
                 unchanged.append(path)
                 return True
         return is_fetched(f"/{path}/") or left_out(path)
 
-    outputs = list_outputs(workdir, paths, is_foreign)
-    entries = without_emptied(outputs.entries, unchanged)
-    missing = [glob for glob in paths if not any(covers(glob, entry.path) for entry in entries)]
+    outputs = list_outputs(workdir, paths, is_excluded)
+    entries = without_unchanged_folders(outputs.entries, unchanged)
+    missing = [
+        glob for glob in paths if not any(glob_covers(glob, entry.path) for entry in entries)
+    ]
     absent = baseline.get("absent", ())
     return outputs._replace(
         entries=entries, missing=missing, unchanged=unchanged, absent_at_start=absent
     )
 
 
-def without_emptied(entries: list[Entry], unchanged: Sequence[str]) -> list[Entry]:
-    """Drop the folders that hold only `unchanged` files, which are left out."""
-    holders = {above for path in unchanged for above in _all_above(path)}
+def without_unchanged_folders(entries: list[Entry], unchanged: Sequence[str]) -> list[Entry]:
+    """Return `entries` without the folders that contain only `unchanged` files.  Those files are
+    not downloaded, so the folders would arrive empty.
+    """
+    holders = {above for path in unchanged for above in _ancestors(path)}
     for entry in (entry for entry in entries if not stat.S_ISDIR(entry.mode)):
-        holders.difference_update(_all_above(entry.path))
-    return [entry for entry in entries if holders.isdisjoint(_all_above(f"{entry.path}/"))]
+        holders.difference_update(_ancestors(entry.path))
+    return [entry for entry in entries if holders.isdisjoint(_ancestors(f"{entry.path}/"))]
 
 
-def version_of(path: str) -> list[int]:
+def file_fingerprint(path: str) -> list[int]:
     """Return the file's inode, size, mtime and ctime, to detect changes.  Links are followed."""
     info = os.stat(path) if os.path.exists(path) else os.lstat(path)
     return [info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns]
 
 
-def _all_above(path: str) -> Iterator[str]:
-    while path := _above(path):
+def _ancestors(path: str) -> Iterator[str]:
+    while path := _parent(path):
         yield path
 
 
-def _is_there(path: str) -> bool:
+def _exists(path: str) -> bool:
     """Return whether the path exists.  Unlike `os.path.exists`, this raises on a disk error."""
     try:
         os.lstat(path)
@@ -425,16 +472,19 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
     from cluster_reconciler.executors.node.trees import tar  # noqa: PLC0415 - no agent needs it
 
     for entry in outputs.entries:
-        source = Source(os.path.join(outputs.work, entry.path))
-        # Tar headers are shorter than PIECE_BYTES, so content before `start` is skipped anyway.
+        source = FileSource(os.path.join(outputs.work, entry.path))
+        # Avoid reading the part of the file that `skip` discards.  `skip` also counts the tar
+        # header, so subtract `PIECE_BYTES`, which is larger than any header.
         start = max(0, skip - PIECE_BYTES)
-        for piece in tar.member_of(entry, content_of(entry, source, start) if entry.size else ()):
+        for piece in tar.encode_member(
+            entry, read_file_pieces(entry, source, start) if entry.size else ()
+        ):
             yield piece[skip:]
             skip = max(0, skip - len(piece))
     yield tar.END[skip:]
 
 
-def note_start(
+def mark_outputs_unfetched(
     folder: str, outputs: Sequence[str], *, is_setup: bool = False, logs: Sequence[str] = ()
 ) -> None:
     """Record in the node's `folder` that a command is about to start, so its `outputs` will need
@@ -444,29 +494,37 @@ def note_start(
     about files that were never fetched.
     """
     has_begun = os.path.exists(os.path.join(folder, BEGUN))
-    if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
-        note_unfetched(folder, outputs)
+    # Mark the outputs as not yet downloaded.  Skip this for a `setup` that precedes the first
+    # command, because the folder then holds only outputs that we have uploaded ourselves.
+    if has_begun or not is_setup:
+        record_unfetched_outputs(folder, outputs)
     if not is_setup and not has_begun:
-        _note_begun(folder, logs)
-    with suppress(OSError):  # A full disk must not prevent the start.
+        _write_begun_marker(folder, logs)
+    # Ignore errors, because a full disk must not prevent the start.
+    with suppress(OSError):
         if is_setup:
-            forget_sent(folder)
+            # `setup` might change the uploaded files, so discard their saved sizes and times.
+            forget_uploaded_file_states(folder)
         else:
-            _note_sent(folder)
+            # Save the uploaded files' sizes and times, to detect which ones the command rewrites.
+            _record_uploaded_files(folder)
 
 
-def _note_begun(folder: str, logs: Sequence[str]) -> None:
-    """Create the record `begun`, with a later time than any file that was written before it.
+def _write_begun_marker(folder: str, logs: Sequence[str]) -> None:
+    """Record the command's start time as the modification time of a file, `begun`, so that the
+    command's files can be distinguished from older ones.
 
-    File times advance in ticks of some milliseconds, so the last file of a setup could get the same
-    time as the record, and pass for a result.  So this waits briefly for the next tick.
+    File times advance in steps of some milliseconds, so the last file of a `setup` could get the
+    same time and be mistaken for a result.  This function therefore waits for the next step.
     """
     path = os.path.join(folder, BEGUN)
     if logs:
         write_atomically(path, os.fsencode("\0".join(logs)))
     else:
         write_file(path, b"", 0)
-    with suppress(OSError):  # Some network disks refuse `utime`.
+    # Touch the marker until its mtime advances, so that it is newer than every existing file.
+    # Ignore errors, because some network disks refuse `utime`.
+    with suppress(OSError):
         created = os.stat(path).st_mtime_ns
         for _ in range(TICK_MAX_MS):
             os.utime(path)
@@ -475,55 +533,62 @@ def _note_begun(folder: str, logs: Sequence[str]) -> None:
             time.sleep(0.001)
 
 
-def _note_sent(folder: str) -> None:
-    """Record the state of the delivered files, unless an earlier try has done so.
+def _record_uploaded_files(folder: str) -> None:
+    """Save the size and modification time of each uploaded file, unless an earlier try has done so.
 
-    The disk is asked, since it may have rounded their times, and a setup may have changed them.
+    These are read from the disk, which may have rounded the times.  A `setup` may also have changed
+    the files.
     """
     record = os.path.join(folder, SENT_FILE)
     if os.path.exists(record):
         return
-    states = {path: _state_of(f"{folder}/work/{path}") for path in _sent(folder)}
+    states = {
+        path: _size_and_mtime(f"{folder}/work/{path}") for path in _uploaded_code_and_inputs(folder)
+    }
     if states:
         write_atomically(record, json.dumps(states).encode())
 
 
-def _sent(folder: str) -> set[str]:
-    return {*brought(folder, "code"), *brought(folder, "inputs")}
+def _uploaded_code_and_inputs(folder: str) -> set[str]:
+    return {*delivered_paths(folder, "code"), *delivered_paths(folder, "inputs")}
 
 
-def _state_of(full: str) -> list[int]:
-    """Return the file's size and mtime, or [] if it is gone.  A `chmod` makes no result."""
+def _size_and_mtime(full: str) -> list[int]:
+    """Return the file's size and mtime, or [] if it is gone.
+
+    The mode is left out, so that a `chmod` alone does not make the file count as a result.
+    """
     with suppress(OSError):
-        return signature(os.lstat(full))[1:]
+        return stat_fingerprint(os.lstat(full))[1:]
     return []
 
 
-def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
+def record_unfetched_outputs(folder: str, outputs: Sequence[str]) -> None:
     """Record the node's declared outputs, and mark them as not yet fetched."""
     record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
-    if record != _read(folder, OUTPUTS_FILE):
+    if record != _read_node_file(folder, OUTPUTS_FILE):
         write_atomically(os.path.join(folder, OUTPUTS_FILE), record, sync=bool(outputs))
 
 
-def note_amended(folder: str, outputs: Sequence[str]) -> bool:
+def record_changed_outputs(folder: str, outputs: Sequence[str]) -> bool:
     """Record a changed `outputs` setting for a node whose command has already started, and return
     True.
 
     Do nothing and return False if no command has started, or if the outputs are already fetched.
     """
-    record = _declared(folder)
+    record = _outputs_record(folder)
     is_open = os.path.exists(os.path.join(folder, BEGUN)) and not record["fetched"]
     if is_open:
-        note_unfetched(folder, outputs)
+        record_unfetched_outputs(folder, outputs)
     return is_open
 
 
-def note_fetched(folder: str, outputs: Sequence[str]) -> None:
+def mark_outputs_fetched(folder: str, outputs: Sequence[str]) -> None:
     """Record that the outputs have been fetched.  This also works on a full disk."""
     path = os.path.join(folder, OUTPUTS_FILE)
     record = json.dumps({"paths": list(outputs), "fetched": True}).encode()
-    try:  # On most file systems, overwriting needs no room.
+    # Overwrite in place first, which needs no free space on most file systems.
+    try:
         write_file(path, record.ljust(os.path.getsize(path)), os.O_NOFOLLOW)
     except OSError:
         try:
@@ -533,15 +598,15 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
                 os.unlink(path)
 
 
-def owes_outputs(folder: str) -> bool:
+def is_fetch_pending(folder: str) -> bool:
     """Return whether the node declares output files and they have not been fetched yet.  The files
     need not exist.
     """
-    record = _declared(folder)
+    record = _outputs_record(folder)
     return bool(record["paths"]) and not record["fetched"]
 
 
-def has_unfetched(folder: str, work: str) -> bool:
+def has_unfetched_results(folder: str, work: str) -> bool:
     """Return whether the node's working folder `work` holds results that the user does not have
     yet.
 
@@ -550,16 +615,16 @@ def has_unfetched(folder: str, work: str) -> bool:
 
     If `work` cannot be read, return True unless the outputs were already fetched.
     """
-    record = _declared(folder)
+    record = _outputs_record(folder)
     paths, is_owed = record["paths"], not record["fetched"]
     try:
-        missing = _unmatched(work, paths)
+        missing = _unmatched_globs(work, paths)
         if is_owed and len(missing) < len(paths):
             return True
-        is_suspect = _has_missed_results(folder, paths, missing)
+        is_suspect = _outputs_seem_mistyped(folder, paths, missing)
     except OSError:
         return is_owed
-    return is_suspect and bool(left_behind(folder, work))
+    return is_suspect and bool(files_outside_outputs(folder, work))
 
 
 def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
@@ -568,17 +633,21 @@ def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
     It should if it has unfetched outputs.  It also should if a successful job declared or wrote no
     outputs but created files, provided that `kept`, the place for preserved folders, has room.
 
-    The second case does not justify keeping a machine running, so use `has_unfetched` for that
-    decision.
+    The second case does not justify keeping a machine running, so use `has_unfetched_results` for
+    that decision.
     """
-    if has_unfetched(folder, work):
+    if has_unfetched_results(folder, work):
         return True
     with suppress(OSError):
-        return _has_no_results(folder) and bool(left_behind(folder, work, 1)) and has_room(kept)
+        return (
+            _succeeded_without_outputs(folder)
+            and bool(files_outside_outputs(folder, work, 1))
+            and is_kept_folder_below_limits(kept)
+        )
     return False
 
 
-def has_room(kept: str) -> bool:
+def is_kept_folder_below_limits(kept: str) -> bool:
     """Return whether the folder `kept`, which preserves the files of ended jobs, is below its
     limits on count and size.
     """
@@ -603,23 +672,23 @@ def _size_of(folder: str, _changed: int) -> int:
     return size
 
 
-def _has_no_results(folder: str) -> bool:
-    """Return whether a job has succeeded without results, as all tasks of a sweep rightly may."""
+def _succeeded_without_outputs(folder: str) -> bool:
+    """Return whether a job has succeeded, but declares no outputs or seems to have written none."""
     if os.path.exists(os.path.join(folder, NO_RESULTS)):
         return _has_succeeded(folder)
-    return _declares_nothing(folder)
+    return _declares_no_outputs(folder)
 
 
-def _declares_nothing(folder: str) -> bool:
+def _declares_no_outputs(folder: str) -> bool:
     """Return whether the node in `folder` is a successful job for which the user listed no
     `outputs`.  Any file of such a job might be a result.
 
     The summary file that the reconciler adds to a job's outputs by itself does not count.
     """
-    paths = read_record(folder, OUTPUTS_FILE).get("paths")
+    paths = read_json_object(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):
         return False
-    life = read_life(folder)
+    life = read_life_record(folder)
     return bool(life and life.get("may_end") and not {*paths} & {*life.get("results", paths)})
 
 
@@ -627,54 +696,60 @@ def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
     """Return whether a command has written any of these outputs.  Uploaded copies do not count."""
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime_ns
-        outputs = own_outputs(folder, work, paths)
+        outputs = list_outputs_of_node(folder, work, paths)
         return any(
             entry.mtime_ns >= begun and stat.S_ISREG(entry.mode) for entry in outputs.entries
         )
     return False
 
 
-def strays(folder: str, work: str, *, is_full: bool = False) -> list[tuple[str, int]]:
+def undeclared_result_files(
+    folder: str, work: str, *, is_full: bool = False
+) -> list[tuple[str, int]]:
     """Return the path and size of files that a successful job wrote in `work`, but that its
     `outputs` setting does not cover.
 
     The list is empty unless this looks like a mistake: `outputs` has a pattern that matches
-    nothing, or the job has no results.  The latter is ignored if the place for them `is_full`.
+    nothing, or the job has no results.  The second case is ignored with `is_full`, which says that
+    there is no space to preserve such files.
     """
-    paths, files = _declared(folder)["paths"], []
-    missing = _unmatched(work, paths)
-    is_precaution = not is_full and _has_no_results(folder)
-    if not (is_precaution or _has_missed_results(folder, paths, missing)):
+    paths, files = _outputs_record(folder)["paths"], []
+    missing = _unmatched_globs(work, paths)
+    is_precaution = not is_full and _succeeded_without_outputs(folder)
+    if not (is_precaution or _outputs_seem_mistyped(folder, paths, missing)):
         return []
-    for path in left_behind(folder, work, STRAYS_MAX):
+    for path in files_outside_outputs(folder, work, STRAYS_MAX):
         with suppress(OSError):
             files.append((path, os.lstat(os.path.join(work, path)).st_size))
     return files
 
 
-def _unmatched(work: str, paths: Sequence[str]) -> list[str]:
-    return [glob for glob in paths if next(_expand(work, "", parts_of(glob)), None) is None]
+def _unmatched_globs(work: str, paths: Sequence[str]) -> list[str]:
+    return [glob for glob in paths if next(_expand_glob(work, "", path_parts(glob)), None) is None]
 
 
 def _has_succeeded(folder: str) -> bool:
-    life = read_life(folder)
+    """Return whether the latest command of the node in `folder` has exited with code 0."""
+    life = read_life_record(folder)
     end = life["end"] if life else None
     return isinstance(end, dict) and end.get("code") == 0
 
 
-def _has_missed_results(folder: str, paths: Sequence[str], missing: Sequence[str]) -> bool:
+def _outputs_seem_mistyped(folder: str, paths: Sequence[str], missing: Sequence[str]) -> bool:
     """Return whether the job in `folder` succeeded, but its output patterns seem to have a typo.
 
     `paths` lists all the patterns, and `missing` those that matched no file.
     """
-    if os.path.exists(os.path.join(folder, IN_VAIN)):
+    if os.path.exists(os.path.join(folder, UNWRITTEN_MARKER)):
         return _has_succeeded(folder)
-    life = read_life(folder) if missing else None
+    life = read_life_record(folder) if missing else None
     results = life.get("results", paths) if life else paths
-    return may_be_mistyped(paths, missing, results) and _has_succeeded(folder)
+    return outputs_seem_mistyped(paths, missing, results) and _has_succeeded(folder)
 
 
-def may_be_mistyped(paths: Sequence[str], missing: Sequence[str], results: Sequence[str]) -> bool:
+def outputs_seem_mistyped(
+    paths: Sequence[str], missing: Sequence[str], results: Sequence[str]
+) -> bool:
     """Return whether a job's output patterns, `paths`, seem to have a typo.
 
     `missing` lists the patterns that matched no file.  A missing plain name always suggests a typo.
@@ -691,16 +766,16 @@ def _is_glob(pattern: str) -> bool:
     return bool(set(re.sub(r"\[[*?[]\]", "", pattern)) & set("*?["))
 
 
-def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
+def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
     """Return up to `most` files that the command created or rewrote, and that no output covers.
 
     This never raises, and examines at most 100 000 files.
     """
-    outputs = _declared(folder)["paths"]
-    return _made(folder, work, most, outputs, with_made(folder, work, outputs))
+    outputs = _outputs_record(folder)["paths"]
+    return _created_files(folder, work, most, outputs, with_created_files(folder, work, outputs))
 
 
-def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
+def with_created_files(folder: str, work: str, paths: Sequence[str]) -> list[str]:
     """Return the output patterns `paths` with the special entry `ALL_MADE` expanded.
 
     `ALL_MADE` means "every other file that the command created in `work`".  That includes files
@@ -716,11 +791,18 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
     if ALL_MADE in paths:
         put_back = (
             path
-            for path in brought(folder, "inputs")
-            if not any(covers(glob, path) for glob in outputs)
+            for path in delivered_paths(folder, "inputs")
+            if not any(glob_covers(glob, path) for glob in outputs)
         )
-        # Rewritten code is not carried: on the next machine it would hide the user's edits.
-        created = _made(folder, work, 100_000, _declared(folder)["paths"], [*_sent(folder)])
+        # Leave out the uploaded code and inputs, even if the job has rewritten them.  On the job's
+        # next machine, those copies would replace versions that the user has edited since.
+        created = _created_files(
+            folder,
+            work,
+            100_000,
+            _outputs_record(folder)["paths"],
+            [*_uploaded_code_and_inputs(folder)],
+        )
         made = {*put_back, *created}
         for path in (path for path in made if not f"{path}/".startswith(inputs)):
             with suppress(OSError):
@@ -734,49 +816,62 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
     return outputs
 
 
-def _made(
+def _created_files(
     folder: str, work: str, most: int, outputs: Sequence[str], safe: Sequence[str]
 ) -> list[str]:
+    """Return up to `most` files in `work` that the node's command has created or rewritten.
+
+    Omit files that match the patterns `outputs`, the paths in `safe`, logs and build products.
+    """
     created: list[str] = []
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime
-        patterns = [*outputs, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
-        sent = _sent(folder)
-        states = read_record(folder, SENT_FILE)
+        # Exclude the declared outputs, and the modules that `call.py` unpacks to run a Python
+        # function.
+        patterns = [*outputs, ".call-modules/**/*.py"]
+        sent = _uploaded_code_and_inputs(folder)
+        states = read_json_object(folder, SENT_FILE)
         known = set(safe)
-        known.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
-        layer = LayerRecord(folder)
-        known.update(path for path in layer.files if layer.is_built(work, path))
+        known.update(map(os.path.normpath, os.fsdecode(_read_node_file(folder, BEGUN)).split("\0")))
+        layer = PackageBuildRecord(folder)
+        known.update(path for path in layer.files if layer.is_build_product(work, path))
         prefix = len(os.path.join(work, ""))
-        for _, entry in zip(range(100_000), _own_files(work)):
+        for _, entry in zip(range(100_000), _walk_files(work)):
             path = entry.path[prefix:]
-            if path in known:
+            if path in known or layer.is_log_of_rebuild(path):
                 continue
             if path in states:
-                is_new = states[path] != _state_of(entry.path)
+                is_new = states[path] != _size_and_mtime(entry.path)
             else:
                 is_new = path not in sent and entry.stat().st_mtime >= begun
-            if is_new and not any(covers(pattern, path) for pattern in patterns):
+            if is_new and not any(glob_covers(pattern, path) for pattern in patterns):
                 created.append(path)
                 if len(created) == most:
                     break
     return created
 
 
-def _own_files(path: str) -> Iterator[os.DirEntry[str]]:
+def _walk_files(path: str) -> Iterator[os.DirEntry[str]]:
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
     yield from (entry for entry in entries if entry.is_file(follow_symlinks=False))
     for entry in entries:
-        if entry.name == ".pytest_cache":  # In `is_generated`, it would change digests of copies.
+        # Skip pytest's cache, which is not a result.  Do not move this check into
+        # `is_generated_folder`, because the hashes of existing `copy` folders depend on that
+        # function.
+        if entry.name == ".pytest_cache":
             continue
-        if entry.is_dir(follow_symlinks=False) and not is_generated(entry.path):
+        if entry.is_dir(follow_symlinks=False) and not is_generated_folder(entry.path):
             with suppress(OSError):
-                yield from _own_files(entry.path)
+                yield from _walk_files(entry.path)
 
 
-def _declared(folder: str) -> dict[str, Any]:
-    return read_record(folder, OUTPUTS_FILE) or {"paths": [], "fetched": True}
+def _outputs_record(folder: str) -> dict[str, Any]:
+    """Read the node's saved output patterns ("paths"), and whether those files have been downloaded
+    ("fetched").
+    """
+    return read_json_object(folder, OUTPUTS_FILE) or {"paths": [], "fetched": True}
 
 
-def _read(folder: str, name: str) -> bytes:
+def _read_node_file(folder: str, name: str) -> bytes:
+    """Return the contents of the file `name` in the node's `folder`."""
     return read_file(os.path.join(folder, name))

@@ -15,9 +15,12 @@ HEADER = struct.Struct("!BI")
 SIZE = struct.Struct("!HH")
 """The wire format of a terminal's size: rows and columns."""
 DATA_BYTES_MAX = 256 * 1024
-HOLD = "to look around after a failure, add `|| { sleep 3600; exit 1; }` to its command"
-NODE_ENDED = f"the node's command has ended or restarts, and this with it; see `status`; {HOLD}"
-LOOK_S = 0.2
+DEBUG_HINT = "to look around after a failure, add `|| { sleep 3600; exit 1; }` to its command"
+NODE_ENDED = (
+    "the node's command has ended or restarts, which also ends this session; "
+    f"see `status`; {DEBUG_HINT}"
+)
+CLIENT_POLL_S = 0.2
 """The seconds between checks that the client of an idle `exec` session is still connected."""
 
 
@@ -41,7 +44,7 @@ class FrameKind(IntEnum):
     """Ends the session with an error message that gives the cause and what to do."""
 
 
-def framed(kind: FrameKind, data: bytes = b"") -> bytes:
+def encode_frames(kind: FrameKind, data: bytes = b"") -> bytes:
     """Encode `data` as a message of type `kind` for an `exec` connection.  Long data is split into
     several messages.
     """
@@ -49,26 +52,27 @@ def framed(kind: FrameKind, data: bytes = b"") -> bytes:
     return b"".join(HEADER.pack(kind, len(piece)) + piece for piece in pieces)
 
 
-def failed(reason: str) -> bytes:
+def failure_frame(reason: str) -> bytes:
     """Encode the message that tells an `exec` client why its request failed.  File names that are
     not UTF-8 are escaped.
     """
-    return framed(FrameKind.FAILED, reason.encode("utf-8", "backslashreplace"))
+    return encode_frames(FrameKind.FAILED, reason.encode("utf-8", "backslashreplace"))
 
 
-def frames_of(connection: socket.socket) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and data of each frame, until the connection closes or sends an invalid frame.
+def read_frames(connection: socket.socket) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and data of each message (frame) on an `exec` connection, until the connection
+    closes or a message is invalid.
 
     Nothing is read ahead, so the socket is readable whenever a frame is pending.
     """
-    while header := _exactly(connection, HEADER.size):
+    while header := _receive_exactly(connection, HEADER.size):
         kind, size = HEADER.unpack(header)
-        if size > DATA_BYTES_MAX or (data := _exactly(connection, size)) is None:
+        if size > DATA_BYTES_MAX or (data := _receive_exactly(connection, size)) is None:
             return
         yield kind, data
 
 
-def has_left(connection: socket.socket) -> bool:
+def is_peer_closed(connection: socket.socket) -> bool:
     """Return whether the peer has closed the connection, even if some of its data is still
     unread."""
     try:
@@ -78,9 +82,18 @@ def has_left(connection: socket.socket) -> bool:
     return False
 
 
-def _exactly(connection: socket.socket, size: int) -> bytes | None:
+def _receive_exactly(connection: socket.socket, size: int) -> bytes | None:
     data = b""
     with suppress(OSError):
         while len(data) < size and (more := connection.recv(size - len(data), socket.MSG_WAITALL)):
             data += more
     return data if len(data) == size else None
+
+
+# Plug-ins may import these names, which were in use up to version 0.8.0.
+framed = encode_frames
+frames_of = read_frames
+failed = failure_frame
+has_left = is_peer_closed
+HOLD = DEBUG_HINT
+LOOK_S = CLIENT_POLL_S

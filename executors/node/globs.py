@@ -6,17 +6,17 @@ import fnmatch
 import os
 
 
-def parts_of(pattern: str) -> list[str]:
+def path_parts(pattern: str) -> list[str]:
     """Split a relative path or glob into its components, without empty ones and "."."""
     return [part for part in pattern.split("/") if part not in {"", "."}]
 
 
-def covers(pattern: str, path: str) -> bool:
+def glob_covers(pattern: str, path: str) -> bool:
     """Return whether the glob matches the relative path or one of its parent folders."""
-    return _covers(parts_of(pattern), parts_of(path))
+    return _glob_parts_cover_path(path_parts(pattern), path_parts(path))
 
 
-def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
+def _glob_parts_cover_path(globs: list[str], names: list[str], is_open: bool = False) -> bool:
     """Return whether a glob matches a path or one of its parent folders.  Both come split at their
     slashes, as `globs` and `names`.
 
@@ -26,24 +26,26 @@ def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
     if not globs or not names:
         return is_open or not globs
     if globs[0] != "**":
-        return fits(globs[0], names[0]) and _covers(globs[1:], names[1:], is_open)
-    if _covers(globs[1:], names, is_open):
+        return matches_name(globs[0], names[0]) and _glob_parts_cover_path(
+            globs[1:], names[1:], is_open
+        )
+    if _glob_parts_cover_path(globs[1:], names, is_open):
         return True
-    return fits("*", names[0]) and _covers(globs, names[1:], is_open)
+    return matches_name("*", names[0]) and _glob_parts_cover_path(globs, names[1:], is_open)
 
 
 def may_match_in(pattern: str, folder: str) -> bool:
-    """Return whether the glob covers the folder, or could match something inside it."""
-    return _covers(parts_of(pattern), parts_of(folder), is_open=True)
+    """Return whether the glob matches the folder or a parent, or could match a path inside it."""
+    return _glob_parts_cover_path(path_parts(pattern), path_parts(folder), is_open=True)
 
 
-def fits(glob: str, name: str) -> bool:
+def matches_name(glob: str, name: str) -> bool:
     """Return whether one component of a glob matches a name.  Wildcards skip hidden names."""
     is_hidden = name.startswith(".") and not glob.startswith(".")
     return glob == name or (not is_hidden and fnmatch.fnmatchcase(name, glob))
 
 
-def is_generated(path: str) -> bool:
+def is_generated_folder(path: str) -> bool:
     """Return whether the folder is `.git`, `__pycache__` or a virtual environment."""
     is_named = os.path.basename(path) in {".git", "__pycache__"}
     return is_named or os.path.exists(os.path.join(path, "pyvenv.cfg"))

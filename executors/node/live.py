@@ -20,21 +20,27 @@ if TYPE_CHECKING:
 FILES_MAX = 200
 
 
-def globs_of(summary: str) -> tuple[str, str]:
-    """Return the globs of a `summary`.  In a folder, only TensorBoard's files count."""
+def summary_globs(summary: str) -> tuple[str, str]:
+    """Return the globs that find a job's metric files, given its `summary` setting.
+
+    If `summary` names a folder, they match the TensorBoard event files in it.
+    """
     return summary, f"{summary}/**/*tfevents*"
 
 
-def answer_live(work: str, question: dict[str, Any]) -> dict[str, Any]:
-    """List the files of `question["summary"]`, or read spans of a file.  Raises OSError."""
+def answer_metric_file_request(work: str, question: dict[str, Any]) -> dict[str, Any]:
+    """Answer the reconciler's request to list or read a running job's metric files.
+
+    A `question` with "spans" asks for byte ranges of one file.  Raises OSError.
+    """
     if "spans" in question:
-        return spans_of(work, question)
-    globs = globs_of(question["summary"])
+        return read_byte_ranges(work, question)
+    globs = summary_globs(question["summary"])
     matches = {path for glob in globs for path in paths_matching(work, glob, lambda *_: None)}
-    return listing_of(work, matches)
+    return list_newest_files(work, matches)
 
 
-def listing_of(work: str, paths: Iterable[str]) -> dict[str, Any]:
+def list_newest_files(work: str, paths: Iterable[str]) -> dict[str, Any]:
     """Return the present time, and the size, mtime and inode of the newest files among `paths`.
 
     Up to `FILES_MAX + 1` files are listed, so that the receiver can tell that there are too many.
@@ -49,7 +55,7 @@ def listing_of(work: str, paths: Iterable[str]) -> dict[str, Any]:
     return {"now": time.time(), "files": files[: FILES_MAX + 1]}
 
 
-def spans_of(work: str, question: dict[str, Any]) -> dict[str, Any]:
+def read_byte_ranges(work: str, question: dict[str, Any]) -> dict[str, Any]:
     """Read each (offset, length) of `question["spans"]` from the file `question["path"]`."""
     try:
         descriptor = os.open(os.path.join(work, question["path"]), os.O_RDONLY | os.O_NONBLOCK)

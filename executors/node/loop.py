@@ -28,7 +28,7 @@ _POLLIN: int = getattr(select, "POLLIN", 1)
 """`select.POLLIN`, with a fallback for reconcilers on macOS builds that have no `poll`."""
 
 
-class Beat:
+class PeriodicHeartbeat:
     """A heartbeat message that is written to a connection at a fixed interval, to show the other
     end that this process is alive.
     """
@@ -59,7 +59,7 @@ class Loop:
         They run newest first, so that older, long-lived callbacks see the changes made by newer
         ones.
         """
-        self.beats: list[Callable[[], Beat | None]] = []
+        self.beats: list[Callable[[], PeriodicHeartbeat | None]] = []
         """Callbacks that return a heartbeat to send during the next wait, or None if their
         connection still has unsent data.
         """
@@ -74,10 +74,14 @@ class Loop:
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         self.watch(woken, lambda: os.read(woken, 4096))
         for number in (signal.SIGCHLD, *STOP_SIGNALS):
-            signal.signal(number, self._note)
-        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Blocked signals are inherited.
+            signal.signal(number, self._record_signal)
+        # Unblock any signals that were blocked in the parent process.
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
-    def _note(self, number: int, _frame: object) -> None:
+    def _record_signal(self, number: int, _frame: object) -> None:
+        """Handle a signal by noting, for later, that a child process needs checking (SIGCHLD) or
+        that this process must stop.
+        """
         if number == signal.SIGCHLD:
             self.has_child_news = True
         else:
@@ -87,10 +91,11 @@ class Loop:
         """Run `call` whenever the descriptor is ready, until `forget` is called."""
         self._watched[descriptor, events] = call
 
-    def once(self, descriptor: int, call: Callable[[], object]) -> None:
+    def watch_once(self, descriptor: int, call: Callable[[], object]) -> None:
         """Run `call` the first time that the descriptor is readable."""
 
         def forget_and_call() -> None:
+            """Stop watching the descriptor, and then run the callback."""
             self.forget(descriptor)
             call()
 
@@ -100,7 +105,7 @@ class Loop:
         """Stop watching the descriptor.  Do this before closing it."""
         self._watched.pop((descriptor, events), None)
 
-    def forget_all(self) -> None:
+    def clear_callbacks(self) -> None:
         """Drop all callbacks, so that the loop can serve another node."""
         self.ticks.clear()
         self.beats.clear()
@@ -117,9 +122,9 @@ class Loop:
                 return True
             if now >= deadline:
                 return False
-            self._wait(min(deadline, now + min([WAIT_MAX_S, *waits])))
+            self._wait_and_run_callbacks(min(deadline, now + min([WAIT_MAX_S, *waits])))
 
-    def _wait(self, deadline: float) -> None:
+    def _wait_and_run_callbacks(self, deadline: float) -> None:
         watched, poll = dict(self._watched), select.poll()
         wanted: dict[int, int] = {}
         for descriptor, events in watched:
@@ -128,7 +133,8 @@ class Loop:
         ready = dict(self._poll(poll, deadline))
         for (descriptor, events), call in watched.items():
             happened = ready.get(descriptor, 0) & (events | select.POLLHUP | select.POLLERR)
-            # An earlier call may have closed it, and its number may be another file's by now.
+            # Run the callback only if it is still registered.  An earlier callback in this round
+            # may have closed the descriptor, and its number may have been reused.
             if happened and self._watched.get((descriptor, events)) is call:
                 call()
 
@@ -145,7 +151,9 @@ class Loop:
             until = deadline
             for beat in beats:
                 if now >= beat.at:
-                    # Schedule the next heartbeat at most one interval from now.
+                    # The next heartbeat is due in one interval, which is `_MOMENTS` steps.  Round
+                    # down to a whole step, so that a machine's nodes send together and use less
+                    # CPU.
                     beat.at = (now // beat.step + _MOMENTS) * beat.step
                     try:
                         rest = beat.data[write(beat.descriptor, beat.data) :]

@@ -31,7 +31,7 @@ _R_PATHS = "R_LIBS", "R_LIBS_USER", "R_LIBS_SITE"
 PACKAGE_PATHS = "PYTHONPATH", *_R_PATHS
 _FIRST_R_LIBS = "_RECONCILER_R_LIBS"
 _HOST_PYTHONPATH = "_RECONCILER_HOST_PYTHONPATH"
-_OWN_PYTHONPATH = "_RECONCILER_OWN_PYTHONPATH"
+OWN_PYTHONPATH = "_RECONCILER_OWN_PYTHONPATH"
 NAMED_PYTHONPATH = "_RECONCILER_NAMED_PYTHONPATH"
 """An environment's Python sorts its path by these three; see `environments/fittings.py`."""
 SYNCED_FILE = "uv-synced"
@@ -73,22 +73,27 @@ def inherited_variables() -> dict[str, str]:
     if packed := os.environ.get(FUNCTIONS_VARIABLE):
         from binascii import a2b_base64  # noqa: PLC0415
 
-        with suppress(ValueError):  # The last one may have been cut off.
+        # Restore Bash's exported functions, such as `module`.  Skip them if the value is truncated.
+        with suppress(ValueError):
             for definition in os.fsdecode(a2b_base64(packed)).split("\0")[:-1]:
                 name, _, text = definition.partition("=")
                 variables[name] = text
     return variables
 
 
-def environment_of(folder: str) -> str:
+def python_environment_path(folder: str) -> str:
     """Return the path of the Python environment of the node in `folder`, or "" if it has none."""
     path = os.fsdecode(read_file(os.path.join(folder, ENVIRONMENT_FILE)))
-    # The link may lead to a Python that exists only in the container of the node's shell.
+    # Use `lexists`, because `bin/python` may link to a Python that exists only inside the container
+    # that the node's `shell` starts.
     return path if path and (os.path.lexists(f"{path}/bin/python") or _is_conda(path)) else ""
 
 
-def layer_of(folder: str) -> str:
-    """Return the path of the layer of the node in `folder`, or "" if it has none."""
+def project_packages_folder(folder: str) -> str:
+    """Return the folder with the packages of the node's `install` setting, or "" if none.
+
+    Other code calls this folder the node's layer, because it lies on top of the Python environment.
+    """
     layer = os.path.join(folder, LAYER_FOLDER)
     return layer if os.path.isdir(layer) else ""
 
@@ -97,64 +102,72 @@ def _is_conda(environment: str) -> bool:
     return os.path.isdir(f"{environment}/conda-meta")
 
 
-def launcher_of(environment: str) -> list[str]:
-    """Return the words to put before a program, so that conda's activation scripts run first."""
+def conda_activation_wrapper(environment: str) -> list[str]:
+    """Return the command-line prefix that runs conda's activation scripts before a program, or an
+    empty list if the Python `environment` has no such launcher.
+    """
     launcher = f"{environment}/run-activated"
     return [launcher] if environment and os.path.exists(launcher) else []
 
 
-def activated(
+def activated_variables(
     env: dict[str, str], environment: str, own: Collection[str], layer: str = ""
 ) -> dict[str, str]:
-    """Return the variables `env` with a Python environment, if any, first on the PATH.
+    """Return the variables `env` as they are after activating the Python `environment`.
 
-    The environment's packages and variables outrank the host's, but not the node's `own`.
+    The activation overrides variables inherited from the host, but not the group's `own` ones.
     """
     if not environment:
         return env
     of_group = {*own} - {*env.get(INHERITED_VARIABLE, "").split()}
     chosen = {name: text for name, text in env.items() if name in of_group}
-    # With these, `uv run` takes the active environment as it is, whatever `.python-version` says.
-    # UV_PROJECT_ENVIRONMENT would also let a job's `uv sync` change it under the other jobs.
+    # These variables make `uv run` use this environment, whatever `.python-version` says.
+    # UV_PROJECT_ENVIRONMENT would be unsafe: it would let one job's `uv sync` change an environment
+    # that other jobs are using.
     of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python" if _is_conda(environment) else "any"}
     active = {**of_uv, **env, "VIRTUAL_ENV": environment}
     for name in LAYER_VARIABLE, INHERITED_VARIABLE, _FIRST_R_LIBS:
         active.pop(name, None)
     if _is_conda(environment):
-        variables = read_record(environment, "conda-meta/state").get("env_vars", {})
+        variables = read_json_object(environment, "conda-meta/state").get("env_vars", {})
         chosen.update((name, text) for name, text in variables.items() if name not in of_group)
-        active.setdefault("PYTHONNOUSERSITE", "1")  # ~/.local would hide the environment's.
+        # Ignore the user's packages in ~/.local, which would override the conda environment's.
+        active.setdefault("PYTHONNOUSERSITE", "1")
         active.update(chosen, CONDA_PREFIX=environment, CONDA_DEFAULT_ENV=environment)
         for name in "VIRTUAL_ENV", "CONDA_SHLVL":
             active.pop(name, None)
-    if os.path.isdir(library := f"{environment}/lib/R/library"):  # R itself looks there last.
-        active[_FIRST_R_LIBS] = _search_path(*map(chosen.get, _R_PATHS), library)
-        active["R_LIBS"] = _search_path(active[_FIRST_R_LIBS], env.get("R_LIBS"))
+    # Add the environment's R packages to R_LIBS, so that they take precedence over the host's.  By
+    # default, R would search the environment's packages last.
+    if os.path.isdir(library := f"{environment}/lib/R/library"):
+        active[_FIRST_R_LIBS] = _join_search_path(*map(chosen.get, _R_PATHS), library)
+        active["R_LIBS"] = _join_search_path(active[_FIRST_R_LIBS], env.get("R_LIBS"))
     if folder := env.get(LEASE_VARIABLE):
         active[_UV_SYNCED] = os.path.join(folder, SYNCED_FILE)
     if layer:
         active[LAYER_VARIABLE] = layer
-    active["PATH"] = ":".join([_programs_of(active), *os.get_exec_path(env)])
+    active["PATH"] = ":".join([_bin_folders(active), *os.get_exec_path(env)])
     active[_HOST_PYTHONPATH] = env.get("PYTHONPATH", "")
-    active[_OWN_PYTHONPATH] = chosen.get("PYTHONPATH", "")
+    active[OWN_PYTHONPATH] = chosen.get("PYTHONPATH", "")
     return active
 
 
-def _search_path(*entries: str | None) -> str:
+def _join_search_path(*entries: str | None) -> str:
     return ":".join(filter(None, entries))
 
 
-def _prefix_variable(active: dict[str, str]) -> str:
+def _env_root_variable_name(active: dict[str, str]) -> str:
+    """Return which of the variables `active` holds the path of the active Python environment."""
     return "VIRTUAL_ENV" if "VIRTUAL_ENV" in active else "CONDA_PREFIX"
 
 
-def _programs_of(active: dict[str, str]) -> str:
-    prefixes = active.get(LAYER_VARIABLE), active[_prefix_variable(active)]
+def _bin_folders(active: dict[str, str]) -> str:
+    """Return the PATH entries for the project's packages and the active Python environment."""
+    prefixes = active.get(LAYER_VARIABLE), active[_env_root_variable_name(active)]
     return ":".join(f"{prefix}/bin" for prefix in prefixes if prefix)
 
 
-def path_prelude(shell: list[str], active: dict[str, str]) -> str:
-    """Return what a command line must begin with to keep what `activated` has returned in force.
+def reactivation_prefix(shell: list[str], active: dict[str, str]) -> str:
+    """Return shell code that activates the Python environment again inside a custom `shell`.
 
     A login shell, such as `bash -l`, sets the variables anew, and so does a container, such as
     `apptainer exec IMAGE sh`.  The values are written out, since a container may drop them all.
@@ -163,13 +176,19 @@ def path_prelude(shell: list[str], active: dict[str, str]) -> str:
         return ""
     from shlex import quote  # noqa: PLC0415
 
-    names = _prefix_variable(active), LAYER_VARIABLE, _OWN_PYTHONPATH, NAMED_PYTHONPATH, _UV_SYNCED
+    names = (
+        _env_root_variable_name(active),
+        LAYER_VARIABLE,
+        OWN_PYTHONPATH,
+        NAMED_PYTHONPATH,
+        _UV_SYNCED,
+    )
     exports = [f"{name}={quote(active[name])}" for name in names if name in active]
     exports.append(f'{_HOST_PYTHONPATH}="${{PYTHONPATH-}}"')
     prelude = f"export {' '.join(exports)}; "
     first = {
-        "PATH": _programs_of(active),
-        "PYTHONPATH": active[_OWN_PYTHONPATH],
+        "PATH": _bin_folders(active),
+        "PYTHONPATH": active[OWN_PYTHONPATH],
         "R_LIBS": active.get(_FIRST_R_LIBS, ""),
     }
     for name, entries in first.items():
@@ -188,7 +207,9 @@ def boot_id() -> str:
     """
     if sys.platform != "linux":
         return ""
-    if not _BOOT:  # A failure is not remembered: the descriptors may have run out.
+    # A failed read, as when file descriptors run out, leaves `_BOOT` empty, so the next call
+    # retries.
+    if not _BOOT:
         _BOOT.extend(read_text("/proc/sys/kernel/random/boot_id").split())
     return _BOOT[0] if _BOOT else ""
 
@@ -198,7 +219,7 @@ def own_pid() -> int:
     return int(os.readlink("/proc/self"))
 
 
-def read(pid: int, name: str) -> bytes:
+def read_proc(pid: int, name: str) -> bytes:
     """Read /proc/PID/NAME.  Return b"" if the process has exited or the file is not readable."""
     return read_file(f"/proc/{pid}/{name}")
 
@@ -227,7 +248,7 @@ def read_text(path: str) -> str:
     return read_file(path).decode("utf-8", "replace").strip()
 
 
-def read_record(folder: str, name: str) -> dict[str, Any]:
+def read_json_object(folder: str, name: str) -> dict[str, Any]:
     """Read a JSON object from a file.  Return an empty dict if the file is missing or damaged."""
     with suppress(ValueError):
         record = json.loads(read_file(os.path.join(folder, name)))
@@ -243,7 +264,7 @@ def workdir_of(folder: str) -> str:
 
 
 @contextmanager
-def opened(path: str | os.PathLike[str], flags: int = os.O_RDONLY) -> Iterator[int]:
+def open_descriptor(path: str | os.PathLike[str], flags: int = os.O_RDONLY) -> Iterator[int]:
     """Open the file without blocking, and yield its descriptor.  A new file gets mode 0600."""
     descriptor = os.open(path, flags | os.O_NONBLOCK, 0o600)
     try:
@@ -252,16 +273,17 @@ def opened(path: str | os.PathLike[str], flags: int = os.O_RDONLY) -> Iterator[i
         os.close(descriptor)
 
 
-def reopen(path: str) -> None:
+def refresh_nfs_cache(path: str) -> None:
     """Open and close a file or folder, which makes NFS drop its cached sizes and missing names."""
     with suppress(OSError):
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
 
 
-def catch_up(folder: str, names: Collection[str] | None = None) -> None:
-    """Wait until this host can open what other hosts have put into the folder, or only `names`.
+def wait_until_visible(folder: str, names: Collection[str] | None = None) -> None:
+    """Wait a limited time until this host can access the files that other hosts have created in a
+    shared folder.  If `names` is given, wait only for those files.
 
-    Some disks go on denying a name that was once missing, although they already list it.
+    Some network disks still report a new file as missing, although they already list it.
     """
 
     def is_missing(name: str) -> bool:
@@ -271,7 +293,7 @@ def catch_up(folder: str, names: Collection[str] | None = None) -> None:
             return True
         return False
 
-    reopen(folder)
+    refresh_nfs_cache(folder)
     until, pause = time.monotonic() + LAG_S, 0.001
     with suppress(OSError):
         hidden = {*filter(is_missing, os.listdir(folder) if names is None else names)}
@@ -286,7 +308,7 @@ def is_locked(path: str, *, even_shared: bool = False) -> bool:
     The latter test opens the file for writing, because NFS requires that for an exclusive lock.
     """
     try:
-        with opened(path, os.O_RDWR if even_shared else os.O_RDONLY) as file:
+        with open_descriptor(path, os.O_RDWR if even_shared else os.O_RDONLY) as file:
             fcntl.flock(file, (fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH) | fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)
@@ -300,14 +322,16 @@ def names_in(folder: str) -> list[str]:
     return []
 
 
-def remove_flat(folder: str | os.PathLike[str], names: Collection[str] | None = None) -> bool:
+def remove_flat_folder(
+    folder: str | os.PathLike[str], names: Collection[str] | None = None
+) -> bool:
     """Delete a folder that has no subfolders, and return whether that succeeded.  A link in its
     place is not followed.  `names` is its listing, if the caller has one.
 
     This needs far fewer system calls than `shutil.rmtree`.  It does not check for mounts either.
     """
     try:
-        with opened(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as descriptor:
+        with open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as descriptor:
             for name in os.listdir(descriptor) if names is None else names:
                 os.unlink(name, dir_fd=descriptor)
         os.rmdir(folder)
@@ -316,14 +340,15 @@ def remove_flat(folder: str | os.PathLike[str], names: Collection[str] | None = 
     return True
 
 
-def close_inherited(*but: int | None) -> None:
+def close_inherited_descriptors(*but: int | None) -> None:
     """Close all descriptors except the standard streams and `but`.
 
     An inherited pipe or socket would otherwise block a process that waits for it to close.
     """
     with suppress(OSError):
         for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, *but}:
-            with suppress(OSError):  # That of the listing is closed already.
+            # Ignore errors, because the list includes the descriptor that `listdir` has closed.
+            with suppress(OSError):
                 os.close(descriptor)
 
 
@@ -333,49 +358,58 @@ def send_signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def stat(pid: int) -> list[bytes]:
+def proc_stat_fields(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat, starting with the state.  The pid and the process name
     are dropped, because spaces in the name would shift the other fields.
     """
-    return read(pid, "stat").rpartition(b")")[2].split()
+    return read_proc(pid, "stat").rpartition(b")")[2].split()
 
 
-def _numbers_in(folder: str) -> list[int]:
+def _ids_in_proc_folder(folder: str) -> list[int]:
+    """Return the process or thread ids that are listed in `folder`, such as /proc."""
     return [int(name) for name in names_in(folder) if name.isdecimal()]
 
 
 @lru_cache(maxsize=None)
-def _lists_children() -> bool:
+def _proc_lists_children() -> bool:
     """Return whether /proc lists the children of processes (CONFIG_PROC_CHILDREN)."""
     return os.path.exists("/proc/thread-self/children")
 
 
-def children(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     """Return the pids of the process's direct children, from all its threads."""
-    if not _lists_children():
-        return [other for other in _numbers_in("/proc") if stat(other)[1:2] == [b"%d" % pid]]
-    threads = _numbers_in(f"/proc/{pid}/task")
+    if not _proc_lists_children():
+        return [
+            other
+            for other in _ids_in_proc_folder("/proc")
+            if proc_stat_fields(other)[1:2] == [b"%d" % pid]
+        ]
+    threads = _ids_in_proc_folder(f"/proc/{pid}/task")
     return [
-        int(word) for thread in threads for word in read(pid, f"task/{thread}/children").split()
+        int(word)
+        for thread in threads
+        for word in read_proc(pid, f"task/{thread}/children").split()
     ]
 
 
 def descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of the process, in breadth-first order."""
-    pids = children(pid)
+    pids = child_pids(pid)
     for child in pids:
-        pids.extend(children(child))
+        pids.extend(child_pids(child))
     return pids
 
 
-def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str, list[int]]:
+def pids_by_marked_folder(
+    folders: Collection[str], variable: str = LEASE_VARIABLE
+) -> dict[str, list[int]]:
     """Find the processes whose environment variable `variable` names one of the `folders`, and
     return their pids by folder.
     """
     marks = {os.fsencode(f"{variable}={folder}"): folder for folder in folders}
     pids_by_folder: dict[str, list[int]] = {}
-    for pid in _numbers_in("/proc"):
-        for mark in marks.keys() & read(pid, "environ").split(b"\0"):
+    for pid in _ids_in_proc_folder("/proc"):
+        for mark in marks.keys() & read_proc(pid, "environ").split(b"\0"):
             pids_by_folder.setdefault(marks[mark], []).append(pid)
     return pids_by_folder
 
@@ -386,7 +420,7 @@ def exit_code(status: int) -> int:
     return -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
 
 
-def how_it_ended(code: int) -> str:
+def describe_exit_code(code: int) -> str:
     """Describe an exit code in words, such as "exited with code 1" or "was ended by SIGKILL"."""
     return f"exited with code {code}" if code >= 0 else f"was ended by {signal_name(-code)}"
 
@@ -408,7 +442,7 @@ def hardware_address() -> str:
 
     This asks through a socket, because /sys may describe another network namespace.
     """
-    names = [route[0] for route in _table("route") if route[1:2] == ["00000000"]]
+    names = [route[0] for route in _proc_net_table("route") if route[1:2] == ["00000000"]]
     with suppress(OSError), socket.socket() as probe:
         for name in [*names, *(name for _, name in sorted(socket.if_nameindex()))]:
             answer = fcntl.ioctl(probe, _SIOCGIFHWADDR, struct.pack("40s", os.fsencode(name)))
@@ -418,7 +452,7 @@ def hardware_address() -> str:
     return ""
 
 
-def interface_of(host: str) -> str | None:
+def network_interface_for(host: str) -> str | None:
     """Return the name of the local network interface, such as "eth0", through which this machine is
     reached as `host`.  Return None if that cannot be determined.
 
@@ -433,26 +467,29 @@ def interface_of(host: str) -> str | None:
         external = [
             address for address in addresses if not address.startswith("127.") and address != "::1"
         ]
-        interfaces = _interfaces()
+        interfaces = _interface_names_by_address()
         if not external and host in ("localhost", *addresses):
             return interfaces.get("127.0.0.1")
-        default = next((row[0] for row in _table("route") if row[1] == row[7] == "00000000"), None)
+        default = next(
+            (row[0] for row in _proc_net_table("route") if row[1] == row[7] == "00000000"), None
+        )
         return next((interfaces[address] for address in external if address in interfaces), default)
     return None
 
 
-def _interfaces() -> dict[str, str]:
+def _interface_names_by_address() -> dict[str, str]:
     """Return the names of this machine's network interfaces, by IP address."""
     names = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
-            with suppress(OSError):  # It has no IPv4 address.
+            # The call fails for an interface without an IPv4 address.
+            with suppress(OSError):
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
                 names[socket.inet_ntoa(answer[20:24])] = name
-    for fields in _table("if_inet6"):
+    for fields in _proc_net_table("if_inet6"):
         names[socket.inet_ntop(socket.AF_INET6, bytes.fromhex(fields[0]))] = fields[-1]
     return names
 
 
-def _table(name: str) -> list[list[str]]:
+def _proc_net_table(name: str) -> list[list[str]]:
     return [line.split() for line in read_text(f"/proc/net/{name}").splitlines()]

@@ -4,15 +4,16 @@ The `Spec` comes first, on standard input.  It has secrets, so it is never writt
 After that, standard input and output are the first connection.  If the node may outlive it, others
 can be made to the socket `sock` in the node's folder:
 
-    to the keeper     a `Hello`; then {"t": "ping"}, or {"t": "orphan_after", "seconds": ...};
+    to the keeper     a `KeeperHello`; then {"t": "ping"}, or {"t": "orphan_after", "seconds": ...};
                       {"t": "beat", "seconds": ...}, which asks for an empty line so often;
                       {"t": "hold", "seconds": ...}, see `Spec.hold`;
                       {"t": "stop"}, which needs no hello
-    from the keeper   the `State`, and again after each change; `OutputLines`; a `Gap`;
+    from the keeper   the `State`, and again after each change; `OutputLines`;
+                      a `DroppedLinesReport`;
                       {"t": "warning", "text": ...};
                       {"t": "backlog"}: a job has ended, and its end follows the rest of its output;
                       or {"t": "refused", "reason": ...}, and the connection ends;
-                      or {"t": "ended", "end": ...}, the `End` of a life that it must not begin;
+                      or {"t": "ended", "end": ...}, the result of a life that it must not begin;
                       {"t": "spare"}, last of all; see `Spec.may_stay`
 
 On another machine the agent stands between the reconciler and all keepers:
@@ -43,12 +44,14 @@ each.
 """
 
 
-class _ReadyOptions(TypedDict, total=False):
+class _OptionalReadyFields(TypedDict, total=False):
+    """The optional fields of `ReadinessSettings`, the settings of a node's readiness check."""
+
     http: str
     """The URL of an HTTP check.  The check's `port` is then the port of this URL."""
 
 
-class Ready(_ReadyOptions):
+class ReadinessSettings(_OptionalReadyFields):
     """The settings of a node's readiness check.  See `messages.ReadyCheck`."""
 
     port: int | None
@@ -81,15 +84,17 @@ class Setup(TypedDict):
 
 
 class SilenceLimit(TypedDict):
-    """How long a command may show no sign of life.  See `keeper/silence.py`."""
+    """How long a command may run without printing anything or changing a watched file.  See
+    `keeper/silence.py`.
+    """
 
     seconds: float
     files: list[str]
     """The paths and globs in the working folder whose changes count, as output does."""
 
 
-class OwnPackage(TypedDict):
-    """One entry of a group's `install`."""
+class ProjectPackage(TypedDict):
+    """A package from the user's project that nodes install, as listed in the `install` setting."""
 
     folder: str
     """The package's path from the node's working folder."""
@@ -100,13 +105,18 @@ class OwnPackage(TypedDict):
     """Whether it is the project of the packed `uv.lock`.  That entry comes first."""
 
 
-class _OptionalOfEnvironment(TypedDict, total=False):
-    install: list[OwnPackage]
+class _OptionalEnvironmentFields(TypedDict, total=False):
+    """The optional fields of `PythonEnvironmentSpec`, which describes a node's Python
+    environment."""
+
+    install: list[ProjectPackage]
     """With this, the digest begins with "own_".  Without `requirements`, the name is ""."""
 
 
-class Environment(_OptionalOfEnvironment):
-    """The Python environment of a group's `requirements`.  See `environments/main.py`."""
+class PythonEnvironmentSpec(_OptionalEnvironmentFields):
+    """The requirements files and settings from which a keeper builds a node's Python environment.
+    See `environments/main.py`.
+    """
 
     digest: str
     name: str
@@ -130,7 +140,7 @@ class Environment(_OptionalOfEnvironment):
     """The time limit of the build."""
 
 
-class GiveBack(TypedDict):
+class IdleReleaseSettings(TypedDict):
     """The settings for releasing an idle Slurm job or pod while no reconciler is connected.
 
     They apply only if the node's folder is on a shared disk, so that no results are lost.  See
@@ -145,7 +155,7 @@ class GiveBack(TypedDict):
     """
 
 
-class InPlace(TypedDict):
+class WorkdirSettings(TypedDict):
     """The settings for running a remote node in the user's existing folder (`workdir`).  See
     `workdirs.py`.
     """
@@ -159,15 +169,15 @@ class InPlace(TypedDict):
     outputs: list[str]
     own: str
     """The files that this job wrote on earlier machines, as the concatenated hashes of their paths.
-    See `workdirs.mark_of`.
+    See `workdirs.path_hash`.
     """
     fetched: str
     """A regular expression for the folders into which the reconciler downloads results.  Files
-    there never count as the node's outputs.  See `outputs.fetched_in`.
+    there never count as the node's outputs.  See `outputs.download_folders_pattern`.
     """
 
 
-class Life(TypedDict):
+class KeeperLife(TypedDict):
     """Describes one execution of a node's command.  Each restart on the same machine gets a higher
     `number`.  See `keeper/life.py`.
     """
@@ -181,7 +191,9 @@ class Life(TypedDict):
     in_gang: bool
 
 
-class _EndOptions(TypedDict, total=False):
+class _OptionalEndFields(TypedDict, total=False):
+    """The optional fields of the message that says how a node's command ended."""
+
     is_last: bool
     """Whether the command cannot be restarted on this machine, because the cloud has announced a
     spot interruption.
@@ -193,7 +205,7 @@ class _EndOptions(TypedDict, total=False):
     """The `software.json` of the environment in which a job's command ran, in zlib and Base64."""
 
 
-class End(_EndOptions):
+class CommandEndReport(_OptionalEndFields):
     """A description of how one execution of a node's command ended.  See `messages.LifeEnd`."""
 
     life: int
@@ -216,7 +228,7 @@ class LifeRecord(TypedDict):
     begun: float
     boot: str
     """The kernel's boot id when the command started, which reveals a later reboot."""
-    end: End | None
+    end: CommandEndReport | None
     may_end: bool
     results: list[str]
     """The paths of the command's main outputs, as many as fit into the record.  Records of
@@ -224,8 +236,10 @@ class LifeRecord(TypedDict):
     """
 
 
-class _SpecOptions(TypedDict, total=False):
-    life: Life
+class _OptionalSpecFields(TypedDict, total=False):
+    """The optional fields of `Spec`, the configuration from which a keeper runs a node."""
+
+    life: KeeperLife
     recipe: str
     """A hash of the command and its code.  See `written.py`."""
     time_limit: float
@@ -247,7 +261,7 @@ class _SpecOptions(TypedDict, total=False):
     """The folder in which commands start, instead of the node's own subfolder `work`.  The path may
     begin with `~`.
     """
-    in_place: InPlace
+    in_place: WorkdirSettings
     stable_name: str
     """A name for a job's working folder that all its attempts share.  See `stable_paths.py`."""
     stable_home: str
@@ -260,12 +274,12 @@ class _SpecOptions(TypedDict, total=False):
     """
     is_setup: bool
     setup: Setup
-    environment: Environment
+    environment: PythonEnvironmentSpec
     fetch_timeout: float
     """How long the machine waits for its outputs to be fetched.  It is set only if there are
     outputs.
     """
-    give_back: GiveBack
+    give_back: IdleReleaseSettings
     gang: list[str]
     """The directory names of the gang members that share this node's Slurm job.  The members
     coordinate their start through files in those directories.
@@ -276,7 +290,7 @@ class _SpecOptions(TypedDict, total=False):
     """
 
 
-class Spec(_SpecOptions):
+class Spec(_OptionalSpecFields):
     """The configuration from which a supervisor process (keeper) runs one node."""
 
     folder: str
@@ -290,7 +304,7 @@ class Spec(_SpecOptions):
     sources: dict[str, list[str]]
     """The log files whose lines are added to the node's output, by stream (`stdout` or `stderr`).
     """
-    ready: Ready | None
+    ready: ReadinessSettings | None
     ready_after: float
     """The seconds for which the command must run to count as ready, if it has no `ready` check."""
     stop_time: float
@@ -310,7 +324,7 @@ class Spec(_SpecOptions):
     """
 
 
-class Hello(TypedDict):
+class KeeperHello(TypedDict):
     """The first message of a reconciler that connects to a node's supervisor (keeper).  Only one
     reconciler can be connected at a time.
     """
@@ -330,8 +344,10 @@ class Hello(TypedDict):
     """
 
 
-class _StateOptions(TypedDict, total=False):
-    end: End
+class _OptionalStateFields(TypedDict, total=False):
+    """The optional fields of `State`, the status report that a keeper sends about its node."""
+
+    end: CommandEndReport
     """How the node's command ended.  The field is present in the stages "stopping" and "ended".
 
     A node with no process left to stop and no output left to send goes straight to "ended".
@@ -352,7 +368,7 @@ class _StateOptions(TypedDict, total=False):
     """
 
 
-class State(_StateOptions):
+class State(_OptionalStateFields):
     """A node's state, as its supervisor (keeper) reports it.  It is also saved in `state.json`, so
     it can be read after the supervisor has exited.  Only a local job that succeeds at once has no
     such file.
@@ -387,7 +403,7 @@ class OutputLines(TypedDict):
     text: str
 
 
-class Gap(TypedDict):
+class DroppedLinesReport(TypedDict):
     """A message that says how many lines of a node's output were dropped before they
     could be sent.
     """

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import re
 
-from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.machine import describe_exit_code
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,6 +30,16 @@ quoted as the reason why a command failed.
 """
 FOOTER = r"\s*(Set the environment variable HYDRA_FULL_ERROR=|full_key:|(object|reference)_type=)"
 """Matches the lines that Hydra and OmegaConf print after the message of an error."""
+_EXCEPTION = (
+    r"(\[rank\d+\]: )?([\w.]+(Error|Exception)|Exception|([a-z_]\w*\.)+[A-Z]\w+(?<!Warning))"
+    r"(: .*[^:])?"
+)
+"""Matches the line that ends a traceback, unless the message only begins on the next line."""
+_FAILURE = (
+    r"(?i)(error|exception):|\b(error|fatal|failed|cannot|could not|unable|invalid|missing|denied"
+    r"|not found|no such|killed|abort\w*|fault|giving up)\b"
+)
+"""Matches a line that reports a failure of its own, and so is no remark on an earlier exception."""
 NAMED_MAX = 3
 SOON_S = 10.0
 """The run time below which a service that exits with 0 has probably forked into the background."""
@@ -51,22 +61,22 @@ RAISE = "if it needs longer, raise"
 """The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
 
 
-def shortened(text: str, length_max: int = SHOWN_MAX) -> str:
+def shorten_middle(text: str, length_max: int = SHOWN_MAX) -> str:
     """Cut out the middle of a long text.  The end is kept, because it usually says what
     went wrong."""
     head = length_max // 3
     return text if len(text) <= length_max else f"{text[:head]}…{text[head + 1 - length_max :]}"
 
 
-def with_details(cause: str, command: str, last_lines: Iterable[str]) -> str:
+def with_command_and_output(cause: str, command: str, last_lines: Iterable[str]) -> str:
     """Return `cause`, followed by the command and its last output.  The caller masks the
     secrets."""
-    output = " | ".join(map(shortened, last_lines))
+    output = " | ".join(map(shorten_middle, last_lines))
     quoted = f"its last output: {output}" if output else NO_OUTPUT
-    return f"{cause}{DETAILS}{shortened(command)!r}; {quoted}"
+    return f"{cause}{DETAILS}{shorten_middle(command)!r}; {quoted}"
 
 
-def may_be_cause(line: str) -> bool:
+def may_explain_failure(line: str) -> bool:
     """Return whether an output line could explain a failure, unlike a separator or a progress bar.
 
     `torchrun` ends its report with a separator, and tqdm redraws its bar after a traceback.
@@ -75,30 +85,38 @@ def may_be_cause(line: str) -> bool:
     return any(map(str.isalnum, line)) and not is_noise
 
 
-def last_words_in(lines: list[str], command: str) -> str:
+def find_error_line(lines: list[str], command: str) -> str:
     """Return the last line of a command's output that could explain its exit, or a message that
-    there is no such line.
+    there is no such line.  An exception outranks the remarks that libraries print after it.
 
     Colours and other control codes must already be removed from `lines`.
     """
     silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
-    return next(filter(may_be_cause, reversed(lines)), silence)
+    causes = [*filter(may_explain_failure, reversed(lines))]
+    for line in causes:
+        if re.fullmatch(_EXCEPTION, line[:SHOWN_MAX]):
+            return line
+        if re.search(_FAILURE, line):
+            break
+    return causes[0] if causes else silence
 
 
-def exited(code: int, ran: float, last_words: str) -> str:
+def exit_message(code: int, ran: float, last_words: str) -> str:
     """Return the message for a command that exited unexpectedly with `code` after `ran` seconds."""
     if code != 0:
-        return f"{how_it_ended(code)}: {last_words}"
+        return f"{describe_exit_code(code)}: {last_words}"
     words = "the command must stay in the foreground" if ran < SOON_S else last_words
-    return f"{how_it_ended(code)}: {words}; {MAKE_A_JOB}"
+    return f"{describe_exit_code(code)}: {words}; {MAKE_A_JOB}"
 
 
-def left_running(commands: list[str], seconds: float) -> str:
+def left_running_message(commands: list[str], seconds: float) -> str:
     """Return the warning about background processes that were killed after a job's command exited.
 
     The caller masks the secrets.
     """
-    named = ", ".join(f"`{shortened(command, QUOTED_MAX)}`" for command in commands[:NAMED_MAX])
+    named = ", ".join(
+        f"`{shorten_middle(command, QUOTED_MAX)}`" for command in commands[:NAMED_MAX]
+    )
     more = f" and {len(commands) - NAMED_MAX} more" if len(commands) > NAMED_MAX else ""
     return (
         f"killed what still ran {seconds:g} s after its command's exit: {named}{more}; files may "
@@ -106,38 +124,40 @@ def left_running(commands: list[str], seconds: float) -> str:
     )
 
 
-def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
+def time_limit_message(seconds: float, *, is_setup: bool) -> str:
     """Return the message for a command or setup that exceeded its time limit."""
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
 
 
-def silence_limit_passed(seconds: float) -> str:
+def silence_limit_message(seconds: float) -> str:
     """Return the message for a command that has shown no sign of life for `seconds`."""
     return f"was silent for its silence_limit of {seconds:g} s"
 
 
-def disk_advice(error: object) -> str:
-    """Return what to add to the message of an error if that is of a full disk, or else ""."""
+def full_disk_advice(error: object) -> str:
+    """Return a hint to run `gc --disk` if the error means that a disk is full, or else ""."""
     codes = f"{errno.ENOSPC}|{errno.EDQUOT}"
-    # An error from another host or program arrives only as text.
+    # Match the message rather than `errno`, because errors from other hosts arrive only as text.
     words = rf"(?i)\[Errno ({codes})\]|no space left on device|dis[kc] quota exceeded"
     is_full = re.search(words, str(error))
     return "; `gc --disk` shows what can be removed" if is_full else ""
 
 
-def not_built(code: int | None, error: str, *, has_requirements: bool, has_install: bool) -> str:
+def failed_build_message(
+    code: int | None, error: str, *, has_requirements: bool, has_install: bool
+) -> str:
     """Return the message for a failed build of a Python environment.  `code` is its exit code."""
-    how = "" if code is None else f"the build {how_it_ended(code)}: "
+    how = "" if code is None else f"the build {describe_exit_code(code)}: "
     if not has_install:
         what = "`requirements`"
     elif has_requirements:
         what = "the packages of `requirements` and `install`"
     else:
         what = "the packages of `install`"
-    return f"{NOT_BUILT}{what}: {how}{shortened(error) or NO_OUTPUT}{disk_advice(error)}"
+    return f"{NOT_BUILT}{what}: {how}{shorten_middle(error) or NO_OUTPUT}{full_disk_advice(error)}"
 
 
-def keeper_gone(*, has_booted: bool) -> str:
+def keeper_gone_message(*, has_booted: bool) -> str:
     """Return the message for a node whose supervisor (keeper) disappeared without recording a
     reason.
 
@@ -146,27 +166,29 @@ def keeper_gone(*, has_booted: bool) -> str:
     return "its machine has restarted" if has_booted else "its keeper has ended"
 
 
-def verify_timed_out(seconds: float, last_words: str) -> str:
-    """Return the message for a `verify` command that timed out."""
+def verify_timeout_message(seconds: float, last_words: str) -> str:
+    """Return the message for a pre-start check (the `verify` setting) that timed out.  `last_words`
+    is an excerpt of its output.
+    """
     return f"`verify` did not end within {seconds:g} s: {last_words}; {RAISE} verify_time"
 
 
-def ready_command_timed_out(seconds: float) -> str:
+def ready_command_timeout_message(seconds: float) -> str:
     """Return the message for one run of `ready.command` that timed out."""
     return f"`ready.command` did not end within {round(seconds, 1):g} s"
 
 
-def not_ready(seconds: float, fault: str) -> str:
+def not_ready_message(seconds: float, fault: str) -> str:
     """Return the message for a node that did not become ready within `ready.timeout`."""
     return f"was not ready within {seconds:g} s: {fault}"
 
 
-def check_failed(times: int, fault: str) -> str:
-    """Return the message for a node that was ready, and then failed its check `times` times."""
+def readiness_lost_message(times: int, fault: str) -> str:
+    """Return the message for a ready node that then failed its readiness check `times` times."""
     return f"its check failed {times} times: {fault}" if times > 1 else f"its check failed: {fault}"
 
 
-def before_stop_killed(seconds: float) -> str:
+def before_stop_killed_message(seconds: float) -> str:
     """Return the message for a `before_stop` command that was killed at its time limit of
     `seconds`.
     """

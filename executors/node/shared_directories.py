@@ -15,32 +15,37 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.directories import RECORD_FILE, NodeDirectories, state_folder
 from cluster_reconciler.executors.node.files import has_new_outputs, list_outputs
-from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.keeper.life import (
     STATE_FILE,
-    end_of,
-    read_life,
+    read_end_record,
+    read_life_record,
     unread_output,
     without_software,
 )
 from cluster_reconciler.executors.node.keeper.logs import COUNTS_FILE, STREAMS
 from cluster_reconciler.executors.node.keeper.recent_output import COST_A_LINE
-from cluster_reconciler.executors.node.keeper.wall_time import BEAT_FILE, BEAT_S, beat, stop_in
+from cluster_reconciler.executors.node.keeper.wall_time import (
+    BEAT_FILE,
+    BEAT_S,
+    seconds_until_stop,
+    touch_heartbeat,
+)
 from cluster_reconciler.executors.node.machine import (
-    catch_up,
-    opened,
+    open_descriptor,
     read_file,
-    reopen,
+    refresh_nfs_cache,
+    wait_until_visible,
     workdir_of,
 )
 from cluster_reconciler.executors.node.stable_paths import LINK
-from cluster_reconciler.executors.node.task_directories import machine_of
+from cluster_reconciler.executors.node.task_directories import machine_folder_of_task
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Sequence
 
-    from cluster_reconciler.executors.node.protocol import End, NodeDirectoryInfo
+    from cluster_reconciler.executors.node.protocol import CommandEndReport, NodeDirectoryInfo
 
 MACHINES = "machines"
 SKEW_S = 2.0
@@ -66,28 +71,35 @@ class SharedDirectories(NodeDirectories):
         self.root = os.path.realpath(os.path.join(state_folder(state_dir), MACHINES))
         self._beat_at = 0.0
 
-    def follow_login_host(self, root: str, names: Sequence[str]) -> None:
-        """Use the `root` that the login host has resolved, where the machine's stored start is.
+    def adopt_login_host_root(self, root: str, names: Sequence[str]) -> None:
+        """Switch to `root`, the folder in which the login host keeps the node directories.
 
-        A job may have another HOME or XDG_STATE_HOME than that host.  It keeps its own root if it
-        does not see the other, or if one of its directories `names` is in use there already, as
-        after a start by an earlier release.
+        A Slurm job may have a different HOME or XDG_STATE_HOME than the login host.  The job keeps
+        its own root if it cannot write to `root`.  It also does so if one of the directories
+        `names` is already in use in its own root, as after a start by an earlier release.
         """
         if root == self.root:
             return
         for name in names:
             is_only_here = not os.path.isdir(os.path.join(root, name))
-            if self.has_lived(name) or (is_only_here and os.path.isdir(self.folder(name))):
+            if self.has_started_command(name) or (
+                is_only_here and os.path.isdir(self.folder(name))
+            ):
                 return
         state = os.path.dirname(root)
-        for folder in (state, root):  # The disk may remember them as missing.
+        # Wait until this host sees both folders, since a network disk may have cached them as
+        # missing.
+        for folder in (state, root):
             above, name = os.path.split(folder)
-            catch_up(above, [name])
+            wait_until_visible(above, [name])
         if os.access(root, os.W_OK):
             self.root = os.path.realpath(root)
             self._default_folder = self._default_folder and state
 
-    def _root_as_named(self) -> str:
+    def _unresolved_root(self) -> str:
+        """Return the path of the folder that holds the node directories, with symlinks unresolved
+        so that their owners can be checked.
+        """
         named = os.path.join(self._named_folder, MACHINES)
         return named if os.path.realpath(named) == self.root else self.root
 
@@ -106,14 +118,16 @@ class SharedDirectories(NodeDirectories):
         if not self.read(name, RECORD_FILE):
             self.write(name, RECORD_FILE, {"tags": tags, "slot": 0, "counts": False})
         self.hold(name)
-        beat(self.folder(name))
+        touch_heartbeat(self.folder(name))
         return 0
 
     def listing(self) -> dict[str, NodeDirectoryInfo]:
         """Describe each node directory that this process has locked.  The others on the shared disk
         belong to other machines.
         """
-        return {name: entry for name in self._held if (entry := self._entry(name)) is not None}
+        return {
+            name: entry for name in self._held if (entry := self._directory_info(name)) is not None
+        }
 
     def tick(self, now: float) -> float:
         """Touch the heartbeat file of each node directory that this process has locked, so that
@@ -124,31 +138,33 @@ class SharedDirectories(NodeDirectories):
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             for name in self._held:
-                beat(self.folder(name))
+                touch_heartbeat(self.folder(name))
         return self._beat_at - now
 
-    def _keep_logs(self, name: str) -> None:
+    def _save_logs_if_failed(self, name: str) -> None:
         """Do nothing, so that a failed node's logs do not pile up on the shared disk.  The
         reconciler already has their last lines.
         """
 
-    def _sweep(self) -> None:
+    def _remove_expired(self) -> None:
         """Skip the cleanup of old node directories.  On a shared disk, only the scheduler knows
         whether they are still in use.
         """
 
 
-def survey(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
-    """Return the tags of each node directory, and the seconds since its last heartbeat."""
+def list_tags_and_idle_times(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
+    """Return each node directory's identifying labels ("tags"), and the seconds since it was last
+    marked as in use ("idle").
+    """
     names = os.listdir(directories.root) if os.path.isdir(directories.root) else []
     return {
-        name: {"tags": tags, "idle": _idle(directories.folder(name))}
+        name: {"tags": tags, "idle": _seconds_since_heartbeat(directories.folder(name))}
         for name in names
         if (tags := directories.read(name, RECORD_FILE).get("tags"))
     }
 
 
-def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> dict[str, Any]:
+def read_outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> dict[str, Any]:
     """Report how the latest command of the node `name` ended.  Only files are read, so this works
     on any host that mounts the shared disk.
 
@@ -159,26 +175,28 @@ def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> 
     - `has_progress`: the command has written some of the paths in `outputs`.
     """
     folder = directories.folder(name)
-    _refresh(directories, name, outputs)
-    record, left = read_life(folder), stop_in(folder)
+    _refresh_nfs_caches(directories, name, outputs)
+    record, left = read_life_record(folder), seconds_until_stop(folder)
     end = record["end"] if record else None
     return {
         "exists": os.path.isdir(folder),
-        "end": end_of(folder),
+        "end": read_end_record(folder),
         "is_quiet": directories.read(name, STATE_FILE).get("stage", "ended") == "ended",
-        "idle": _idle(folder),
+        "idle": _seconds_since_heartbeat(folder),
         "is_expired": bool(end and left is not None and end["at"] >= time.time() + left - SKEW_S),
-        "has_progress": has_new_outputs(folder, directories.work(name), outputs),
+        "has_progress": has_new_outputs(folder, directories.working_folder(name), outputs),
     }
 
 
-def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[str, End]:
+def recorded_ends(
+    directories: NodeDirectories, names: Sequence[str]
+) -> dict[str, CommandEndReport]:
     """Return how each named node's latest command ended, by node name.  Nodes with no recorded end
     are omitted.
     """
     for name in ("", *names):
-        reopen(directories.folder(name))
-    records = ((name, read_life(directories.folder(name))) for name in names)
+        refresh_nfs_cache(directories.folder(name))
+    records = ((name, read_life_record(directories.folder(name))) for name in names)
     return {
         name: without_software(record["end"])
         for name, record in records
@@ -186,14 +204,14 @@ def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[st
     }
 
 
-def last_output(directories: NodeDirectories, name: str, position: int) -> dict[str, Any]:
+def read_saved_output(directories: NodeDirectories, name: str, position: int) -> dict[str, Any]:
     """Return the node's saved output from line `position` on, as a list of `reports`.
 
     If the result has `next`, more output is available from that position.
     """
     folder = directories.folder(name)
     if not any(unread_output(folder)):
-        return {"reports": _end_of_logs(directories, name)}
+        return {"reports": _log_tail_messages(directories, name)}
     reports: list[dict[str, Any]] = []
     size = 0
     for report in unread_output(folder, position):
@@ -204,7 +222,7 @@ def last_output(directories: NodeDirectories, name: str, position: int) -> dict[
     return {"reports": reports}
 
 
-def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
+def _log_tail_messages(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
     """Return the last lines of the node's stdout and stderr logs, as messages for the reconciler.
 
     This is the fallback for a supervisor that did not save its undelivered output, for example
@@ -226,31 +244,36 @@ def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]
     return reports
 
 
-def _refresh(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> None:
+def _refresh_nfs_caches(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> None:
     """Open the node's folders and outputs, so that NFS refreshes its cached names and sizes.
 
     NFS caches them for a minute.  With a stale size, only part of a checkpoint would be fetched.
     """
     folder = directories.folder(name)
-    for above in ("..", "", machine_of(name)):
-        reopen(directories.folder(above))
-    catch_up(folder)
-    reopen(directories.folder(f"{machine_of(name)}/{LINK}"))
-    reopen(directories.work(name))
-    work = workdir_of(folder) or directories.work(name)
+    for above in ("..", "", machine_folder_of_task(name)):
+        refresh_nfs_cache(directories.folder(above))
+    wait_until_visible(folder)
+    refresh_nfs_cache(directories.folder(f"{machine_folder_of_task(name)}/{LINK}"))
+    refresh_nfs_cache(directories.working_folder(name))
+    work = workdir_of(folder) or directories.working_folder(name)
     for path in outputs:
         reached = work
-        for part in parts_of(path):
-            catch_up(reached, [part])
+        for part in path_parts(path):
+            wait_until_visible(reached, [part])
             reached = os.path.join(reached, part)
-        reopen(reached)
+        refresh_nfs_cache(reached)
     with suppress(OSError):
         for entry in list_outputs(work, outputs).entries:
-            reopen(os.path.join(work, entry.path))
+            refresh_nfs_cache(os.path.join(work, entry.path))
 
 
-def _idle(folder: str) -> float:
+def _seconds_since_heartbeat(folder: str) -> float:
+    """Return the seconds since the node directory `folder` was last marked as in use.
+
+    This is the age of its heartbeat file, or else of the folder, or 0 if neither can be read.
+    """
     for name in (BEAT_FILE, ""):
-        with suppress(OSError), opened(os.path.join(folder, name)) as file:  # See `_refresh`.
+        # Opening the file makes NFS refresh its cached mtime.
+        with suppress(OSError), open_descriptor(os.path.join(folder, name)) as file:
             return time.time() - os.fstat(file).st_mtime
     return 0.0

@@ -13,11 +13,11 @@ import stat
 import zlib
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.globs import covers
+from cluster_reconciler.executors.node.globs import glob_covers
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.machine import read_file
-from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, brought
-from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
+from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, delivered_paths
+from cluster_reconciler.executors.node.trees.listing import BadStream, unpack_entries
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ BY_SETUP = "inputs.setup"
 _PACKED = ".gz", ".bz2", ".xz", ".zst", ".lz4", ".lzma", ".Z"
 
 
-class FileGuard:
-    """Says which of a job's sent files are restored before one start of its setup or command."""
+class InputRestoreRules:
+    """Decides which uploaded files to restore for a retry, if an earlier try changed them."""
 
     def __init__(
         self, tops: Iterable[str], outputs: Sequence[str], *, is_setup: bool, follows_setup: bool
@@ -42,19 +42,21 @@ class FileGuard:
         self.is_setup = is_setup
         self.follows_setup = follows_setup
 
-    def guards(self, path: str) -> bool:
-        """Return whether the sent `path` is restored if a try spoils it."""
+    def is_restorable(self, path: str) -> bool:
+        """Return whether the uploaded `path` is restored after a try has changed or removed it."""
         top = path
         while top and top not in self.tops:
             top = os.path.dirname(top)
         return bool(top) and not self._is_output(path)
 
-    def blame(
+    def separate_setup_changes(
         self, changed: Collection[str], by_setup: list[str] | None
     ) -> tuple[set[str], list[str] | None]:
-        """Split the `changed` paths into those to restore, and those that the setup has changed.
+        """Split the `changed` input files into those to upload again before a retry, and those to
+        leave alone because `setup` has changed them.
 
-        `by_setup` is the second result of the previous call.  It is None until a setup is over.
+        Pass the second item of the previous result as `by_setup`.  It is None until a setup has
+        ended.
         """
         if self.is_setup or not self.follows_setup:
             return set(changed), None
@@ -62,11 +64,16 @@ class FileGuard:
             return set(), sorted(changed)
         return set(changed).difference(by_setup), by_setup
 
-    def undo(self, conversions: Iterable[tuple[str, str]]) -> tuple[set[str], set[str]]:
-        """Return which of these existing conversions to remove, and which files not to restore.
+    def plan_compression_cleanup(
+        self, conversions: Iterable[tuple[str, str]]
+    ) -> tuple[set[str], set[str]]:
+        """Decide how to clean up after a try has compressed or decompressed uploaded files.
 
-        The tools refuse to overwrite their result.  If that is an output it stays, so its source
-        must not come back.
+        `conversions` has (source, result) pairs such as ("a.gz", "a").  Return (results to delete,
+        sources not to restore).
+
+        Tools such as `gunzip` refuse to overwrite a result, so the retry must not find both files.
+        The result is deleted unless it is an output, in which case the source stays missing.
         """
         to_remove = set()
         used_up = set()
@@ -78,13 +85,17 @@ class FileGuard:
         return to_remove, used_up
 
     def _is_output(self, path: str) -> bool:
-        return any(covers(pattern, path) for pattern in self.outputs)
+        """Return whether the job's `outputs` setting matches `path` or a folder above it."""
+        return any(glob_covers(pattern, path) for pattern in self.outputs)
 
 
-def conversions_of(missing: Iterable[str], sent: Container[str]) -> list[tuple[str, str]]:
-    """Pair the `missing` files with the names that tools such as `gunzip` may have given them.
+def possible_compression_results(
+    missing: Iterable[str], sent: Container[str]
+) -> list[tuple[str, str]]:
+    """Pair each `missing` file with the names that `gzip`, `gunzip` and the like would give it.
 
-    Any other new file may be a checkpoint.
+    Only these names may be cleaned up before a retry, because any other new file may be a
+    checkpoint.
     """
     pairs = []
     for path in missing:
@@ -99,59 +110,70 @@ def conversions_of(missing: Iterable[str], sent: Container[str]) -> list[tuple[s
     return pairs
 
 
-def prepare_restore(folder: str, work: str, guard: FileGuard) -> set[str]:
-    """Return the paths to deliver as `RESTORED` to the node in `folder`, and remove their
-    conversions from its working folder, `work`.
+def prepare_input_restore(folder: str, work: str, guard: InputRestoreRules) -> set[str]:
+    """Return the uploaded input files that an earlier try of the job has changed or removed, and
+    that must be uploaded again before the next try.
+
+    Also delete the files that the try made by compressing or decompressing those inputs.
     """
-    changed, missing = _changes(folder, work, guard)
+    changed, missing = _changed_and_missing_inputs(folder, work, guard)
     record = os.path.join(folder, BY_SETUP)
     noted = json.loads(read_file(record) or "null")
-    spoiled, by_setup = guard.blame(changed | missing, noted)
+    spoiled, by_setup = guard.separate_setup_changes(changed | missing, noted)
     if by_setup != noted:
         write_atomically(record, json.dumps(by_setup).encode())
     if spoiled:
-        sent = {*brought(folder, CODE), *brought(folder, INPUTS)}
-        possible = conversions_of(spoiled & missing, sent)
-        to_remove, used_up = guard.undo(
+        sent = {*delivered_paths(folder, CODE), *delivered_paths(folder, INPUTS)}
+        possible = possible_compression_results(spoiled & missing, sent)
+        to_remove, used_up = guard.plan_compression_cleanup(
             (source, result) for source, result in possible if os.path.isfile(f"{work}/{result}")
         )
         spoiled -= used_up
         for path in to_remove:
             os.unlink(f"{work}/{path}")
-        # A delivery would otherwise remove the files that the previous one has restored.
+        # Empty the list of the files that the last restore uploaded.  Otherwise the next restore
+        # would delete each listed file that it does not upload again.
         write_atomically(f"{folder}/{RESTORED}.list", b"")
     return spoiled
 
 
-def _changes(folder: str, work: str, guard: FileGuard) -> tuple[set[str], set[str]]:
-    """Return the guarded paths that have changed since they were sent, and those that are gone."""
+def _changed_and_missing_inputs(
+    folder: str, work: str, guard: InputRestoreRules
+) -> tuple[set[str], set[str]]:
+    """Return the paths of the uploaded input files that have changed in the working folder `work`,
+    and of those that are missing.  Only files that `guard` would restore count.
+    """
     changed: set[str] = set()
     missing: set[str] = set()
     folders = {""}
-    with suppress(BadStream):  # A full disk has left no record.
-        for entry in unpacked([read_file(f"{folder}/{INPUTS}.entries")]):
+    # Report no changes if the saved list of uploaded files is damaged, as after a full disk.
+    with suppress(BadStream):
+        for entry in unpack_entries([read_file(f"{folder}/{INPUTS}.entries")]):
             if os.path.dirname(entry.path) not in folders:
-                continue  # Behind a link may be the user's originals.
+                # A parent folder is missing from `folders` if it has become a symlink.  Skip its
+                # files: the link might lead to the user's originals, which we must not touch.
+                continue
             full = f"{work}/{entry.path}"
             if stat.S_ISDIR(entry.mode) and not os.path.islink(full):
                 folders.add(entry.path)
-            if not guard.guards(entry.path):
+            if not guard.is_restorable(entry.path):
                 continue
             if not os.path.lexists(full):
                 missing.add(entry.path)
             elif stat.S_ISREG(entry.mode):
                 info = os.lstat(full)
-                size = 0 if entry.link else info.st_size  # A hard link is listed without its size.
+                # Use size 0 for a hard link, as the list of uploaded files does.
+                size = 0 if entry.link else info.st_size
                 if (info.st_mode, size, info.st_mtime_ns) != entry[1:4]:
                     changed.add(entry.path)
     return changed, missing
 
 
-def deflated(value: object) -> str:
-    """Encode a value with sets of paths, so that those of a large shard fit into one message."""
+def compress_json(value: object) -> str:
+    """Encode a value as compressed JSON in Base64, so that many paths fit into one message."""
     return base64.b64encode(zlib.compress(json.dumps(value, default=sorted).encode())).decode()
 
 
-def inflated(text: str) -> Any:  # noqa: ANN401 - JSON
-    """Decode the result of `deflated`.  Sets come back as lists."""
+def decompress_json(text: str) -> Any:  # noqa: ANN401 - JSON
+    """Decode the result of `compress_json`.  Sets come back as lists."""
     return json.loads(zlib.decompress(base64.b64decode(text)))

@@ -21,36 +21,38 @@ import itertools
 import os
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.machine import names_in, opened
+from cluster_reconciler.executors.node.machine import names_in, open_descriptor
 
 LINK, _OWNER = "job", ".node"
 _TAKEN = errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR
 """The errors of renaming a folder to a path that is in use."""
 
 
-def move_out(folder: str, name: str, state_dir: str = "") -> str:
-    """Move a node's working folder from `folder/work` to `STATE_DIR/job-NAME/work`, and leave a
-    link behind.  Call this only while the node has no processes.  By default, `state_dir` is
-    two levels above `folder`.
+def move_to_stable_path(folder: str, name: str, state_dir: str = "") -> str:
+    """Move a job's working folder to a path that is the same in each attempt, so that absolute
+    paths in checkpoints stay valid.  Return "", or why the folder did not get that path.
 
-    Return "", or the reason why the working folder did not get that path.
+    `folder/work` becomes a link to `STATE_DIR/job-NAME/work`.  By default, `state_dir` is two
+    levels above `folder`.  Call this only while the node has no processes.
     """
     folder = os.path.realpath(folder)
     wanted = os.path.join(os.path.realpath(state_dir or f"{folder}/../.."), f"job-{name}")
     try:
-        move_back(folder)  # An earlier call may have been killed halfway.
-        path = _reserve(folder, wanted)
+        # First undo any earlier move, which may have been interrupted halfway.
+        move_back_from_stable_path(folder)
+        path = _reserve_job_folder(folder, wanted)
         os.rename(f"{folder}/work", f"{path}/work")
         os.symlink(f"{LINK}/work", f"{folder}/work")
     except OSError as error:
         with suppress(OSError):
-            move_back(folder)
+            move_back_from_stable_path(folder)
         return f"{wanted} cannot be made: {error.strerror}"
     return "" if path == wanted else f"{wanted} belongs to another attempt or run"
 
 
-def _reserve(folder: str, wanted: str) -> str:
-    """Create the folder `wanted` for the node directory `folder`, and return its path.
+def _reserve_job_folder(folder: str, wanted: str) -> str:
+    """Create the folder `wanted` to hold a job's working folder, mark the node directory `folder`
+    as its owner, and return its path.
 
     If that path is taken, use the first free one of `wanted.2`, `wanted.3` and so on.
     """
@@ -61,7 +63,9 @@ def _reserve(folder: str, wanted: str) -> str:
     while True:
         os.symlink(os.path.relpath(path, folder), f"{folder}/{LINK}")
         try:
-            os.rename(draft, path)  # Unlike a lock, this also excludes other hosts.
+            # Claim the path by a rename, because a lock may not work across the hosts of a shared
+            # disk.
+            os.rename(draft, path)
         except OSError as error:
             if error.errno not in _TAKEN:
                 raise
@@ -72,28 +76,34 @@ def _reserve(folder: str, wanted: str) -> str:
         path = next(other for other in others if os.path.basename(other) not in taken)
 
 
-def find_work(folder: str) -> str:
-    """Return where the working folder of the node directory `folder` is, even after a move that was
-    killed halfway.  Raises OSError.
+def find_work_folder(folder: str) -> str:
+    """Return the current path of the working folder of the node in `folder`, even if moving it to
+    or from the job's fixed path was interrupted.  Raises OSError.
 
-    Look for outputs there before calling `move_back`, which breaks the absolute links among them.
+    Look for outputs there before calling `move_back_from_stable_path`, which breaks the absolute
+    links among them.
     """
-    work, path = f"{folder}/work", _reserved_by(folder)
-    # If something with files has replaced the link, commands and fetches have used that.
-    if path and os.path.lexists(f"{path}/work") and (_is_own_link(work) or not names_in(work)):
+    work, path = f"{folder}/work", _owned_stable_folder(folder)
+    # Use the moved folder, `path/work`, only if `work` links to it, is empty or is missing.  If
+    # `work` has files of its own, the node's commands have been running there instead.
+    if (
+        path
+        and os.path.lexists(f"{path}/work")
+        and (_is_link_to_stable_path(work) or not names_in(work))
+    ):
         return f"{path}/work"
     return work
 
 
-def move_back(folder: str) -> None:
-    """Undo `move_out` for the node directory `folder`, so that the job's next attempt can have the
-    same working path.
+def move_back_from_stable_path(folder: str) -> None:
+    """Move a job's working folder back into the node directory `folder`, which frees its fixed path
+    for the job's next attempt.
 
     Call this only while the node has no processes.  It can be repeated after any interruption of
-    itself or of `move_out`.  Raises OSError.
+    itself or of `move_to_stable_path`.  Raises OSError.
     """
-    work, path = f"{folder}/work", _reserved_by(folder)
-    if _is_own_link(work):
+    work, path = f"{folder}/work", _owned_stable_folder(folder)
+    if _is_link_to_stable_path(work):
         os.unlink(work)
     if path:
         try:
@@ -101,35 +111,41 @@ def move_back(folder: str) -> None:
         except OSError as error:
             if error.errno not in {errno.ENOENT, *_TAKEN}:
                 raise
-        os.rename(path, _unused_path_in(folder))  # The command may have written to `..`.
+        # Move `path` out of the way, so that the job's next attempt can use that name.  `rmdir`
+        # would fail if the command has created files there.
+        os.rename(path, _unused_path_in(folder))
     if os.path.islink(f"{folder}/{LINK}"):
         os.unlink(f"{folder}/{LINK}")
 
 
-def _is_own_link(work: str) -> bool:
+def _is_link_to_stable_path(work: str) -> bool:
+    """Return whether `work` is a symlink to the job's relocated working folder, whose path stays
+    the same across attempts.
+    """
     return os.path.islink(work) and os.readlink(work) == f"{LINK}/work"
 
 
-def _reserved_by(folder: str) -> str:
-    """Return the folder `job-NAME` that the node directory `folder` owns, or "" if it owns none.
+def _owned_stable_folder(folder: str) -> str:
+    """Return the folder `job-NAME`, which gives a job the same working path in each attempt, if the
+    node directory `folder` owns one.  Otherwise return "".
 
     This also restores the permissions that a move needs, in case the command has removed them.
     """
-    # Opening a folder makes NFS notice what another host has changed in it.
+    # List the folder before testing the link, so that NFS picks up changes made on other hosts.
     if LINK not in names_in(folder) or not os.path.islink(f"{folder}/{LINK}"):
         return ""
-    with suppress(OSError), opened(f"{folder}/../.."):
+    with suppress(OSError), open_descriptor(f"{folder}/../.."):
         pass
     path = os.path.realpath(f"{folder}/{LINK}")
     with suppress(FileNotFoundError, NotADirectoryError):
-        _allow_access(path)
+        _restore_owner_permissions(path)
         if os.path.samefile(f"{path}/{_OWNER}", folder):
-            _allow_access(f"{path}/work")
+            _restore_owner_permissions(f"{path}/work")
             return path
     return ""
 
 
-def _allow_access(path: str) -> None:
+def _restore_owner_permissions(path: str) -> None:
     if not (os.access(path, os.R_OK | os.W_OK | os.X_OK) or os.path.islink(path)):
         with suppress(OSError):
             os.chmod(path, 0o700)

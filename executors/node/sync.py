@@ -19,31 +19,35 @@ from contextlib import contextmanager, suppress
 from itertools import zip_longest
 
 from cluster_reconciler.executors.node.machine import boot_id
-from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder, make_bare
+from cluster_reconciler.executors.node.trees.delivery import (
+    copy_file,
+    create_link_or_empty_file,
+    is_folder,
+)
 from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
     BadStream,
     Changed,
     Entry,
-    Lister,
-    Source,
-    content_of,
-    packed,
-    unpacked,
+    FileSource,
+    TreeBuilder,
+    pack_entries,
+    read_file_pieces,
+    unpack_entries,
 )
 from cluster_reconciler.executors.node.trees.stream import (
     END,
     Receiver,
     SectionReader,
     TransferProgress,
-    check_room,
-    content,
+    check_disk_space,
+    decode_wanted_files,
     digest_of,
-    digests,
-    naming,
-    section,
-    stamp,
-    wanted_in,
+    encode_content,
+    encode_digests,
+    encode_indexes,
+    encode_section,
+    set_mode_and_mtime,
 )
 
 TYPE_CHECKING = False
@@ -52,7 +56,7 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.trees.listing import Tree
 
-    Equal = Callable[[dict[int, Source]], Iterable[int]]
+    Equal = Callable[[dict[int, FileSource]], Iterable[int]]
     """A function that compares files at a copy's destination with the sender's.  It takes the files
     by their index in the listing, and returns the indexes of those with equal content.
     """
@@ -85,20 +89,20 @@ has already been transferred.
 """
 
 
-def name_of(path: str) -> str:
+def copy_name(path: str) -> str:
     """Return the name that a copy of `path` gets inside the destination folder."""
     name = os.path.basename(path.rstrip("/"))
     return CONTENTS if name in {"", "..", "~"} else name
 
 
-def why(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """Return the error's message, with the file name if it has one."""
     if error.filename is None or not error.strerror:
         return error.strerror or str(error)
     return f"{os.fsdecode(error.filename)}: {error.strerror}"
 
 
-def in_node(path: bytes, home: str | None) -> str:
+def decode_node_path(path: bytes, home: str | None) -> str:
     """Decode a path from a request, and expand a leading `~` to the node's home folder."""
     text = os.fsdecode(path) or "."
     if text.partition("/")[0] == "~":
@@ -106,7 +110,7 @@ def in_node(path: bytes, home: str | None) -> str:
     return text
 
 
-def serve(
+def serve_copy_request(
     path: str,
     order: dict[str, Any],
     pieces: Iterable[bytes],
@@ -120,16 +124,16 @@ def serve(
     """
     try:
         if order["name"]:
-            CopyEnd().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, reply)
+            CopyEndpoint().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, reply)
         else:
-            CopyEnd().send(Sender(path, is_lenient=order["is_lenient"]), pieces, reply)
+            CopyEndpoint().send(Sender(path, is_lenient=order["is_lenient"]), pieces, reply)
     except BadStream as error:
         raise OSError(str(error)) from error
     except OSError as error:
-        raise OSError(why(error)) from error
+        raise OSError(describe_os_error(error)) from error
 
 
-def listed(path: str, top: str) -> Tree:
+def list_tree(path: str, top: str) -> Tree:
     """List the file or folder `path` recursively, as the source of a `cp`.  In the result, paths
     begin with `top` in place of `path`.
 
@@ -138,9 +142,11 @@ def listed(path: str, top: str) -> Tree:
     """
     info = os.stat(path)
     if not (stat.S_ISDIR(info.st_mode) or stat.S_ISREG(info.st_mode)):
-        raise OSError(f"{path} is neither a file nor a folder")
-    lister, waiting = Lister(), [(top, path, info)]
-    while waiting:  # Depth first, because tar gives a folder its time when it leaves it.
+        raise OSError(f"{path} is neither a file nor a folder, so it cannot be copied")
+    lister, waiting = TreeBuilder(), [(top, path, info)]
+    # List depth first, because the list can become a tar archive.  `tar` restores a folder's mtime
+    # correctly only if the folder's contents directly follow it.
+    while waiting:
         name, full, info = waiting.pop()
         inside: Sequence[str] = ()
         with suppress(FileNotFoundError):
@@ -148,27 +154,32 @@ def listed(path: str, top: str) -> Tree:
             inside = os.listdir(full) if stat.S_ISDIR(info.st_mode) else ()
         for inner in sorted(inside, reverse=True):
             with suppress(FileNotFoundError):
-                if not _is_partial(inner):
+                if not _is_temporary_copy_name(inner):
                     below = os.path.join(full, inner)
                     waiting.append((f"{name}/{inner}", below, os.lstat(below)))
     return lister.tree
 
 
-def _is_partial(name: str) -> bool:
+def _is_temporary_copy_name(name: str) -> bool:
+    """Return whether `name` has the form that `cp` gives to its temporary files."""
     return len(name) == len(PARTIAL) + 12 and name.lower().rstrip("0123456789abcdef") == PARTIAL
 
 
-def to_its_end(file: IO[bytes]) -> bytes:
+def read_unsized_file(file: IO[bytes]) -> bytes:
     """Read all of a file whose reported size is meaningless, such as one in /proc."""
     data = bytearray()
     try:
-        os.set_blocking(file.fileno(), False)  # Some wait for news instead of ending.
+        # Read without blocking, because some kernel files wait for more data instead of ending.
+        os.set_blocking(file.fileno(), False)
         while len(data) <= UNSIZED_BYTES_MAX and (piece := file.read(PAGE_BYTES_MAX)):
             data += piece
     except OSError as error:
         raise OSError(error.errno, error.strerror, file.name) from error
     if len(data) > UNSIZED_BYTES_MAX:
-        raise OSError(f"{file.name} has no size and does not end; read it with `exec`")
+        raise OSError(
+            f"{file.name} cannot be copied, because it reports no size and keeps producing data; "
+            "to read it, run `cat` on the node with `exec`"
+        )
     return bytes(data)
 
 
@@ -182,7 +193,7 @@ class Sender:
     """
 
     def __init__(self, path: str, *, is_lenient: bool) -> None:
-        self.tree, self._is_lenient = listed(path, TOP), is_lenient
+        self.tree, self._is_lenient = list_tree(path, TOP), is_lenient
         self.failed: list[OSError] = []
         self._buffered: dict[str, bytes] = {}
         self._errors: dict[str, OSError] = {}
@@ -195,27 +206,31 @@ class Sender:
                 full = path + entry.path[len(TOP) :]
                 try:
                     with open(full, "rb", 0) as file:
-                        data = to_its_end(file)
+                        data = read_unsized_file(file)
                 except FileNotFoundError:
                     continue
-                # Give the file a size, so that it is requested and only its own transfer fails.
                 except OSError as error:
-                    self._buffer(index, b"?", full, is_unsized=True)
+                    # Postpone the error, so that only this file fails and not the whole copy.
+                    self._send_from_memory(index, b"?", full, is_unsized=True)
+                    # The dummy byte makes the receiver request the file.  `read` then raises this
+                    # error.
                     self._errors[self.tree.entries[index].key] = error
                     continue
                 if len(data) != entry.size or (data and is_busy):
-                    self._buffer(index, data, full, is_unsized=is_unsized)
+                    self._send_from_memory(index, data, full, is_unsized=is_unsized)
                 room = max(0, room - len(data))
 
-    def _buffer(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
+    def _send_from_memory(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
+        """Make the copy send `data` for the file at `index`, instead of reading the file again."""
         entry = self.tree.entries[index]
         key = os.urandom(16).hex() if data else ""
-        # The kernel's files keep their time, and would pass for unchanged.
+        # Give a kernel file (`is_unsized`), such as one in /proc, the current time as its mtime.
+        # Its real mtime stays the same when its content changes.
         mtime_ns = time.time_ns() if is_unsized else entry.mtime_ns
         self.tree.entries[index] = Entry(entry.path, entry.mode, len(data), mtime_ns, key=key)
-        self.tree.sources[key], self._buffered[key] = Source(full), data
+        self.tree.sources[key], self._buffered[key] = FileSource(full), data
 
-    def read(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
+    def read(self, entry: Entry, source: FileSource, start: int) -> Iterator[tuple[int, bytes]]:
         """Yield the file's content from offset `start`, as pairs of offset and data."""
         if error := self._errors.get(entry.key):
             raise error
@@ -223,11 +238,14 @@ class Sender:
             for offset in range(start, len(data), PIECE_BYTES):
                 yield offset, data[offset : offset + PIECE_BYTES]
             return
-        # Without its ctime, which also changes when a new file takes its name.
+        # `source.version` is (inode, size, mtime, ctime).  Never check the ctime: it changes when
+        # another file is renamed over this one, although the open file's content is intact.
         version = source.version[: 1 if self._is_lenient else 3]
-        yield from content_of(entry, Source(source.path, version), start)
+        yield from read_file_pieces(entry, FileSource(source.path, version), start)
 
-    def read_or_fail(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
+    def read_recording_errors(
+        self, entry: Entry, source: FileSource, start: int
+    ) -> Iterator[tuple[int, bytes]]:
         """Yield a file's content from offset `start`, as (offset, bytes) pairs.  A read error is
         appended to `self.failed` and then raised.
         """
@@ -241,7 +259,7 @@ class Sender:
             raise self.failed[-1] from error
 
 
-class CopyEnd:
+class CopyEndpoint:
     """One end of a `cp`, either sending or receiving.  Reuse the object for a retry, because it
     remembers which files are done.
 
@@ -279,17 +297,17 @@ class CopyEnd:
             entry._replace(key=_SETTLED + entry.key) if entry.key in self._settled else entry
             for entry in entries
         )
-        reply(section(packed(marked)))
-        alike = wanted_in(reader.section(), entries)
+        reply(encode_section(pack_entries(marked)))
+        alike = decode_wanted_files(reader.read_section(), entries)
         self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
-        reply(digests(sender.tree, alike, sender.read))
-        wanted = wanted_in(reader.section(), entries)
-        self._count(entries, wanted)
-        reply(content(sender.tree, wanted, self.progress, sender.read_or_fail))
+        reply(encode_digests(sender.tree, alike, sender.read))
+        wanted = decode_wanted_files(reader.read_section(), entries)
+        self._update_totals(entries, wanted)
+        reply(encode_content(sender.tree, wanted, self.progress, sender.read_recording_errors))
         self.is_sent = True
-        for _ in reader.section():
+        for _ in reader.read_section():
             pass
-        self._settle(entries, sender.failed)
+        self._remember_transferred(entries, sender.failed)
         return sender.failed
 
     def receive(
@@ -308,42 +326,55 @@ class CopyEnd:
         through a symbolic link.
         """
         reader = SectionReader(pieces)
-        entries = unpacked(reader.section())
-        target = _Target(path, name, entries)
+        entries = unpack_entries(reader.read_section())
+        target = _CopyDestination(path, name, entries)
 
-        def equal(alike: dict[int, Source]) -> Iterator[int]:
+        def find_equal_files(alike: dict[int, FileSource]) -> Iterator[int]:
+            """Yield the indexes of the files in `alike` that the destination already has with the
+            sender's content.  Checksums are compared unless that is already known.
+            """
             for index in [*alike]:
                 key = entries[index].key
                 if key in self._settled or key.startswith(_SETTLED):
                     del alike[index]
                     yield index
             self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
-            reply(naming(alike))
-            ours = ((n, digest_of(content_of(entries[n], alike[n]))) for n in alike)
-            for local, remote in zip_longest(ours, reader.section()):  # Both sides read at once.
+            reply(encode_indexes(alike))
+            ours = ((n, digest_of(read_file_pieces(entries[n], alike[n]))) for n in alike)
+            # Compare checksums as they arrive, so that the sender and the receiver hash in
+            # parallel.
+            for local, remote in zip_longest(ours, reader.read_section()):
                 if local is None or remote is None:
-                    raise BadStream("the digests are not those that were asked for")
+                    raise BadStream(
+                        "internal error in the file transfer: the sender returned a different "
+                        "number of file checksums than requested"
+                    )
                 if local[1] == remote:
                     yield local[0]
 
-        with target.staging(equal) as staged:
+        with target.open_staging_folder(find_equal_files) as staged:
             receiver = Receiver(target.stage, staged, self.progress)
-            self._count(entries, receiver.wanted)
-            with writing(target.destination):
+            self._update_totals(entries, receiver.wanted)
+            with explain_write_errors(target.destination):
                 reply(receiver.request())
-                receiver.receive(reader.section())
+                receiver.receive(reader.read_section())
             target.finish(receiver.failed)
         reply([END])
         failed = [*receiver.failed.values()]
-        self._settle(entries, failed)
+        self._remember_transferred(entries, failed)
         return failed
 
-    def _settle(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
-        # Changed files get new keys in the next listing, so they do not count as settled.
+    def _remember_transferred(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
+        """Remember the copied files if this `cp` will be retried, so that the retry can skip
+        them.
+        """
+        # The copy is retried if its only errors are files that changed meanwhile.  Remember each
+        # file's key, so that the retry skips unchanged files.  A changed file gets a new key.
         if failed and all(isinstance(error, Changed) for error in failed):
             self._settled = {entry.key for entry in entries if entry.size}
 
-    def _count(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
+    def _update_totals(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
+        """Set the copy's file and byte totals, and report how many bytes remain to transfer."""
         self.files = sum(not stat.S_ISDIR(entry.mode) for entry in entries)
         self.size = sum(entry.size for entry in entries)
         if self.unchanged is None:
@@ -362,7 +393,7 @@ def destination_of(target: str, name: str, *, of_folder: bool) -> str:
     return os.path.realpath(target) if os.path.islink(target) else target.rstrip("/")
 
 
-class _Target:
+class _CopyDestination:
     """Writes the files that a `cp` receives: first to a staging folder, then to their destination.
 
     An existing folder is never replaced, so a sender cannot swap it for a link that leads
@@ -372,20 +403,23 @@ class _Target:
     def __init__(self, path: str, name: str, entries: list[Entry]) -> None:
         tops = [entry for entry in entries if "/" not in entry.path]
         if [(entry.path, entry.link) for entry in tops] != [(TOP, "")] or any(
-            _is_partial(entry.path.rpartition("/")[2]) for entry in entries
+            _is_temporary_copy_name(entry.path.rpartition("/")[2]) for entry in entries
         ):
-            raise BadStream("the list has what was not asked for")
+            raise BadStream(
+                "cannot copy the files: the sender's file list contains paths that were not "
+                "requested"
+            )
         of_folder = stat.S_ISDIR(entries[0].mode)
-        # Mark a destination that this copy creates, so that a retry does not nest the source inside
-        # it.
-        mark = os.path.join(path, PARTIAL + _hashed(f"/{name}")[:12])
+        # `mark` is a temporary subfolder, which tells a retry that this copy created `path`.
+        # Without it, the retry would see an existing folder and, like `cp -r`, copy to `path/name`.
+        mark = os.path.join(path, PARTIAL + _short_hash(f"/{name}")[:12])
         self._is_new = of_folder and (is_folder(mark) or not os.path.isdir(path))
         self.destination = os.path.join(path, ".")
         if not (of_folder and is_folder(mark)):
             self.destination = destination_of(path, name, of_folder=of_folder)
         above, base_name = os.path.split(self.destination)
         beside = os.path.join(
-            self.destination if of_folder else above, PARTIAL + _hashed(base_name)[:12]
+            self.destination if of_folder else above, PARTIAL + _short_hash(base_name)[:12]
         )
         self.stage = mark if self._is_new else beside
         self._entries, self._is_contents = entries, name == CONTENTS
@@ -395,7 +429,7 @@ class _Target:
         """
 
     @contextmanager
-    def staging(self, equal: Equal) -> Iterator[list[Entry]]:
+    def open_staging_folder(self, equal: Equal) -> Iterator[list[Entry]]:
         """Prepare the destination of a `cp`, and yield the list of files to receive.
 
         The files get temporary names, in a folder that stays locked during the `with` block.
@@ -406,10 +440,10 @@ class _Target:
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):
             self._make_folder(entries[0])
-        with writing(self.destination):
-            lock = _lock(self.stage)
+        with explain_write_errors(self.destination):
+            lock = _lock_staging_folder(self.stage)
         try:
-            self._prepare(equal)
+            self._select_files_to_receive(equal)
             yield [
                 entry._replace(path=self._due[index])
                 if index in self._due
@@ -426,52 +460,63 @@ class _Target:
         for entry in entries[self._is_contents :]:
             with suppress(OSError, OverflowError):
                 if stat.S_ISDIR(entry.mode):
-                    os.utime(self._full(entry.path), ns=(time.time_ns(), entry.mtime_ns))
+                    os.utime(self._full_path(entry.path), ns=(time.time_ns(), entry.mtime_ns))
 
-    def _prepare(self, equal: Equal) -> None:
-        boot = boot_id() or os.urandom(8).hex()  # After a crash, a part may have gaps.
+    def _select_files_to_receive(self, equal: Equal) -> None:
+        """Create the destination's folders, and give a temporary name to each file that must be
+        transferred.  The callback `equal` finds the files whose content is already there.
+        """
+        # Put the boot id into the temporary names, so that a partial file is not resumed after a
+        # reboot: a crash may have left gaps in it.
+        boot = boot_id() or os.urandom(8).hex()
         absent = sum(
-            not os.path.lexists(self._full(entry.path)) for entry in self._entries if not entry.size
+            not os.path.lexists(self._full_path(entry.path))
+            for entry in self._entries
+            if not entry.size
         )
-        check_room(self.stage, 4096 * absent, absent)
+        check_disk_space(self.stage, 4096 * absent, absent)
         alike = {}
         for index, entry in enumerate(self._entries):
             if stat.S_ISDIR(entry.mode):
                 self._make_folder(entry)
                 continue
-            self._due[index] = _hashed(f"{boot} {entry.key} {entry.path}")
-            if self._is_like(entry):
-                alike[index] = Source(self._full(entry.path))
+            self._due[index] = _short_hash(f"{boot} {entry.key} {entry.path}")
+            if self._may_be_unchanged(entry):
+                alike[index] = FileSource(self._full_path(entry.path))
         empty = [index for index in alike if not self._entries[index].size]
         for index in [*empty, *equal({n: alike[n] for n in alike if self._entries[n].size})]:
             del self._due[index]
             if os.lstat(alike[index].path).st_mode != self._entries[index].mode:
-                stamp(alike[index].path, self._entries[index])
+                set_mode_and_mtime(alike[index].path, self._entries[index])
         for stale in {*os.listdir(self.stage)} - {_LOCK, *self._due.values()}:
             os.unlink(os.path.join(self.stage, stale))
 
     def _make_folder(self, entry: Entry) -> None:
-        full = self._full(entry.path)
+        full = self._full_path(entry.path)
         if not os.path.lexists(full):
             os.makedirs(full, 0o700, exist_ok=True)
-            stamp(full, entry._replace(mode=entry.mode | 0o700))
+            set_mode_and_mtime(full, entry._replace(mode=entry.mode | 0o700))
         elif not is_folder(full):
-            raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
+            raise OSError(
+                f"{full} already exists and is not a folder; remove it, or copy elsewhere"
+            )
 
-    def _is_like(self, entry: Entry) -> bool:
+    def _may_be_unchanged(self, entry: Entry) -> bool:
         """Return whether the file `entry` may already be at the destination, judging by size and
         mtime.
 
         True is not proof: two files written by the same script often have the same size and mtime.
         The caller must still compare the contents.
         """
-        info = _replaceable(self._full(entry.path))
+        info = _check_replaceable(self._full_path(entry.path))
         if info is None or entry.link or not stat.S_ISREG(info.st_mode):
             return False
         times = (entry.mtime_ns - entry.mtime_ns % step for step in (1, 100, 10**3, 10**7, 10**9))
-        if info.st_size != entry.size or info.st_mtime_ns not in times:  # Disks round them.
+        # File systems round mtimes, so accept each common precision.
+        if info.st_size != entry.size or info.st_mtime_ns not in times:
             return False
-        # Changing the mode must not affect other hard links to the file.
+        # If the mode differs, the existing file needs a `chmod`.  Allow that only for a file with
+        # no other hard links, because `chmod` would affect those too.
         return info.st_mode == entry.mode or info.st_nlink == 1
 
     def finish(self, failed: dict[int, OSError]) -> None:
@@ -485,37 +530,46 @@ class _Target:
                 with suppress(FileNotFoundError):
                     os.unlink(staged)
             elif not (stat.S_ISREG(entry.mode) and entry.link in lacking):
-                self._install(entry, staged)
+                self._move_into_place(entry, staged)
         self._is_contents &= not self._is_new
         self._is_new &= any(isinstance(error, Changed) for error in failed.values())
 
-    def _install(self, entry: Entry, staged: str) -> None:
-        full, first = self._full(entry.path), self._full(entry.link)
-        # On a disk that ignores case, a symbolic link may have replaced the link's target.
+    def _move_into_place(self, entry: Entry, staged: str) -> None:
+        """Move a received file from its temporary path `staged` to its destination.  A link or an
+        empty file is created there instead.
+        """
+        full, first = self._full_path(entry.path), self._full_path(entry.link)
+        # Check that the hard link's target, `first`, has not become a symbolic link.  That can
+        # happen on a case-insensitive disk, where a symbolic link `A` overwrites the file `a`.
         if entry.link and stat.S_ISREG(entry.mode) and os.path.islink(first):
-            raise BadStream(f"the list has a link that cannot be made: {entry.path!r}")
+            raise BadStream(
+                f"cannot copy the hard link {entry.path!r}: it would point to a symbolic link "
+                "instead of a regular file"
+            )
         if not entry.size:
-            with replacing(full) as new:
-                make_bare(entry, new, first)
+            with atomic_replacement(full) as new:
+                create_link_or_empty_file(entry, new, first)
             return
         try:
             os.replace(staged, full)
-        except OSError:  # Another disk may be mounted there.
-            with replacing(full) as new:
-                copy_file(entry, Source(staged), new)
+        except OSError:
+            # The destination may be on another file system, so copy instead.
+            with atomic_replacement(full) as new:
+                copy_file(entry, FileSource(staged), new)
             os.unlink(staged)
 
-    def _full(self, path: str) -> str:
+    def _full_path(self, path: str) -> str:
+        """Convert a path in the sender's file list to the path at which the file is written."""
         return self.destination + path[len(TOP) :]
 
 
-def _hashed(text: str) -> str:
+def _short_hash(text: str) -> str:
     from hashlib import sha256  # noqa: PLC0415 - each keeper would carry it
 
     return sha256(os.fsencode(text)).hexdigest()[:32]
 
 
-def _lock(stage: str) -> int:
+def _lock_staging_folder(stage: str) -> int:
     """Create the temporary folder `stage` and lock it.  If another `cp` is using the folder, wait
     for it to finish.  Return the file descriptor that holds the lock.
     """
@@ -523,12 +577,16 @@ def _lock(stage: str) -> int:
     while True:
         with suppress(FileExistsError):
             os.mkdir(stage, 0o700)
-        with suppress(FileNotFoundError):  # The other copy has removed it.
+        # Try again if another `cp` has removed the folder meanwhile.
+        with suppress(FileNotFoundError):
             info = os.lstat(stage)
             above = os.stat(os.path.dirname(stage) or ".")
             is_foreign = above.st_mode & stat.S_ISVTX and info.st_uid != os.geteuid()
             if is_foreign or not stat.S_ISDIR(info.st_mode):
-                raise OSError(f"{stage} is in the way; remove it, or copy elsewhere")
+                raise OSError(
+                    f"cannot create the temporary folder {stage}: a file or another user's folder "
+                    "has that name; remove it, or copy elsewhere"
+                )
             with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as lock:
                 with suppress(OSError):  # Some network disks have no locks.
                     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -536,32 +594,35 @@ def _lock(stage: str) -> int:
                     return os.dup(lock.fileno())
 
 
-def _replaceable(full: str) -> os.stat_result | None:
+def _check_replaceable(full: str) -> os.stat_result | None:
+    """Raise OSError if the path `full` holds something that `cp` must not overwrite: anything but a
+    file or symlink.  Return its `lstat`, or None if it is missing.
+    """
     with suppress(FileNotFoundError):
         info = os.lstat(full)
         if stat.S_IFMT(info.st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
             return info
-        raise OSError(f"{full} is in the way of a file; remove it, or copy elsewhere")
+        raise OSError(f"{full} already exists and is not a file; remove it, or copy elsewhere")
     return None
 
 
 @contextmanager
-def writing(full: str) -> Iterator[None]:
+def explain_write_errors(full: str) -> Iterator[None]:
     """Reword any OSError in the `with` block to say that `full` cannot be written."""
     try:
         yield
     except OSError as error:
-        advice = "; make room there" if error.errno in {errno.ENOSPC, errno.EDQUOT} else ""
+        advice = "; free space there" if error.errno in {errno.ENOSPC, errno.EDQUOT} else ""
         raise OSError(f"{full} cannot be written: {error.strerror or error}{advice}") from error
 
 
 @contextmanager
-def replacing(full: str) -> Iterator[str]:
+def atomic_replacement(full: str) -> Iterator[str]:
     """Yield a temporary path, and rename it to `full` if the `with` block succeeds."""
-    _replaceable(full)
+    _check_replaceable(full)
     new = os.path.join(os.path.dirname(full), PARTIAL + os.urandom(6).hex())
     try:
-        with writing(full):
+        with explain_write_errors(full):
             yield new
             os.replace(new, full)
     finally:

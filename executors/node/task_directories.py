@@ -16,12 +16,16 @@ import os
 import stat
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.layer_record import OF_FOLDER, LayerRecord, signature
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
+from cluster_reconciler.executors.node.keeper.layer_record import (
+    FOLDER_SIGNATURE,
+    PackageBuildRecord,
+    stat_fingerprint,
+)
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX as TASK_PREFIX  # noqa: PLC0414
-from cluster_reconciler.executors.node.machine import names_in, read_file, read_record
+from cluster_reconciler.executors.node.machine import names_in, read_file, read_json_object
 from cluster_reconciler.executors.node.trees.delivery import CODE
-from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
+from cluster_reconciler.executors.node.trees.listing import BadStream, unpack_entries
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,7 +41,7 @@ machine, each task inherits them from the previous task.
 _BYTECODE = "__pycache__"
 
 
-def machine_of(name: str) -> str:
+def machine_folder_of_task(name: str) -> str:
     """Return `NAME`, the machine's directory, for a task directory `NAME/task-N`.  A name without a
     slash is returned unchanged.
     """
@@ -52,7 +56,7 @@ def current_task_in(folder: str) -> str | None:
     return next((name for name in tasks if os.path.islink(f"{folder}/{name}/work")), None)
 
 
-def begin_turn(folder: str) -> None:
+def begin_task(folder: str) -> None:
     """Give a task the use of a reused machine: create the task's directory `folder`, and link it to
     the machine's working folder.  A second call does nothing.
 
@@ -61,23 +65,27 @@ def begin_turn(folder: str) -> None:
     machine, name = os.path.split(folder)
     if (other := current_task_in(machine)) is not None:
         if other != name:
-            raise OSError(f"another task has its files in {machine}")
+            raise OSError(
+                f"the machine cannot be reused yet: another task has its files in {machine}"
+            )
         return
-    if not read_record(machine, SETUP_FILE):
-        write_atomically(f"{machine}/{SETUP_FILE}", encoded(_left_by_setup(machine)))
+    if not read_json_object(machine, SETUP_FILE):
+        write_atomically(
+            f"{machine}/{SETUP_FILE}", encode_json_line(_snapshot_after_setup(machine))
+        )
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)
-    _copy_records(machine, folder)
+    _copy_upload_metadata(machine, folder)
     os.symlink("../work", f"{folder}/work")
 
 
-def forget_setup(machine: str) -> None:
+def forget_setup_file_list(machine: str) -> None:
     """Delete the list of files that the last setup created.  Call this before the next setup."""
     with suppress(FileNotFoundError):
         os.unlink(f"{machine}/{SETUP_FILE}")
 
 
-def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
+def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
     """Reset a machine's working folder to how the setup script left it, so that the next task can
     reuse the machine.  `folder` is the finished task's directory.
 
@@ -88,34 +96,45 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     if the task changed a file that the setup script created.
     """
     machine = os.path.dirname(folder)
-    work, code = f"{machine}/work", _code_in(folder)
-    if not (left_by_setup := read_record(machine, SETUP_FILE)):
-        raise OSError("the list of the setup's files is lost")
+    work, code = f"{machine}/work", _uploaded_code_entries(folder)
+    if not (left_by_setup := read_json_object(machine, SETUP_FILE)):
+        raise OSError(
+            "cannot reset the machine: the list of files that `setup` created is missing or damaged"
+        )
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
-    layer = LayerRecord(machine)
+    layer = PackageBuildRecord(machine)
     seen: set[str] = set()
     task_files = []
     for path, info in _walk(work, code, seen.__contains__):
-        is_prepared = signature(info) in (listed.get(path), layer.files.get(path))
-        if is_prepared or (path in code and _is_as(code[path], info, work)):
+        is_prepared = stat_fingerprint(info) in (listed.get(path), layer.files.get(path))
+        if is_prepared or (path in code and _is_unchanged(code[path], info, work)):
             seen.add(path)
             if stat.S_ISDIR(info.st_mode) and modes.get(path, info.st_mode) != info.st_mode:
                 os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
         elif listed.get(path):
-            raise OSError(f"the task has changed {path}, which is the setup's")
+            raise OSError(
+                f"cannot reset the machine: the task has changed {path}, which `setup` created"
+            )
         else:
             task_files.append(path)
     removed = sorted(path for path, left in listed.items() if left and path not in seen)
-    if files := [path for path in removed if listed[path] != OF_FOLDER]:
-        raise OSError(f"the task has removed {files[0]}, which is the setup's")
+    if files := [path for path in removed if listed[path] != FOLDER_SIGNATURE]:
+        raise OSError(
+            f"cannot reset the machine: the task has removed {files[0]}, which `setup` created"
+        )
     if lacking := sorted(code.keys() - seen - listed.keys()):
-        # A delivery would undo what the setup has done to the code.
-        if any(listed.get(path, OF_FOLDER) != OF_FOLDER for path in code):
-            raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
+        # The task has changed or removed code files, so the code must be uploaded again.  Fail if
+        # `setup` has edited the code too, because the upload would undo those edits.
+        if any(listed.get(path, FOLDER_SIGNATURE) != FOLDER_SIGNATURE for path in code):
+            raise OSError(
+                f"cannot reset the machine: the task has changed {lacking[0]}, and copying your "
+                "code again would overwrite changes made by `setup`"
+            )
         write_atomically(f"{folder}/{CODE}.name", b"")
-    if _is_build_undone(layer, seen | listed.keys(), code if lacking else ()):
-        layer.outdate()
-    # Remove bytecode, which Python would reuse for a later module with the same size and mtime.
+    if _must_reinstall(layer, seen | listed.keys(), code if lacking else ()):
+        layer.mark_outdated()
+    # Also remove the `__pycache__` folders of the task's Python files.  Python would use that old
+    # bytecode if a later task had a module with the same name, size and mtime.
     caches = {
         os.path.join(os.path.dirname(path), _BYTECODE)
         for path in task_files
@@ -127,17 +146,21 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     take(task_files)
     for path in removed:
         os.makedirs(f"{work}/{path}", exist_ok=True)
-    _copy_records(folder, machine)
+    _copy_upload_metadata(folder, machine)
     os.unlink(f"{folder}/work")
 
 
-def _is_build_undone(layer: LayerRecord, staying: Container[str], sent: Container[str]) -> bool:
-    """Return whether a file that `install` has made is lost, or will be `sent` as it was before."""
+def _must_reinstall(
+    layer: PackageBuildRecord, staying: Container[str], sent: Container[str]
+) -> bool:
+    """Return whether the user's own packages must be reinstalled, because a file that their build
+    created is being removed (not in `staying`) or overwritten by an upload (in `sent`).
+    """
     needed = (path for path in layer.files if _BYTECODE not in path)
     return any(path in sent or path not in staying for path in needed)
 
 
-def _left_by_setup(machine: str) -> dict[str, object]:
+def _snapshot_after_setup(machine: str) -> dict[str, object]:
     """Take a snapshot of the working folder of `machine` after its setup script has run, so that
     the folder can be reset to it between tasks.
 
@@ -147,17 +170,17 @@ def _left_by_setup(machine: str) -> dict[str, object]:
       or built file that the script deleted has None.
     - "modes": the mode of each folder.
     """
-    work, code = f"{machine}/work", _code_in(machine)
-    built = LayerRecord(machine).files
+    work, code = f"{machine}/work", _uploaded_code_entries(machine)
+    built = PackageBuildRecord(machine).files
     listed: dict[str, list[int] | None] = dict.fromkeys((*code, *built))
     modes = {}
     for path, info in _walk(work, code, bool):
-        listed[path] = signature(info)
+        listed[path] = stat_fingerprint(info)
         if stat.S_ISDIR(info.st_mode):
             modes[path] = info.st_mode
         elif (
             listed[path] == built.get(path)
-            or (path in code and _is_as(code[path], info, work))
+            or (path in code and _is_unchanged(code[path], info, work))
             or (_BYTECODE in path and path not in code)
         ):
             del listed[path]
@@ -184,7 +207,7 @@ def _walk(
             yield from _walk(work, code, enters, f"{path}/")
 
 
-def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
+def _is_unchanged(entry: Entry, info: os.stat_result, work: str) -> bool:
     """Return whether an uploaded file in the folder `work` is unchanged.  `entry` describes the
     file as it was uploaded, and `info` as it is now.
     """
@@ -192,17 +215,22 @@ def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
         return False
     if stat.S_ISLNK(entry.mode):
         return os.readlink(f"{work}/{entry.path}") == entry.link
-    size = info.st_size if entry.link else entry.size  # A hard link is listed without its size.
-    return signature(info) in (OF_FOLDER, [entry.mode, size, size and entry.mtime_ns])
+    # Do not compare the size of a hard link, because the upload's file list gives it size 0.
+    size = info.st_size if entry.link else entry.size
+    return stat_fingerprint(info) in (FOLDER_SIGNATURE, [entry.mode, size, size and entry.mtime_ns])
 
 
-def _code_in(folder: str) -> dict[str, Entry]:
+def _uploaded_code_entries(folder: str) -> dict[str, Entry]:
+    """Return the saved metadata of each uploaded code file by path, or {} if it is damaged."""
     with suppress(BadStream):
-        return {entry.path: entry for entry in unpacked([read_file(f"{folder}/{CODE}.entries")])}
+        return {
+            entry.path: entry for entry in unpack_entries([read_file(f"{folder}/{CODE}.entries")])
+        }
     return {}
 
 
-def _copy_records(source: str, target: str) -> None:
+def _copy_upload_metadata(source: str, target: str) -> None:
+    """Copy the records of which code was uploaded from the directory `source` to `target`."""
     for name in _CODE_RECORDS:
         if os.path.exists(f"{source}/{name}"):
             write_atomically(f"{target}/{name}", read_file(f"{source}/{name}"))

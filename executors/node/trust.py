@@ -25,84 +25,94 @@ _WITHOUT_OWNERS = (
 """The types of file systems that may show one owner and one mode for all of their files."""
 
 
-def why_foreign(path: str, opened: os.stat_result | None = None) -> str:
-    """Return why the file is foreign, such as "it belongs to alice", or "" if it is not.
+def why_file_untrusted(path: str, opened: os.stat_result | None = None) -> str:
+    """Return why another user may control the file, such as "it belongs to alice".  Return "" if
+    none can, or if the file is missing.
 
-    Pass the `fstat` of the file as `opened` if it is already open.  A missing file is not foreign.
+    Pass the `fstat` of the file as `opened` if it is already open.
     """
     try:
         facts = opened or os.stat(path)
-        if why := _why_of_another_user(path, facts):
+        if why := _why_owner_untrusted(path, facts):
             return why
     except OSError:
         return ""
-    if facts.st_mode & stat.S_IWOTH and not (_is_listed(path) or _has_no_real_owner(path, facts)):
+    if facts.st_mode & stat.S_IWOTH and not (
+        _is_in_trust_list(path) or _is_on_ownerless_file_system(path, facts)
+    ):
         return "anybody may write it"
     return ""
 
 
 def open_trusted(path: str, flags: int) -> int:
-    """Open a file, and raise PermissionError if it is foreign.  Use it as an `opener` of `open`."""
+    """Open a file, but raise PermissionError if another user may control it.  Use this as the
+    `opener` of `open`.
+    """
     descriptor = os.open(path, flags | os.O_NONBLOCK)
-    if why := why_foreign(path, os.fstat(descriptor)):
+    if why := why_file_untrusted(path, os.fstat(descriptor)):
         os.close(descriptor)
         raise PermissionError(errno.EACCES, why, path)
     return descriptor
 
 
 def secure_state_folder(path: str) -> tuple[str, str]:
-    """Close a state folder to other users if it is this user's, and return why it is foreign.
+    """Make this user's state directory private, and return (problem, remedy) if it is unsafe.
 
-    The second text says how this user can repair it, or is "" if only another user can.  Both are
-    "" if the folder can be used or created.
+    Both strings are empty if the directory can be used or created.  The remedy is also empty if
+    only another user can fix the problem.
     """
     try:
-        if not _is_listed(path) and (fault := _fault_of_place(path)):
+        if not _is_in_trust_list(path) and (fault := _why_location_unsafe(path)):
             return fault
         facts = os.stat(path)
-        if why := _why_of_another_user(path, facts):
+        if why := _why_owner_untrusted(path, facts):
             return why, ""
         if facts.st_uid == os.geteuid() and stat.S_ISDIR(facts.st_mode):
-            if facts.st_mode & 0o022 and (name := _entry_of_another_user(path)):
+            if facts.st_mode & 0o022 and (name := _first_untrusted_entry(path)):
                 return f"another user has put {name} into it", f"move {name} out of it"
             if facts.st_mode & 0o077:
                 os.chmod(path, stat.S_IMODE(facts.st_mode) & ~0o077)
             return "", ""
-    except OSError:  # It is missing, or its file system is read-only or has no modes.
+    except OSError:
+        # Fall back to the general check below.  The folder may be missing, or `chmod` may have
+        # failed on a file system that is read-only or has no permission bits.
         pass
-    return why_foreign(path) if os.path.isdir(path) else "", ""
+    return why_file_untrusted(path) if os.path.isdir(path) else "", ""
 
 
-def can_be_swapped(path: str) -> bool:
-    """Return whether anybody may put something else in the place of `path`, unless it is listed."""
+def is_replaceable_by_anyone(path: str) -> bool:
+    """Return whether any user could replace `path`, and it is not listed in
+    CLUSTER_RECONCILER_TRUST.
+    """
     above = os.path.dirname(path)
     try:
-        return _lets_anybody_swap(above, os.stat(above)) and not _is_listed(path)
+        return _can_anybody_replace_entries(above, os.stat(above)) and not _is_in_trust_list(path)
     except OSError:
         return False
 
 
-def ignores_modes(folder: str) -> bool:
-    """Return whether even something that is made private in `folder` shows as open to anybody.
+def ignores_permission_bits(folder: str) -> bool:
+    """Return whether the file system of `folder` shows even private files as world-writable.
 
-    That explains a refusal, but is no reason for trust: such a mount may really let anybody write.
+    Use this only to improve an error message.  Such a file system may really let anybody write.
     """
     try:
-        return bool(_sample_in(folder).st_mode & stat.S_IWOTH)
+        return bool(_stat_probe_folder(folder).st_mode & stat.S_IWOTH)
     except OSError:
         return False
 
 
-def why_foreign_below(named: str, path: str) -> str:
-    """Return why `path` is foreign, which this program keeps below the folder `named`.
+def why_stored_file_untrusted(named: str, path: str) -> str:
+    """Return why another user may control `path`, or "".  `path` is a file that this program stores
+    below the folder `named`.
 
     A disk may show another owner or mode for this user's own files, as NFS does with `root_squash`.
     So `path` is accepted if it looks like a file that this user creates in `named`.
     """
-    if not (why := why_foreign(path)):
+    if not (why := why_file_untrusted(path)):
         return ""
     try:
-        own = _sample_in(named)
+        own = _stat_probe_folder(named)
         link, target = os.lstat(path), os.stat(path)
     except OSError:
         return why
@@ -110,68 +120,80 @@ def why_foreign_below(named: str, path: str) -> str:
     return "" if own.st_uid == link.st_uid == target.st_uid and not is_more_open else why
 
 
-def extend(entries: str) -> None:
-    """Add `entries`, in the format of VARIABLE, to what this process and its children trust."""
+def add_trusted_paths(entries: str) -> None:
+    """Exempt the colon-separated paths `entries` from the checks of file ownership, by adding them
+    to the variable CLUSTER_RECONCILER_TRUST.
+    """
     joined = f"{os.environ.get(VARIABLE, '')}{os.pathsep}{entries}".split(os.pathsep)
     if entries:
         os.environ[VARIABLE] = os.pathsep.join(dict.fromkeys(filter(None, joined)))
 
 
-def make_private(folder: str | os.PathLike[str]) -> None:
+def make_private_folder(folder: str | os.PathLike[str]) -> None:
     """Create the folder and all missing folders above it with mode 700.  Raises OSError."""
     above = os.path.dirname(os.path.abspath(folder))
     if not os.path.lexists(above):
-        make_private(above)
+        make_private_folder(above)
     os.makedirs(folder, 0o700, exist_ok=True)
 
 
-def _fault_of_place(path: str) -> tuple[str, str] | None:
-    """Return why a stranger may have swapped the state folder `path`, and how to repair that.
+def _why_location_unsafe(path: str) -> tuple[str, str] | None:
+    """Return (problem, remedy) if another user could have replaced the state directory `path`.
 
-    The owner of the folder above can swap it too.  That is accepted of a group's or a service's
-    folder, but not of one that anybody could have made.  Raises OSError.
+    The parent folder's owner can always do that.  Such an owner, for example a team or a service,
+    is accepted unless any user could have created the parent.  Raises OSError.
     """
     above = os.path.dirname(path)
     facts = os.stat(above)
     is_anybodys = os.stat(os.path.dirname(above)).st_mode & stat.S_IWOTH
-    if is_anybodys and _why_of_another_user(above, facts):
+    if is_anybodys and _why_owner_untrusted(above, facts):
         return f"{above} belongs to another user", ""
-    if not _lets_anybody_swap(above, facts):
+    if not _can_anybody_replace_entries(above, facts):
         return None
     try:
-        return _fault_in_open_place(path)
+        return _why_unsafe_in_public_parent(path)
     except OSError as error:
         return f"anybody may replace what is in {above}, and it is unusable ({error.strerror})", ""
 
 
-def _fault_in_open_place(path: str) -> tuple[str, str] | None:
-    """Check a state folder that anybody may rename, and create it if necessary.  Raises OSError."""
+def _why_unsafe_in_public_parent(path: str) -> tuple[str, str] | None:
+    """Return (problem, remedy) for a state directory in a world-writable parent, or None if safe.
+
+    A missing state directory is created.  Raises OSError.
+    """
     above = os.path.dirname(path)
     if not os.path.lexists(path):
-        os.makedirs(path, 0o700, exist_ok=True)  # Or a stranger could make it after this check.
+        # Create the folder now, or another user could create it after this check.
+        os.makedirs(path, 0o700, exist_ok=True)
     facts = os.stat(path)
-    if facts.st_mode & stat.S_IWOTH and ignores_modes(above):
+    if facts.st_mode & stat.S_IWOTH and ignores_permission_bits(above):
         return NO_MODES, "set XDG_STATE_HOME to a folder on another file system"
-    if why := _why_of_another_user(path, facts):
+    if why := _why_owner_untrusted(path, facts):
         return why, ""
     if facts.st_uid != os.geteuid():
         return f"anybody may replace what is in {above}", ""
     if facts.st_mode & 0o077:
-        # A stranger may have filled another open folder of this user, and given it this name.
+        # The folder is not private, so check every file in it.  An attacker could have put files
+        # into a world-writable folder that this user owns, and then renamed that folder to `path`.
         for name in os.listdir(path):
-            if why_foreign(os.path.join(path, name)):
+            if why_file_untrusted(os.path.join(path, name)):
                 why = f"another user may have written {name!a} in it"
                 return why, "if you trust what it holds, close it with `chmod 700`"
     return None
 
 
-def _lets_anybody_swap(folder: str, facts: os.stat_result) -> bool:
+def _can_anybody_replace_entries(folder: str, facts: os.stat_result) -> bool:
+    """Return whether any user can replace files in `folder`, because it is world-writable and not
+    sticky.  File systems without real owners give False.
+    """
     is_open = facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX
-    return bool(is_open) and not _has_no_real_owner(folder, facts)
+    return bool(is_open) and not _is_on_ownerless_file_system(folder, facts)
 
 
-def _sample_in(folder: str) -> os.stat_result:
-    """Return how a private folder of this user looks in `folder`.  Raises OSError."""
+def _stat_probe_folder(folder: str) -> os.stat_result:
+    """Find out which owner and mode this user's private files get in `folder`, by returning the
+    `lstat` of a temporary subfolder.  Raises OSError.
+    """
     sample = os.path.join(folder, f".owner-{os.urandom(8).hex()}")
     os.mkdir(sample, 0o700)
     facts = os.lstat(sample)
@@ -179,64 +201,81 @@ def _sample_in(folder: str) -> os.stat_result:
     return facts
 
 
-def _entry_of_another_user(folder: str) -> str:
+def _first_untrusted_entry(folder: str) -> str:
+    """Return the quoted name of an entry in `folder` that an untrusted user owns, or ""."""
     with os.scandir(folder) as entries:
         for entry in entries:
-            if _why_of_another_user(entry.path, entry.stat(follow_symlinks=False)):
+            if _why_owner_untrusted(entry.path, entry.stat(follow_symlinks=False)):
                 return ascii(entry.name)
     return ""
 
 
-def _why_of_another_user(path: str, target: os.stat_result) -> str:
-    """Return a clause with the owner of the file or of the link to it, unless both are trusted."""
+def _why_owner_untrusted(path: str, target: os.stat_result) -> str:
+    """Return "it belongs to USER" if an untrusted user owns the file or its symlink, else ""."""
     for facts in (os.lstat(path), target):
         if not _is_owner_trusted(path, facts):
-            return f"it belongs to {_name_of(facts.st_uid)}"
+            return f"it belongs to {_user_name(facts.st_uid)}"
     return ""
 
 
 def _is_owner_trusted(path: str, facts: os.stat_result) -> bool:
-    if facts.st_uid in {0, os.geteuid()} or _is_listed(path) or _is_part_of_home(path, facts):
+    """Return whether the file's owner may supply code for this process to run.
+
+    This user and root may.  So may others in special cases, for example if the path is listed in
+    CLUSTER_RECONCILER_TRUST.  `facts` is the file's `stat` result.
+    """
+    if (
+        facts.st_uid in {0, os.geteuid()}
+        or _is_in_trust_list(path)
+        or _is_part_of_home(path, facts)
+    ):
         return True
     if os.geteuid() == 0:
         if os.environ.get("SUDO_UID") == str(facts.st_uid):
             return True
-        # The user has mounted a folder of their own into the container.
-        if any(map(os.path.exists, CONTAINER_MARKS)) and _type_of_own_mount(path, facts):
+        # In a container, root trusts a folder that the user has mounted from outside.
+        if any(map(os.path.exists, CONTAINER_MARKS)) and _fs_type_if_mount_owner(path, facts):
             return True
-    return _has_no_real_owner(path, facts)
+    return _is_on_ownerless_file_system(path, facts)
 
 
 def _is_part_of_home(path: str, facts: os.stat_result) -> bool:
-    """Return whether the file is in this user's home directory, and has the same owner as that.
+    """Return whether the file is in this user's home directory, and has that directory's owner.
 
-    NFS may show that owner as `nobody`.  A real other owner can edit the user's `.profile` anyway.
+    Such an owner is trusted.  NFS may show this user as `nobody`, and anyone who really owns the
+    home directory could edit the user's `.profile` anyway.
     """
     home = os.path.expanduser("~")
-    if home in {"~", "/"}:  # This user has no home of their own.
+    # Return False if the user has no real home directory.
+    if home in {"~", "/"}:
         return False
     try:
         top = os.stat(home)
     except OSError:
         return False
     is_like_home = top.st_uid == facts.st_uid and not top.st_mode & stat.S_IWOTH
-    return is_like_home and _is_in(_place_of(path, facts), os.path.realpath(home))
+    return is_like_home and _is_inside(_real_location(path, facts), os.path.realpath(home))
 
 
-def _has_no_real_owner(path: str, facts: os.stat_result) -> bool:
-    return _type_of_own_mount(path, facts) in _WITHOUT_OWNERS
+def _is_on_ownerless_file_system(path: str, facts: os.stat_result) -> bool:
+    """Return whether `path` is on a file system, such as FAT or sshfs, on which the displayed owner
+    comes from the mount and says nothing about the file.
+    """
+    return _fs_type_if_mount_owner(path, facts) in _WITHOUT_OWNERS
 
 
-def _type_of_own_mount(path: str, facts: os.stat_result) -> str:
-    """Return the type of the file's file system if the file has the owner of the mount point."""
-    place = _place_of(path, facts)
+def _fs_type_if_mount_owner(path: str, facts: os.stat_result) -> str:
+    """Return the type of the file system that holds `path`, such as "vfat", if the file has the
+    same owner as its mount point.  Otherwise return "".
+    """
+    place = _real_location(path, facts)
     point, kind = "/", ""
     try:
         with open(MOUNTS, "rb") as mounts:
             for line in mounts:
                 _, escaped, its_kind = line.split()[:3]
                 its_point = os.fsdecode(escaped.decode("unicode_escape").encode("latin-1"))
-                if _is_in(place, its_point) and _is_in(its_point, point):
+                if _is_inside(place, its_point) and _is_inside(its_point, point):
                     point, kind = its_point, os.fsdecode(its_kind)
         top = os.stat(point)
     except (OSError, ValueError):
@@ -244,31 +283,32 @@ def _type_of_own_mount(path: str, facts: os.stat_result) -> str:
     return kind if (top.st_uid, top.st_dev) == (facts.st_uid, facts.st_dev) else ""
 
 
-def _is_listed(path: str) -> bool:
+def _is_in_trust_list(path: str) -> bool:
+    """Return whether the variable CLUSTER_RECONCILER_TRUST lists `path` or a folder above it."""
     entries = filter(os.path.isabs, os.environ.get(VARIABLE, "").split(os.pathsep))
     return any(
-        (place := _without_links(path)) == _without_links(entry)
-        or _is_in(place, os.path.realpath(entry))
+        (place := _resolve_parent_links(path)) == _resolve_parent_links(entry)
+        or _is_inside(place, os.path.realpath(entry))
         for entry in entries
     )
 
 
-def _place_of(path: str, facts: os.stat_result) -> str:
-    """Return the real path of what `facts` describe, which is a link or else its target."""
-    return _without_links(path) if stat.S_ISLNK(facts.st_mode) else os.path.realpath(path)
+def _real_location(path: str, facts: os.stat_result) -> str:
+    """Resolve the symlinks in `path`, except the last one if `facts` describes that link itself."""
+    return _resolve_parent_links(path) if stat.S_ISLNK(facts.st_mode) else os.path.realpath(path)
 
 
-def _without_links(path: str) -> str:
+def _resolve_parent_links(path: str) -> str:
     """Return the absolute path, with the links in all but its last component resolved."""
     folder, name = os.path.split(os.path.abspath(path))
     return os.path.join(os.path.realpath(folder), name)
 
 
-def _is_in(path: str, folder: str) -> bool:
+def _is_inside(path: str, folder: str) -> bool:
     return os.path.commonpath((path, folder)) == folder
 
 
-def _name_of(uid: int) -> str:
+def _user_name(uid: int) -> str:
     import pwd  # noqa: PLC0415 - only a refusal needs it
 
     try:

@@ -17,16 +17,16 @@ from itertools import islice
 from cluster_reconciler.executors.node.files import (
     BEGUN,
     FOUND_FILE,
-    IN_VAIN,
     NO_RESULTS,
-    may_be_mistyped,
+    UNWRITTEN_MARKER,
+    file_fingerprint,
+    outputs_seem_mistyped,
     paths_matching,
-    version_of,
 )
-from cluster_reconciler.executors.node.globs import covers
-from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
+from cluster_reconciler.executors.node.globs import glob_covers
+from cluster_reconciler.executors.node.keeper.layer_record import PackageBuildRecord
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
-from cluster_reconciler.executors.node.machine import read_record, workdir_of
+from cluster_reconciler.executors.node.machine import read_json_object, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 
 TYPE_CHECKING = False
@@ -39,8 +39,8 @@ NOTED_MAX = 10_000
 """The most files that are noted for one entry of `outputs`, so that a start stays quick."""
 
 
-class Expected(NamedTuple):
-    """Says which entries of `outputs` a fetch examines for written files."""
+class ExpectedOutputs(NamedTuple):
+    """The `outputs` entries that a job must write, and the rules for what counts as written."""
 
     required: Sequence[str]
     carried: Sequence[str] = ()
@@ -52,139 +52,176 @@ class Expected(NamedTuple):
     checkpoints: Sequence[str] = ()
     """The globs of files that count, but may not be the result that the user wants."""
 
-    def is_doubtful(
+    def may_have_other_results(
         self, is_written: Callable[[str, Sequence[str]], bool], is_file: Callable[[str], bool]
     ) -> bool:
-        """Return whether the job's result may lie elsewhere, even if its entries are written.
+        """Return whether the job may have saved its real result somewhere outside `outputs`.
 
-        `is_written` takes an entry, and the globs of the files to ignore in it.
+        `is_written(entry, ignored)` must say whether the job wrote a file for that `outputs` entry,
+        apart from files that match the globs `ignored`.
         """
-        if self.is_strict:  # A mere log satisfies a folder, and a glob may match nothing.
+        # With `require_outputs = "written"`, return True unless every output is a plain file.  A
+        # folder might hold only a log, and a glob might match nothing, so the result could be
+        # elsewhere.
+        if self.is_strict:
             return not all(map(is_file, self.required))
         if not (self.required and self.checkpoints):
             return False
         ignored = (*self.summaries, *self.checkpoints)
         return not any(is_written(glob, ignored) for glob in self.required)
 
-    def is_in_vain(self, missing: Sequence[str], unwritten: Sequence[str]) -> bool:
-        """Return whether the `unwritten` entries suggest that the job's results lie elsewhere."""
+    def suggests_missed_results(self, missing: Sequence[str], unwritten: Sequence[str]) -> bool:
+        """Return whether the job's `outputs` setting seems to name the wrong paths.
+
+        `missing` lists its patterns that match nothing, and `unwritten` those that match only files
+        that the job did not write.
+        """
         if not unwritten:
             return False
         void = [glob for glob in self.required if glob in missing or glob in unwritten]
         if self.is_strict:
-            return may_be_mistyped(self.required, void, self.required)
+            return outputs_seem_mistyped(self.required, void, self.required)
         return len(void) == len(self.required)
 
 
-def counts_for(entry: str, path: str, ignored: Sequence[str]) -> bool:
-    """Return whether a file of an entry counts.  No glob in `ignored` rules out a whole entry."""
-    return not any(covers(glob, path) and not covers(glob, entry) for glob in ignored)
+def counts_as_written_output(entry: str, path: str, ignored: Sequence[str]) -> bool:
+    """Return whether writing the file `path` counts as writing the `outputs` entry.
+
+    A file that matches a glob in `ignored` does not count, unless that glob covers the whole entry.
+    """
+    return not any(glob_covers(glob, path) and not glob_covers(glob, entry) for glob in ignored)
 
 
-def note_before(
+def record_output_baseline(
     folder: str, work: str, outputs: Sequence[str], recipe: str, *, is_setup: bool
 ) -> None:
-    """Note the files that `outputs` match, unless the last try had the same `recipe`.
+    """Record the existing output files before a try, to tell later which ones the try wrote.
 
-    Call this before each start.  A setup discards the notes, so that what it writes does not pass
-    for the command's work.
+    Call this before each start.  The baseline is kept if the command and code (`recipe`) are
+    unchanged.  Before a setup it is deleted, so that the setup's files do not count as results.
     """
-    with suppress(OSError):  # Without a note, the files' times decide.
+    # Ignore errors.  Without a saved baseline, `OutputBaseline` falls back to the files'
+    # timestamps.
+    with suppress(OSError):
         if is_setup:
             os.unlink(os.path.join(folder, BEFORE_FILE))
             os.unlink(os.path.join(folder, EDITED_FILE))
         elif outputs:
-            latest = read_record(folder, _latest_note(folder))
+            latest = read_json_object(folder, _latest_baseline_file(folder))
             if latest.get("recipe") != recipe:
-                note = {"recipe": recipe, **_versions(workdir_of(folder) or work, outputs)}
+                note = {
+                    "recipe": recipe,
+                    **_output_file_versions(workdir_of(folder) or work, outputs),
+                }
                 name = EDITED_FILE if latest else BEFORE_FILE
                 write_atomically(os.path.join(folder, name), json.dumps(note).encode())
 
 
-def _latest_note(folder: str) -> str:
+def _latest_baseline_file(folder: str) -> str:
+    """Return the name of the newest file that lists which outputs existed before the job ran."""
     return EDITED_FILE if os.path.exists(os.path.join(folder, EDITED_FILE)) else BEFORE_FILE
 
 
-def _versions(work: str, outputs: Sequence[str]) -> dict[str, object]:
+def _output_file_versions(work: str, outputs: Sequence[str]) -> dict[str, object]:
+    """Return the inode, size and times of the files that match `outputs`, under "versions".
+
+    At most `NOTED_MAX` files are listed per pattern. "complete" has the patterns with fewer.
+    """
     versions = {}
     complete = []
     for glob in outputs:
         paths = list(islice(_files_matching(work, glob, lambda _path: False), NOTED_MAX))
         for path in paths:
-            with suppress(FileNotFoundError):  # Other jobs may share a `workdir`.
-                versions[path] = version_of(os.path.join(work, path))
+            # Skip a file that has vanished, perhaps removed by another job in the same `workdir`.
+            with suppress(FileNotFoundError):
+                versions[path] = file_fingerprint(os.path.join(work, path))
         if len(paths) < NOTED_MAX:
             complete.append(glob)
     return {"versions": versions, "complete": complete}
 
 
-class Before:
-    """Compares the files in a node's working folder with those before its first try."""
+class OutputBaseline:
+    """Tells which output files a job has written, by comparing with a list made before it ran."""
 
     def __init__(self, folder: str, work: str, note: str = BEFORE_FILE) -> None:
-        record = read_record(folder, note)
+        record = read_json_object(folder, note)
         self._dated = os.path.join(folder, BEGUN if note == BEFORE_FILE else note)
         self._folder = folder
         self._work = workdir_of(folder) or work
         self._versions = record.get("versions", {})
         self._complete = record.get("complete", ())
-        self._layer = LayerRecord(folder)
+        self._layer = PackageBuildRecord(folder)
 
-    def is_old(self, path: str) -> bool:
+    def is_preexisting(self, path: str) -> bool:
         """Return whether the path is a file that no try on this machine has written."""
         full = os.path.join(self._work, path)
         if not os.path.isfile(full):
             return False
         with suppress(FileNotFoundError):
-            version = version_of(full)
+            version = file_fingerprint(full)
             if path in self._versions:
                 return bool(version == self._versions[path])
-            if not any(covers(glob, path) for glob in self._complete):
-                # The entry is large, was added later, or an older release has started the node.
+            if not any(glob_covers(glob, path) for glob in self._complete):
+                # Our list of older files does not cover this path, for example because its glob
+                # matched too many files.  Check instead whether the file's last change came before
+                # the job began.
                 return version[-1] < os.stat(self._dated).st_mtime_ns
         return False
 
-    def is_changed(self, path: str) -> bool:
-        """Return whether a try has certainly written the file.
+    def was_written_by_job(self, path: str) -> bool:
+        """Return whether a try of the job has certainly written the file.
 
-        A new ctime alone may come from `cp -p`, but also from `chmod` or a hard link.  Such a file
-        is not old, so it is fetched, but it proves no work.
+        A new ctime alone is no proof: it may come from `cp -p`, but also from `chmod` or a hard
+        link.  Such a file is still fetched.
         """
-        if self._layer.is_built(self._work, path):  # New code is installed after the note.
+        # Do not count a file that the `install` step has built, because the job did not write it.
+        if self._layer.is_build_product(self._work, path):
             return False
         if path in self._versions:
             with suppress(FileNotFoundError):
-                version = version_of(os.path.join(self._work, path))
+                version = file_fingerprint(os.path.join(self._work, path))
                 return bool(version[:-1] != self._versions[path][:-1])
-        return not self.is_old(path)
+        return not self.is_preexisting(path)
 
-    def unwritten(self, expected: Expected, missing: Sequence[str], fetched: str = "") -> list[str]:
-        """Return the required entries that are not `missing`, but hold no file that counts.
+    def unwritten_outputs(
+        self, expected: ExpectedOutputs, missing: Sequence[str], fetched: str = ""
+    ) -> list[str]:
+        """Return the required `outputs` entries that exist, but that the job has not written to.
 
-        If that suggests a mistake, this also has the node keep its other files.  `fetched` is a
-        regular expression for the reconciler's own folders in a local `workdir`.
+        If the results may lie elsewhere, also write a marker that makes the node keep its other
+        files.  `fetched` is a regular expression for the download folders in a local `workdir`.
         """
-        fetched = fetched or read_record(self._folder, FOUND_FILE).get("fetched", "")
+        fetched = fetched or read_json_object(self._folder, FOUND_FILE).get("fetched", "")
 
-        def is_fetched(path: str) -> object:
+        def is_in_download_folder(path: str) -> object:
+            """Return a true value if `path` is inside a folder of already fetched outputs."""
             return fetched and re.search(fetched, f"/{path}/")
 
-        latest = Before(self._folder, self._work, _latest_note(self._folder))
+        latest = OutputBaseline(self._folder, self._work, _latest_baseline_file(self._folder))
 
         def is_written(glob: str, ignored: Sequence[str]) -> bool:
-            paths = _files_matching(self._work, glob, is_fetched)
-            counted = (path for path in paths if counts_for(glob, path, ignored))
-            return any(glob in expected.carried or latest.is_changed(path) for path in counted)
+            """Return whether a try of the job has written a file that matches `glob`, apart from
+            files that match the patterns `ignored`.
+            """
+            paths = _files_matching(self._work, glob, is_in_download_folder)
+            counted = (path for path in paths if counts_as_written_output(glob, path, ignored))
+            return any(
+                glob in expected.carried or latest.was_written_by_job(path) for path in counted
+            )
 
         def is_file(glob: str) -> bool:
+            """Return whether this output pattern is the literal path of an existing file."""
             return os.path.isfile(os.path.join(self._work, glob))
 
         present = (glob for glob in expected.required if glob not in missing)
         unwritten = [glob for glob in present if not is_written(glob, expected.summaries)]
-        is_in_vain = expected.is_in_vain(missing, unwritten)
-        if is_in_vain or expected.is_doubtful(is_written, is_file):
-            mark = IN_VAIN if is_in_vain and expected.is_strict else NO_RESULTS
-            with suppress(OSError):  # The fetch matters more.  An empty file fits on a full disk.
+        is_in_vain = expected.suggests_missed_results(missing, unwritten)
+        if is_in_vain or expected.may_have_other_results(is_written, is_file):
+            mark = UNWRITTEN_MARKER if is_in_vain and expected.is_strict else NO_RESULTS
+            # A failed write must not stop the fetch.
+            with suppress(OSError):
+                # This marker makes the node keep the files outside `outputs`, which might hold the
+                # real results.  It is empty, so that it fits on a full disk.
                 write_file(os.path.join(self._folder, mark), b"", 0)
         return unwritten
 
@@ -192,14 +229,15 @@ class Before:
 def _files_matching(work: str, glob: str, left_out: Callable[[str], object]) -> Iterator[str]:
     """Yield the files that an entry of `outputs` covers.  Like a fetch, this follows links."""
     above = (os.path.realpath(work),)
-    # The fetch itself reports what cannot be read.
+    # Ignore unreadable paths, because the fetch itself reports them.
     for top in paths_matching(work, glob, lambda _path, _error: None):
-        yield from _files_in(work, top, left_out, above if top else ())
+        yield from _walk_files(work, top, left_out, above if top else ())
 
 
-def _files_in(
+def _walk_files(
     work: str, path: str, left_out: Callable[[str], object], above: tuple[str, ...]
 ) -> Iterator[str]:
+    """Yield the files at or below `path`, following symlinks but not cycles of them."""
     full = os.path.join(work, path)
     if left_out(path):
         return
@@ -211,4 +249,4 @@ def _files_in(
     if not is_circle:
         with suppress(OSError):
             for name in os.listdir(full):
-                yield from _files_in(work, os.path.join(path, name), left_out, (*above, real))
+                yield from _walk_files(work, os.path.join(path, name), left_out, (*above, real))

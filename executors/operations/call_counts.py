@@ -55,7 +55,7 @@ class CallCounts:
         self._calls = {operation: CallStatistics() for operation in OPERATIONS}
         self.was_called = False
 
-    def counted(self, operation: str, call: Callable[[], T]) -> T:
+    def call_and_count(self, operation: str, call: Callable[[], T]) -> T:
         """Make the call and record its duration.  Any exception counts as an error."""
         calls, began, has_failed = self._calls[operation], self._clock(), True
         with self._lock:

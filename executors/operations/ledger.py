@@ -66,7 +66,7 @@ class RecordedOperation(Struct):
     result: ExecutorResult | None = None
     """The operation's result, which is set once it is answered or withdrawn."""
 
-    def never_ran(self, reason: str) -> ExecutorResult:
+    def mark_not_run(self, reason: str) -> ExecutorResult:
         """Record that this provider call was cancelled before it began.  Return an error result
         that makes the reconciler retry the call.
         """
@@ -97,7 +97,10 @@ class OperationLedger:
 
     def __init__(self, kept: int = RECORDS_KEPT) -> None:
         if kept < 1:
-            raise ValueError(f"at least 1 operation must be kept, found kept={kept}")
+            raise ValueError(
+                "`kept`, the number of past operations to remember, must be at least 1, "
+                f"found {kept}"
+            )
         self._kept = kept
         self._records: dict[int, RecordedOperation] = {}
         """The remembered operations by sequence number, in the order of submission."""
@@ -110,7 +113,7 @@ class OperationLedger:
         """Return the record of the provider call with this id, or None if there is none."""
         return self._records.get(operation.sequence)
 
-    def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
+    def find_duplicate(self, effect: PlannedEffect) -> RecordedOperation | None:
         """Detect a duplicate submission: return the existing record with the same operation id as
         `effect`, or None if the id is new.
 
@@ -120,19 +123,20 @@ class OperationLedger:
         if (record := self.get(effect.operation)) is None:
             if effect.operation.sequence <= self._forgotten_up_to:
                 raise SubmissionRefused(
-                    f"{effect.operation} of node {effect.node} is too old: outcomes up to sequence "
-                    f"{self._forgotten_up_to} are forgotten; use a new sequence"
+                    f"{effect.operation} of node {effect.node} is too old for duplicate "
+                    f"detection; use a sequence number above {self._forgotten_up_to}"
                 )
             return None
         if record.effect != effect:
             old_kind, new_kind = kind_of(record.effect.command), kind_of(effect.command)
             raise SubmissionRefused(
-                f"{effect.operation} of node {effect.node} was submitted before with other input "
-                f"({old_kind} then, {new_kind} now); use a new sequence for a new effect"
+                f"{effect.operation} of node {effect.node} was already submitted with different "
+                f"input (was {old_kind}, now {new_kind}); use a new sequence number for a new "
+                "operation"
             )
         return record
 
-    def enter(self, effect: PlannedEffect) -> RecordedOperation:
+    def add_operation(self, effect: PlannedEffect) -> RecordedOperation:
         """Record a new provider call and return its record.  If there are too many records, forget
         the oldest finished calls.
         """
@@ -144,7 +148,7 @@ class OperationLedger:
                 self._forgotten_up_to = max(self._forgotten_up_to, sequence)
         return record
 
-    def strike(self, record: RecordedOperation) -> None:
+    def remove_operation(self, record: RecordedOperation) -> None:
         """Forget a provider call that could not be started, so that it can be submitted again."""
         self._records.pop(record.effect.operation.sequence, None)
 
@@ -163,8 +167,8 @@ class RetiredAttempts:
         """The inclusive end of each range of ids.  The ranges are sorted, and never adjacent."""
 
     @property
-    def spans(self) -> int:
-        """Return the number of contiguous id ranges that this set stores."""
+    def range_count(self) -> int:
+        """Return how many ranges the finished attempts' ids form.  Ids 1-7 and 9-500 give 2."""
         return len(self._starts)
 
     def __contains__(self, attempt: NodeAttemptId) -> bool:
@@ -178,6 +182,7 @@ class RetiredAttempts:
         at = bisect_right(self._starts, attempt)
         self._starts.insert(at, attempt)
         self._ends.insert(at, attempt)
-        for left in (at, at - 1):  # Join it with the neighbours that it touches.
-            if 0 <= left < self.spans - 1 and self._ends[left] + 1 == self._starts[left + 1]:
+        # Merge the new range with the adjacent ranges.
+        for left in (at, at - 1):
+            if 0 <= left < self.range_count - 1 and self._ends[left] + 1 == self._starts[left + 1]:
                 del self._ends[left], self._starts[left + 1]

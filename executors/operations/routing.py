@@ -30,8 +30,8 @@ from cluster_reconciler.messages import (
 
 
 class Route(Struct, frozen=True):
-    """A provider with its name (`kind`) and how long its lookups may lag (`settle_time`).  Both are
-    read once, when the run starts.
+    """A provider with its name (`kind`) and the time that a new machine may take to appear in its
+    lookups (`settle_time`).  Both are read once, when the run starts.
     """
 
     provider: Provider
@@ -49,18 +49,19 @@ class Routes:
             route = route_to(provider)
             if route.kind in self._routes:
                 raise ValueError(
-                    f"two providers are called {route.kind!r}; every one needs a kind of its own"
+                    f"two provider objects have the `kind` attribute {route.kind!r}; groups "
+                    "select a provider by that value, so make it unique"
                 )
             self._routes[route.kind] = route
 
-    def of(self, effect: PlannedEffect) -> Route:
+    def route_for(self, effect: PlannedEffect) -> Route:
         """Return the provider that the call `effect` is addressed to.  If the call names none and
         the run has only one provider, return that one.
 
         This is needed only for the first call about a machine, since the caller remembers the
         answer.  Raises SubmissionRefused if the provider is unknown or cannot be determined.
         """
-        kind = _named_in(effect.command)
+        kind = _provider_named_in(effect.command)
         if kind is None and len(self._routes) == 1:
             return next(iter(self._routes.values()))
         if kind is None:
@@ -73,12 +74,15 @@ class Routes:
         return self._routes[kind]
 
 
-def check_effect(effect: PlannedEffect, run_id: RunId) -> None:
+def check_effect_target(effect: PlannedEffect, run_id: RunId) -> None:
     """Raise SubmissionRefused if the provider call `effect` would create or start anything but the
     node `effect.node` of the run `run_id`.
     """
     if not isinstance(effect, PlannedEffect):
-        raise SubmissionRefused(f"expected a PlannedEffect, found a {type(effect).__name__}")
+        raise SubmissionRefused(
+            "cannot submit this object as an operation: expected a PlannedEffect, found a "
+            f"{type(effect).__name__}"
+        )
     match effect.command:
         case CreateLease(spec):
             named = spec.run_id, spec.logical_node_id
@@ -88,12 +92,12 @@ def check_effect(effect: PlannedEffect, run_id: RunId) -> None:
             return
     if named != (run_id, effect.node):
         raise SubmissionRefused(
-            f"{effect.operation}: its command is for node {named[1]} of run {named[0]}, "
-            f"it was submitted for node {effect.node} of run {run_id}"
+            f"{effect.operation}: the operation's command is for node {named[1]} of run "
+            f"{named[0]}, but it was submitted for node {effect.node} of run {run_id}"
         )
 
 
-def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
+def _provider_named_in(command: NodeManagerCommand) -> ProviderKind | None:
     match command:
         case CreateLease(spec):
             return spec.provider
@@ -108,13 +112,14 @@ def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
 
 
 def route_to(provider: Provider) -> Route:
-    """Return the provider together with its name (`kind`) and how long its lookups may lag
-    (`settle_time`).  Raise ValueError if either is invalid.
+    """Return the provider together with its name (`kind`) and the time that a new machine may take
+    to appear in its lookups (`settle_time`).  Raise ValueError if either is invalid.
     """
     kind, settle_time = provider.kind, provider.settle_time
     if not isinstance(kind, str) or not kind:
         raise ValueError(
-            f"{type(provider).__name__}: its kind must be a text that is not empty, found {kind!r}"
+            f"provider {type(provider).__name__}: its kind must be a non-empty string, found "
+            f"{kind!r}"
         )
     if not isinstance(settle_time, timedelta) or settle_time < timedelta(0):
         raise ValueError(

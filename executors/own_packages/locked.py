@@ -6,34 +6,37 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from cluster_reconciler.executors.own_packages.declared import normal_name, table_in
+from cluster_reconciler.executors.own_packages.declared import normalize_package_name, toml_table
 
 Package = dict[str, Any]
 NOT_UNDERSTOOD = ValueError, LookupError, TypeError, AttributeError
 """The errors that a damaged lock, or one in an unknown format, raises."""
 
 
-def folder_of(package: Package) -> str:
-    """Return the path from the lock to a package's source code, or "" if it is not local."""
+def local_source_path(package: Package) -> str:
+    """Return a local package's folder relative to `uv.lock`, or "" for any other package."""
     source = package["source"]
     return str(source.get("editable") or source.get("directory") or source.get("virtual", ""))
 
 
-def needed(project: str, lock: str, extras: Mapping[str, Sequence[str]]) -> list[Package]:
-    """Return the project, the local packages in `extras`, and all that they depend on.
+def needed_packages(project: str, lock: str, extras: Mapping[str, Sequence[str]]) -> list[Package]:
+    """Return the `uv.lock` entries of the project and of everything that it depends on.
 
-    `extras` is by the path from the lock.  Raises one of `NOT_UNDERSTOOD`.
+    `project` and `lock` are the texts of `pyproject.toml` and `uv.lock`.  `extras` names further
+    local packages to include, as `{path relative to uv.lock: its extras}`.  Raises one of
+    `NOT_UNDERSTOOD`.
     """
-    parsed = _parsed(lock)
-    needs = _always_needed(project, parsed)
+    parsed = _parse_uv_lock(lock)
+    needs = _root_dependencies(project, parsed)
     for package in parsed["package"]:
-        if folder_of(package) in extras:
-            needs.append({"name": package["name"], "extra": extras[folder_of(package)]})
+        if local_source_path(package) in extras:
+            needs.append({"name": package["name"], "extra": extras[local_source_path(package)]})
     packages = []
     followed = set()
-    for need in needs:  # It grows by what each package depends on.
+    # `needs` grows during the loop, by the dependencies of each package.
+    for need in needs:
         for number, package in enumerate(parsed["package"]):
-            if not _is_meant(need, package):
+            if not _matches_dependency(need, package):
                 continue
             if (number, "") not in followed:
                 followed.add((number, ""))
@@ -46,30 +49,40 @@ def needed(project: str, lock: str, extras: Mapping[str, Sequence[str]]) -> list
     return packages
 
 
-def _is_meant(need: Package, package: Package) -> bool:
+def _matches_dependency(need: Package, package: Package) -> bool:
+    """Return whether `package` in a `uv.lock` has the name that the dependency `need` asks for, and
+    also its version and source if `need` gives them.
+    """
     if need["name"] != package["name"]:
         return False
     return all(need[key] == package.get(key) for key in need.keys() & {"version", "source"})
 
 
-def _always_needed(project: str, lock: dict[str, Any]) -> list[Package]:
-    """Return the project and its default groups.  Without a project, all members count."""
+def _root_dependencies(project: str, lock: dict[str, Any]) -> list[Package]:
+    """Return what `uv sync` installs directly: the project and its default dependency groups.
+
+    In a workspace without a root project, all members take the project's place.
+    """
     manifest = lock.get("manifest", {})
     names = manifest.get("members", [])
     groups = manifest.get("dependency-groups", {})
     for package in lock["package"]:
-        if folder_of(package) == ".":
+        if local_source_path(package) == ".":
             names = [package["name"]]
             groups = package.get("dev-dependencies", {})
     if not names:
-        raise LookupError("the lock has no project")
+        raise LookupError(
+            "the project's dependencies cannot be determined, because uv.lock has no entry for "
+            "the project itself"
+        )
     needs = [{"name": name} for name in names]
-    chosen = table_in(project, "tool", "uv").get("default-groups", ["dev"])
+    chosen = toml_table(project, "tool", "uv").get("default-groups", ["dev"])
     for group in groups if chosen == "all" else chosen:
-        needs += groups.get(normal_name(group), [])
+        needs += groups.get(normalize_package_name(group), [])
     return needs
 
 
 @lru_cache(maxsize=2)
-def _parsed(lock: str) -> dict[str, Any]:
-    return tomllib.loads(re.sub(r"(?m)^ +\{ url = .*", "", lock))  # Wheels would take a second.
+def _parse_uv_lock(lock: str) -> dict[str, Any]:
+    # Drop the lists of wheels first, which would take a second to parse.
+    return tomllib.loads(re.sub(r"(?m)^ +\{ url = .*", "", lock))

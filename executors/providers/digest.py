@@ -9,11 +9,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages import BootstrapSessionSpec, LogicalNodeSpec
-from cluster_reconciler.messages.addresses import named_node
+from cluster_reconciler.messages.addresses import referenced_node
 from cluster_reconciler.messages.boot import IN_ANY_ORDER
 from cluster_reconciler.messages.lifecycle import SETUP_TIME
 from cluster_reconciler.messages.lives import Move
-from cluster_reconciler.messages.spec_changes import of_the_machine, with_moved_files
+from cluster_reconciler.messages.spec_changes import machine_settings, with_moved_files
 
 VERSION = "1-"
 """The prefix that says which algorithm produced the hash of a node's settings.  Change it whenever
@@ -28,11 +28,14 @@ machine is given a new command.
 
 
 def digest_of(description: Struct) -> str:
-    """Return a short hash of a spec.  Defaults are left out, so a new field changes no digest."""
+    """Return a short hash of settings, such as a node's, that is stable across releases.
+
+    Fields with default values are left out, so adding a field changes no hash.
+    """
     version = VERSION
     if isinstance(description, LogicalNodeSpec) and description.boot.lifecycle is not None:
         version = OF_THE_MACHINE
-        description = of_the_machine(description)
+        description = machine_settings(description)
     text = msgspec.json.encode(_without_defaults(description), order="sorted")
     return version + sha256(text).hexdigest()[:24]
 
@@ -47,17 +50,19 @@ def life_digest(session: BootstrapSessionSpec) -> str:
     boot = session.boot_without_addresses
     if session.life and (move := session.life.move):
         boot = with_moved_files(boot, Move(move.new, move.old))
-    env = {name: value for name, value in boot.env.items() if not named_node(value)}
+    env = {name: value for name, value in boot.env.items() if not referenced_node(value)}
     lifecycle = boot.lifecycle and boot.lifecycle.of_the_command()
     if lifecycle and lifecycle.time_limit and session.life and session.life.is_setup:
-        lifecycle = replace(lifecycle, time_limit=SETUP_TIME)  # It is `setup_time` here.
-    return digest_of(replace(boot, env=env, lifecycle=lifecycle))
+        # Hash a constant in place of the time limit of `setup`.  Otherwise, editing `setup_time`
+        # would make a running `setup` look like a different command.
+        lifecycle = replace(lifecycle, time_limit=SETUP_TIME)
+    return digest_of(replace(boot, env=env, lifecycle=lifecycle, copy_exclude=()))
 
 
 def recipe_digest(session: BootstrapSessionSpec) -> str:
     """Hash a node's command, variables and code, but not settings such as its time limit."""
     boot = session.boot_without_addresses
-    env = sorted(item for item in boot.env.items() if not named_node(item[1]))
+    env = sorted(item for item in boot.env.items() if not referenced_node(item[1]))
     code = os.path.basename(session.life.code) if session.life else ""
     return sha256(ascii((boot.start_swactor_command, [*boot.args], env, code)).encode()).hexdigest()
 
@@ -67,6 +72,9 @@ _fields = cache(msgspec.structs.fields)
 
 
 def _without_defaults(value: object) -> object:
+    """Convert a struct, recursively, to a dict of the fields that differ from their defaults.
+    Return any other value unchanged.
+    """
     if not isinstance(value, Struct):
         return value
     explicit = {}

@@ -11,18 +11,20 @@ _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "bot
 _DEPENDENCIES = {"pykka", "msgspec", "loguru", "rich", "yaml", "packaging"}
 
 
-def require(extra: str, package: str = "") -> str:
+def require_extra(extra: str, package: str = "") -> str:
     """Check that the library for an optional feature (a pip extra) is installed, and return the
     library's name.
 
     The library is not imported.  For the extra "ssh", the `ssh` program is enough.  Raises
     ProviderError with installation instructions.
     """
-    if extra == "ssh" and shutil.which("ssh"):  # The library only stands in for the program.
+    # asyncssh is only a fallback for a missing `ssh` program.
+    if extra == "ssh" and shutil.which("ssh"):
         return "ssh"
     package = package or _PACKAGES[extra]
     spec = find_spec(package)
-    # A folder named `docker` in the user's project is found too, but has no origin.
+    # Check `origin` too, because `find_spec` also finds a plain folder with the package's name,
+    # such as `docker/` in the user's project.  Such a folder has no origin.
     if spec is None or spec.origin is None:
         cause = f"{package} is not installed (the extra [{extra}])"
         advice = f"run: {install_command(package)}"
@@ -33,8 +35,8 @@ def require(extra: str, package: str = "") -> str:
     return package
 
 
-def missing_dependency(error: Exception) -> str:
-    """Say which library of every install is missing, or return "" if `error` has another cause.
+def missing_dependency_message(error: Exception) -> str:
+    """Return a message that names a missing required library, or "" if `error` has another cause.
 
     After `git pull`, an editable install has the new code but not its new dependencies.
     """
@@ -46,13 +48,14 @@ def missing_dependency(error: Exception) -> str:
 
 
 def reinstall_advice() -> str:
-    """Return the remedy for a `missing_dependency`."""
-    return f"install it again, as with `{install_command('-e .')}` in its clone"
+    """Return text that tells the user how to reinstall this program to get a missing library."""
+    return f"install cluster-reconciler again, as with `{install_command('-e .')}` in its clone"
 
 
 def install_command(package: str) -> str:
     """Return the command that installs a package into this program's Python environment."""
     python = shlex.quote(sys.executable)
-    if find_spec("pip") is None:  # As in the environments that uv makes.
+    # Environments that uv creates have no pip.
+    if find_spec("pip") is None:
         return f"uv pip install --python {python} {package}"
     return f"{python} -m pip install {package}"

@@ -67,10 +67,13 @@ class Hang:
         """Block the calling thread until `release`.  Raises TimeoutError after the time limit."""
         self._reached.set()
         if not self._released.wait(self._limit.total_seconds()):
-            raise TimeoutError(f"nobody released this call within {self._limit}")
+            raise TimeoutError(
+                "the test did not call release() on this blocked provider call within "
+                f"{self._limit}"
+            )
 
 
-class Line(Struct, eq=False):
+class FaultRule(Struct, eq=False):
     """One fault injection rule: which provider calls it matches, and what happens to them."""
 
     kind: CallKind
@@ -86,7 +89,7 @@ class Line(Struct, eq=False):
     left: int | None = None
     """How many more provider calls this fault injection rule applies to, or None for no limit."""
 
-    def concerns(self, kind: CallKind, identity: AttemptIdentity | None) -> bool:
+    def may_match_call(self, kind: CallKind, identity: AttemptIdentity | None) -> bool:
         """Return whether this fault injection rule may match a call of this kind for this
         attempt.
         """
@@ -102,12 +105,12 @@ class CallScript:
     `Script`.
     """
 
-    def __init__(self, script: "Script", line: Line) -> None:
+    def __init__(self, script: "Script", line: FaultRule) -> None:
         self._script = script
         self._line = line
 
     def play(self, fault: Fault, times: int | None = 1) -> None:
-        """Replace the next `times` matching calls with your own function."""
+        """Inject a custom fault: run `fault` in place of the next `times` matching calls."""
         self._script.write(replace(self._line, fault=fault, left=times))
 
     def refuse(
@@ -122,10 +125,11 @@ class CallScript:
         their work.
         """
 
-        def fault(_call: Call, _effect: Effect) -> NoReturn:
+        def raise_provider_error(_call: Call, _effect: Effect) -> NoReturn:
+            """Raise ProviderError instead of doing the provider call's work."""
             raise ProviderError(reason, disposition, retry_after)
 
-        self.play(fault, times)
+        self.play(raise_provider_error, times)
 
     def end_attempt(
         self, reason: str = "the token belongs to a terminated instance", *, times: int | None = 1
@@ -138,21 +142,23 @@ class CallScript:
     def fail(self, error: BaseException, *, times: int | None = 1) -> None:
         """Make matching calls raise `error` without taking effect."""
 
-        def fault(_call: Call, _effect: Effect) -> NoReturn:
+        def raise_scripted_error(_call: Call, _effect: Effect) -> NoReturn:
+            """Raise `error` instead of doing the provider call's work."""
             raise error
 
-        self.play(fault, times)
+        self.play(raise_scripted_error, times)
 
     def fail_after_effect(self, error: BaseException, *, times: int | None = 1) -> None:
         """Make matching calls take effect and then raise `error`.  Pass SystemExit to simulate the
         death of the calling thread.
         """
 
-        def fault(_call: Call, effect: Effect) -> NoReturn:
+        def act_then_raise(_call: Call, effect: Effect) -> NoReturn:
+            """Do the provider call's work, and then raise `error`."""
             effect()
             raise error
 
-        self.play(fault, times)
+        self.play(act_then_raise, times)
 
     def lose_reply(self, *, times: int | None = 1) -> None:
         """Make matching calls take effect and then time out, as when the reply is lost."""
@@ -164,23 +170,25 @@ class CallScript:
         """
         hang = self._script.hang(limit)
 
-        def fault(_call: Call, effect: Effect) -> object:
+        def block_until_released(_call: Call, effect: Effect) -> object:
+            """Block until the test releases the provider call, and then do its work."""
             hang.block()
             return effect()
 
-        self.play(fault, times)
+        self.play(block_until_released, times)
         return hang
 
     def hang_after_effect(self, *, times: int | None = 1, limit: timedelta = HANG_LIMIT) -> Hang:
         """Make matching calls take effect, and then block until released."""
         hang = self._script.hang(limit)
 
-        def fault(_call: Call, effect: Effect) -> object:
+        def act_then_block(_call: Call, effect: Effect) -> object:
+            """Do the provider call's work, but hold back its result until the test releases it."""
             answer = effect()
             hang.block()
             return answer
 
-        self.play(fault, times)
+        self.play(act_then_block, times)
         return hang
 
     def answer(self, value: object, *, times: int | None = 1, effect: bool = False) -> None:
@@ -189,16 +197,17 @@ class CallScript:
         With `effect`, each call still does its real work first.
         """
 
-        def fault(_call: Call, act: Effect) -> object:
+        def return_scripted_value(_call: Call, act: Effect) -> object:
+            """Make the provider call return `value`.  Do its work first only if `effect` is set."""
             if effect:
                 act()
             return value
 
-        self.play(fault, times)
+        self.play(return_scripted_value, times)
 
 
 class LookupScript(CallScript):
-    """Injects faults into calls of `lookup_endpoint`."""
+    """Lets a test inject faults into `lookup_endpoint`, which asks for a machine's address."""
 
     def not_yet(self, *, looks: int | None = 1) -> None:
         """Make `create_lease` and the next `looks` calls of `lookup_endpoint` return no
@@ -222,21 +231,22 @@ class StartScript(CallScript):
         """Make the next `times` matching nodes start but never join the cluster.  With None, this
         applies to all of them.
         """
-        self._fated(Fate.NEVER_JOINS, "", times)
+        self._add_startup_rule(Fate.NEVER_JOINS, "", times)
 
     def close_early(self, *, times: int | None = 1) -> None:
         """Make the next `times` matching nodes end their startup without an error, but before they
         join the cluster.  With None, this applies to all of them.
         """
-        self._fated(Fate.CLOSES, "", times)
+        self._add_startup_rule(Fate.CLOSES, "", times)
 
     def fail_later(self, reason: str = "a check failed", *, times: int | None = 1) -> None:
         """Let the next `times` matching nodes start, and then have them fail with `reason`.  With
         None, this applies to all of them.
         """
-        self._fated(Fate.FAILS, reason, times)
+        self._add_startup_rule(Fate.FAILS, reason, times)
 
-    def _fated(self, fate: Fate, reason: str, times: int | None) -> None:
+    def _add_startup_rule(self, fate: Fate, reason: str, times: int | None) -> None:
+        """Give the next `times` matching node startups the outcome `fate`, such as a failure."""
         self._script.write(replace(self._line, fate=(fate, reason), left=times))
 
 
@@ -255,7 +265,7 @@ class DestroyScript(CallScript):
 
 
 class ListScript(CallScript):
-    """Injects faults into calls of `list_leases`."""
+    """Lets a test inject faults into `list_leases`, which lists a run's machines."""
 
     def empty(self, *, times: int | None = 1) -> None:
         """Make the simulated provider's `list_leases` return no machines, `times` times (None means
@@ -268,8 +278,9 @@ S = TypeVar("S", bound=CallScript)
 
 
 class Calls(Generic[S]):
-    """Lets a test choose which calls of one provider method should go wrong.  For example,
-    `script.create("g-0")` selects the calls that create the machine of node g-0.
+    """Selects the calls of one provider method into which a test will inject faults.
+
+    For example, `script.create("g-0")` selects the calls that create the machine of node g-0.
     """
 
     def __init__(self, script: "Script", kind: CallKind, lines: type[S]) -> None:
@@ -290,7 +301,7 @@ class Calls(Generic[S]):
         `node`, `attempt` and `when` are filters, and None matches every call.  The first `skip`
         matching calls are left alone.
         """
-        return self._lines(self._script, Line(self._kind, node, attempt, when, skip))
+        return self._lines(self._script, FaultRule(self._kind, node, attempt, when, skip))
 
 
 class Script:
@@ -298,7 +309,7 @@ class Script:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lines: list[Line] = []
+        self._lines: list[FaultRule] = []
         self._hangs: list[Hang] = []
         self.create = Calls(self, CallKind.CREATE_LEASE, CallScript)
         self.find = Calls(self, CallKind.FIND_LEASE, CallScript)
@@ -322,7 +333,7 @@ class Script:
 
     # -- for the provider -------------------------------------------------------------------------
 
-    def write(self, line: Line) -> None:
+    def write(self, line: FaultRule) -> None:
         """Add a fault injection rule after the existing ones."""
         with self._lock:
             self._lines.append(line)
@@ -337,28 +348,30 @@ class Script:
         return hang
 
     def awaits(self, kind: CallKind, identity: AttemptIdentity) -> bool:
-        """Return whether any fault injection rule may match a later call of this kind for this
-        attempt.
-        """
+        """Return whether an injected fault is still pending for the attempt's calls of `kind`."""
         with self._lock:
-            return any(line.concerns(kind, identity) for line in self._lines)
+            return any(line.may_match_call(kind, identity) for line in self._lines)
 
     def fault_of(self, call: Call) -> Fault | None:
-        """Return the scripted fault for this call, if any, and count it as used."""
-        line = self._take(call, lambda line: line.fault is not None)
+        """Return the fault that a test has injected into this call, or None.  Count it as used."""
+        line = self._consume_rule(call, lambda line: line.fault is not None)
         return line.fault if line is not None else None
 
     def fate_of(self, call: Call) -> tuple[Fate, str]:
         """Return what the test wants to happen to the node that `call` starts, and the reason to
         report if that is a failure.  By default the node joins the cluster.
         """
-        line = self._take(call, lambda line: line.fault is None)
+        line = self._consume_rule(call, lambda line: line.fault is None)
         return line.fate if line is not None else (Fate.JOINS, "")
 
-    def _take(self, call: Call, wanted: Callable[[Line], bool]) -> Line | None:
+    def _consume_rule(self, call: Call, wanted: Callable[[FaultRule], bool]) -> FaultRule | None:
+        """Return the first fault injection rule for this call, or None, and count one use of it.
+
+        Only rules that `wanted` accepts are considered.  A rule with no uses left is removed.
+        """
         with self._lock:
             for line in self._lines:
-                if not wanted(line) or not line.concerns(call.kind, call.identity):
+                if not wanted(line) or not line.may_match_call(call.kind, call.identity):
                     continue
                 if line.when is not None and not line.when(call):
                     continue

@@ -120,7 +120,7 @@ class MemoryWorld:
         twice at once.
         """
 
-    # -- the oracle -------------------------------------------------------------------------------
+    # -- the true state, for tests to inspect -----------------------------------------------------
 
     @property
     def leases(self) -> tuple[MemoryLease, ...]:
@@ -148,8 +148,7 @@ class MemoryWorld:
 
     @property
     def doubles(self) -> frozenset[AttemptIdentity]:
-        """Return the nodes for which the reconciler made a double booking.  Tests expect this to be
-        empty.
+        """Return the attempts that were created or started twice.  Tests expect none.
 
         A node is listed if it had two machines at once, was started twice at once, or was sent to a
         machine that another task occupied.
@@ -180,8 +179,10 @@ class MemoryWorld:
             )
 
     def story(self, node: str | None = None) -> list[str]:
-        """Return the names of the provider methods that were called, in order, for a test to
-        compare.
+        """Return the names of the simulated provider's methods that were called, oldest first.
+
+        For example: ["create_lease", "start_bootstrap"].  With `node`, only that node's calls
+        count.
         """
         return [call.kind.value for call in self.calls(node=node)]
 
@@ -233,7 +234,7 @@ class MemoryWorld:
 
         If another task occupies the machine, only record the conflict.
         """
-        facts = assignment.lease_of(self._kind, task.attempt)
+        facts = assignment.as_task_lease(self._kind, task.attempt)
         with self.lock:
             machine_id = ProviderLeaseId(assignment.lease_id)
             machine = self._leases.get(machine_id)
@@ -267,7 +268,7 @@ class MemoryWorld:
                 del self._leases_of[lease.identity]
                 for session in self._sessions.pop(lease.identity, ()):
                     session.alive = False
-                self._forget_old(lease.identity)
+                self._prune_call_counts(lease.identity)
             return lease
 
     def start(self, context: BootstrapContext) -> MemorySession:
@@ -308,7 +309,7 @@ class MemoryWorld:
             session.alive, session.end = False, how
             return True
 
-    def _forget_old(self, identity: AttemptIdentity) -> None:
+    def _prune_call_counts(self, identity: AttemptIdentity) -> None:
         """Discard the counts of provider calls for a destroyed machine, to save memory in long
         tests.
 
@@ -380,7 +381,7 @@ class MemoryLives:
                 return True
             end: LifeEnd | None = LifeEnd(latest, EndCause.OUTDATED, "it has another command")
             if life is not None and life_digest(life.session) == life_digest(session):
-                life.context, end = context, self._end_of(life)
+                life.context, end = context, self._result_with_age(life)
         if end is not None:
             context.report(CommandEnded(context.session_id, end))
         return end is None
@@ -391,15 +392,15 @@ class MemoryLives:
         """End the attempt's running command and notify the reconciler.  Return False if no command
         is running.
         """
-        has_ended = self._finish(identity, cause, reason, code)
+        has_ended = self._record_end(identity, cause, reason, code)
         if has_ended:
-            self.repeat_end(identity)
+            self.report_end_again(identity)
         return has_ended
 
-    def repeat_end(self, identity: AttemptIdentity) -> None:
+    def report_end_again(self, identity: AttemptIdentity) -> None:
         """Report to the reconciler how the attempt's latest command ended, if it has ended."""
         life = self._latest.get(identity)
-        if life and (end := self._end_of(life)):
+        if life and (end := self._result_with_age(life)):
             life.context.report(CommandEnded(life.context.session_id, end))
 
     def stop(self, identity: AttemptIdentity, number: int) -> LifeEnd | None:
@@ -410,13 +411,14 @@ class MemoryLives:
         """
         with self._world.lock:
             self._fences[identity] = max(number, self._fences.get(identity, 0))
-            self._finish(identity, EndCause.STOPPED, "it was stopped", None)
+            self._record_end(identity, EndCause.STOPPED, "it was stopped", None)
             life = self._latest.get(identity)
-            return self._end_of(life) if life else None
+            return self._result_with_age(life) if life else None
 
-    def _finish(
+    def _record_end(
         self, identity: AttemptIdentity, cause: EndCause, reason: str, code: int | None
     ) -> bool:
+        """Mark the attempt's simulated command as ended.  Return False if none is running."""
         with self._world.lock:
             life = self._latest.get(identity)
             if life is None or life.end is not None or not self._world.leases_of(identity):
@@ -425,7 +427,8 @@ class MemoryLives:
             life.end = LifeEnd(life.number, cause, reason, code, life.ended_at - life.began_at)
             return True
 
-    def _end_of(self, life: MemoryLife) -> LifeEnd | None:
+    def _result_with_age(self, life: MemoryLife) -> LifeEnd | None:
+        """Return how the command ended, with `ago` set to the time since, or None if it runs."""
         if life.end is None or life.ended_at is None:
             return None
         return replace(life.end, ago=self._now() - life.ended_at)

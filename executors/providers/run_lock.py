@@ -40,13 +40,14 @@ class RunFileLock:
     def __init__(self, path: Path) -> None:
         """Take the lock at `path`.  Callers should use `lock_run` instead."""
         self._path = path
-        self._descriptor = _locked_file(path)
+        self._descriptor = _open_and_lock(path)
         self._name: socket.socket | None = None
         _held.add(self)
         try:
-            self._name = _bound_name(path)
+            self._name = _bind_lock_socket(path)
             os.ftruncate(self._descriptor, 0)
-            with contextlib.suppress(OSError):  # The lock holds on a full disk too.
+            # The lock works without the pid, so ignore a full disk.
+            with contextlib.suppress(OSError):
                 os.write(self._descriptor, f"{os.getpid()}\n".encode())
         except BaseException:
             self.close()
@@ -66,14 +67,14 @@ _held: "weakref.WeakSet[RunFileLock]" = weakref.WeakSet()
 _closed_at: dict[Path, float] = {}
 
 
-def _let_go_in_a_fork() -> None:
+def _close_inherited_locks() -> None:
     """Close inherited locks in a forked child, so that they do not outlive the parent."""
     for lock in tuple(_held):
         lock.close()
     _closed_at.clear()
 
 
-os.register_at_fork(after_in_child=_let_go_in_a_fork)
+os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 def lock_run(state_dir: Path, run_id: RunId) -> RunFileLock:
@@ -87,7 +88,7 @@ def lock_run(state_dir: Path, run_id: RunId) -> RunFileLock:
     return RunFileLock(path)
 
 
-def _locked_file(path: Path) -> int:
+def _open_and_lock(path: Path) -> int:
     """Lock the file at `path`, and return its open descriptor.  Raises RunHeld if it is already
     locked.
 
@@ -103,25 +104,29 @@ def _locked_file(path: Path) -> int:
         except BlockingIOError as error:
             holder = os.read(descriptor, 64).decode("ascii", "replace").strip() or "unknown"
             os.close(descriptor)
-            raise _held_by(holder, path) from error
+            raise _run_held_error(holder, path) from error
         except BaseException:
             os.close(descriptor)
             raise
-        os.close(descriptor)  # It was removed before it was locked, so try again.
+        # The file was removed before we locked it, so try again.
+        os.close(descriptor)
 
 
-def _held_by(holder: str, path: Path) -> RunHeld:
+def _run_held_error(holder: str, path: Path) -> RunHeld:
+    """Build the error which says that the process with the id `holder` has already locked the
+    run.
+    """
     is_own = holder == str(os.getpid())
     who, end = ("this program", "close that cluster") if is_own else (f"process {holder}", "end it")
     error = RunHeld(
-        f"{who} keeps this run already (run id {path.stem.removeprefix('run-')}): "
+        f"{who} already manages this run (run id {path.stem.removeprefix('run-')}): "
         f"{end} first, or give this cluster a `run_id` or a name of its own"
     )
     error.pid = int(holder) if holder.isdecimal() else None
     return error
 
 
-def _bound_name(path: Path) -> socket.socket | None:
+def _bind_lock_socket(path: Path) -> socket.socket | None:
     """Take a second lock that still holds if someone deletes the lock file at `path`.
 
     The lock is a bound abstract Unix socket, which is returned.  Only Linux has those, so the
@@ -141,6 +146,8 @@ def _bound_name(path: Path) -> socket.socket | None:
         bound.close()
         if error.errno != errno.EADDRINUSE:
             raise
-        text = f"another process of {THIS_MACHINE} keeps this run already: end it first"
-        raise RunHeld(f"{text} (somebody has replaced {path})") from error
+        raise RunHeld(
+            f"the lock file {path} was replaced, and another process on {THIS_MACHINE} already "
+            "manages this run; stop that process first"
+        ) from error
     return bound

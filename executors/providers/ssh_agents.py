@@ -31,20 +31,20 @@ class SshAgent(NamedTuple):
     made_at: int
 
 
-def offer(run_folder: Path) -> None:
+def share_agent(run_folder: Path) -> None:
     """Share this process's ssh-agent with the run's reconciler, by creating a symlink to the
     agent's socket in `run_folder`.  Do nothing if no ssh-agent is running.
     """
     path = os.path.abspath(os.environ.get(VARIABLE) or os.devnull)
     link = run_folder / _LINK
     with suppress(OSError):
-        if _target(link) != path and answers(path):
+        if _symlink_target(link) != path and is_listening(path):
             new = link.with_name(f"{_LINK}.{os.urandom(4).hex()}")
             new.symlink_to(path)
             new.replace(link)
 
 
-def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
+def accept_shared_agents(run_folder: Path, hint: Callable[[], str]) -> None:
     """Let later CLI commands share the user's ssh-agent with this long-running process.
 
     Such a command puts a symlink to the agent's socket in `run_folder`, and this call registers
@@ -56,24 +56,24 @@ def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
     _runs[run_folder] = hint
 
 
-def known() -> list[SshAgent]:
+def known_agents() -> list[SshAgent]:
     """Return the ssh-agent in SSH_AUTH_SOCK, followed by those that CLI commands have shared with
     this process.  Some may no longer be running.
     """
     agents = []
-    offered = (_target(folder / _LINK) for folder in _runs.copy())
+    offered = (_symlink_target(folder / _LINK) for folder in _runs.copy())
     for path in dict.fromkeys([os.environ.get(VARIABLE, ""), *offered]):
         with suppress(OSError):
             agents.append(SshAgent(path, os.stat(path).st_mtime_ns))
     return agents
 
 
-def live() -> list[str]:
+def live_sockets() -> list[str]:
     """Return the socket paths of the known ssh-agents that are running."""
-    return [agent.path for agent in known() if answers(agent.path)]
+    return [agent.path for agent in known_agents() if is_listening(agent.path)]
 
 
-def answers(path: str) -> bool:
+def is_listening(path: str) -> bool:
     """Return whether a process listens on this Unix socket.  Never blocks."""
     with suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
         peer.setblocking(False)
@@ -82,14 +82,14 @@ def answers(path: str) -> bool:
     return False
 
 
-def how_to_offer() -> str:
+def sharing_advice() -> str:
     """Return advice on how the user can give this process a working ssh-agent."""
     hints = [hint() for folder, hint in _runs.copy().items() if folder.exists()]
     action = f"run {hints[-1]}" if hints else "start this program again"
     return f"{action} in a shell whose agent has the key"
 
 
-def _target(link: Path) -> str:
+def _symlink_target(link: Path) -> str:
     with suppress(OSError):
         return os.readlink(link)
     return ""

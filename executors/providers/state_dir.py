@@ -17,31 +17,33 @@ UNFETCHED = "unfetched"
 def default_state_dir() -> Path:
     """Return this program's folder in the user's XDG state directory, closed to other users.
 
-    Raises ProviderError if the folder is foreign, or if the home directory is needed and cannot be
-    found.
+    Raises ProviderError if another user controls the folder, or if the home directory is needed and
+    cannot be found.
     """
-    folder = _location()
-    if refusal := _refusal_of(folder):
-        raise _error(refusal)
+    folder = _state_dir_path()
+    if refusal := _make_private_or_explain(folder):
+        raise _provider_error(refusal)
     return folder
 
 
 def foreign_state_refusal() -> str:
-    """Return the message that refuses a foreign state directory, or "" if it is not foreign."""
+    """Return an error message if another user controls the state directory, or else ""."""
     try:
-        folder = _location()
-    except Exception:  # noqa: BLE001 - without a home there is none; see `_error` for the class
+        folder = _state_dir_path()
+    except Exception:  # noqa: BLE001 - without a home there is none; see `_provider_error` for the class
         return ""
-    return _refusal_of(folder)
+    return _make_private_or_explain(folder)
 
 
-def open_state_advice() -> str:
-    """Return how to protect a state directory that anybody may replace, or "" if nobody may."""
-    import shlex  # noqa: PLC0415  # only a reconciler needs it
+def replaceable_state_dir_warning() -> str:
+    """Return a warning with advice if any user could replace the state directory, or else ""."""
+    import shlex  # noqa: PLC0415  # imported late, so that other subcommands start faster
 
-    with suppress(Exception):  # Without a home there is none; see `_error` for the class.
-        folder = _location()
-        if trust.can_be_swapped(str(folder)):
+    # `_state_dir_path` raises ProviderError if the user has no home directory.  Catch it as
+    # Exception, because importing ProviderError would slow down every subcommand.
+    with suppress(Exception):
+        folder = _state_dir_path()
+        if trust.is_replaceable_by_anyone(str(folder)):
             return (
                 f"any user of this machine may replace the state directory {folder}; to prevent "
                 f"that, run `chmod +t {shlex.quote(str(folder.parent))}` as that folder's owner"
@@ -49,11 +51,14 @@ def open_state_advice() -> str:
     return ""
 
 
-def _refusal_of(folder: Path) -> str:
+def _make_private_or_explain(folder: Path) -> str:
+    """Make the state directory private.  Return an error message if another user could still
+    control its files, or else "".
+    """
     why, repair = trust.secure_state_folder(str(folder))
     if not why:
         return ""
-    import shlex  # noqa: PLC0415  # only a refusal needs it
+    import shlex  # noqa: PLC0415  # imported late, since only this error message needs it
 
     way_out = repair or "set XDG_STATE_HOME to a folder of your own"
     or_as_owner = "" if repair else ", or as its owner"
@@ -65,11 +70,11 @@ def _refusal_of(folder: Path) -> str:
     )
 
 
-def _location() -> Path:
+def _state_dir_path() -> Path:
     base = Path(os.environ.get("XDG_STATE_HOME", ""))
     if not base.is_absolute():
         # The XDG specification says to ignore a relative path.
-        base = expanded("~/.local/state")
+        base = expand_home("~/.local/state")
     return base / "cluster-reconciler"
 
 
@@ -78,7 +83,7 @@ def has_run_folder(run_id: int) -> bool:
     return any((default_state_dir() / RUNS).glob(f"{run_id}-*"))
 
 
-def private(path: str, flags: int) -> int:
+def private_opener(path: str, flags: int) -> int:
     """Open a file, creating it with access for this user only.
 
     Use it as the `opener` of `open`.
@@ -86,31 +91,38 @@ def private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def expanded(path: Path | str) -> Path:
+def expand_home(path: Path | str) -> Path:
     """Return the path with `~` expanded.  Raises ProviderError if there is no home directory."""
     try:
         return Path(path).expanduser()
     except RuntimeError:
-        raise _error(
-            f"{path}: this user has no home directory; set HOME or XDG_STATE_HOME to a folder for "
-            "the nodes"
+        raise _provider_error(
+            f"cannot expand the ~ in {path}, because the user's home directory is unknown; "
+            "set HOME or XDG_STATE_HOME to a folder where cluster-reconciler can store its state"
         ) from None
 
 
-def user_text(*, create: bool) -> str:
-    """Return this user's random id, creating it first if `create`.  Raises ProviderError."""
+def user_random_id(*, create: bool) -> str:
+    """Return the random id in the state directory that identifies this user's machines.
+
+    With `create`, a missing id is generated.  Raises ProviderError.
+    """
     link = default_state_dir() / "user"
     try:
         if create:
-            trust.make_private(link.parent)
-            with suppress(FileExistsError):  # It is a link because creating one is atomic.
+            trust.make_private_folder(link.parent)
+            # Store the id as the target of a symlink.  Creating a symlink is atomic, so another
+            # process can never read a half-written id.
+            with suppress(FileExistsError):
                 link.symlink_to(os.urandom(16).hex())
         return str(link.readlink())
     except OSError as error:
-        raise _error(f"{error}; set XDG_STATE_HOME to another folder") from error
+        raise _provider_error(
+            f"the state directory cannot be used: {error}; set XDG_STATE_HOME to another folder"
+        ) from error
 
 
-def _error(text: str) -> Exception:
+def _provider_error(text: str) -> Exception:
     """Build a ProviderError.  The class is imported only here, because a top-level import would
     double the startup time of each command.
     """

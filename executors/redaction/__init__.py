@@ -1,1 +1,4 @@
-"""Secrets: where they are read, and how they stay out of logs and errors."""
+"""Reads secrets, and keeps them out of logs, errors and patches.
+
+Read `secret_references.py` first, and then `secret_words.py`, which recognises secrets in text.
+"""

@@ -30,7 +30,7 @@ _SPECIAL = {
     '"': re.compile(rf"""\\(?P<escape>[abfnrtv\\"'$])|{_DOLLAR}"""),
 }
 _CONTROLS = dict(zip("abfnrtv", "\a\b\f\n\r\t\v", strict=True))
-_AS_TEXT = "or put the value in single quotes"
+_AS_TEXT = "or put the value in single quotes to keep it as text"
 
 
 class BadEnvLine(Exception):
@@ -41,14 +41,14 @@ class _BadSyntax(Exception):
     """A syntax error in a `.env` file, before its line number is added."""
 
 
-def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
+def parse_env_file(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
     """Parse the content of a `.env` file and return its variables.  Raises BadEnvLine for an
     invalid line.
 
     `${NAME}` in a value is replaced by the variable from an earlier line or, if there is none, from
     `outer`.
     """
-    text, at, room = _decoded(content), 0, VALUES_BYTES_MAX
+    text, at, room = _decode(content), 0, VALUES_BYTES_MAX
     variables: dict[str, str] = {}
     known = ChainMap(variables, dict(outer))
     while at < len(text):
@@ -56,57 +56,64 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
             at = blank.end()
             continue
         try:
-            name, value, end = _assignment(text, at, known)
+            name, value, end = _parse_assignment(text, at, known)
             room -= len(value.encode(errors="replace"))
             if room < 0:
-                raise _too_large()
+                raise _too_large_error()
         except _BadSyntax as refused:
-            raise _at(text[:at], str(refused)) from None
+            raise _line_error(text[:at], str(refused)) from None
         variables[name], at = value, end
     return variables
 
 
-def _decoded(content: bytes) -> str:
+def _decode(content: bytes) -> str:
     """Decode a file as UTF-8, or as the UTF-16 that PowerShell writes, with Unix line ends."""
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     encoding = "utf-16" if is_wide else "utf-8"
     content = content.removeprefix(codecs.BOM_UTF8)
     try:
-        text = _with_newlines(content.decode(encoding))
+        text = _with_unix_newlines(content.decode(encoding))
     except UnicodeDecodeError as error:
-        before = _with_newlines(content[: error.start].decode(encoding, "replace"))
-        raise _at(before, "it is not UTF-8; save the file as UTF-8") from None
+        before = _with_unix_newlines(content[: error.start].decode(encoding, "replace"))
+        raise _line_error(before, "the env file is not UTF-8; save the file as UTF-8") from None
     if "\0" in text:
-        raise _at(text.partition("\0")[0], "it has a NUL character; save the file as UTF-8")
+        raise _line_error(
+            text.partition("\0")[0], "the env file has a NUL character; save the file as UTF-8"
+        )
     return text
 
 
-def _with_newlines(text: str) -> str:
+def _with_unix_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _at(before: str, reason: str) -> BadEnvLine:
+def _line_error(before: str, reason: str) -> BadEnvLine:
+    """Build the error for an invalid `.env` line.  `before` is the file's text up to the error,
+    from which the line number is counted.
+    """
     number = before.count("\n") + 1
     return BadEnvLine(f"line {number}: {reason}")
 
 
-def _too_large() -> _BadSyntax:
+def _too_large_error() -> _BadSyntax:
+    """Build the error for a `.env` file whose expanded values exceed the size limit."""
     limit = f"{VALUES_BYTES_MAX // 1024} KiB"
     return _BadSyntax(f"the values grow beyond {limit}; send large ones as files, with inputs")
 
 
-def _assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str, int]:
+def _parse_assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str, int]:
     """Parse one NAME=VALUE at offset `at`, and return the name, the value and the end offset."""
     start = _START.match(text, at)
     if start is None or not (start[2] or _BLANK.match(text, start.end())):
         raise _BadSyntax(
-            "expected NAME=VALUE, with a name of letters, digits and _, no digit first"
+            "expected NAME=VALUE; NAME may contain only letters, digits and _, and cannot start "
+            "with a digit"
         )
     name, at = start[1], start.end()
     if not start[2]:
         if name not in known:
             raise _BadSyntax(
-                "it has a name without a value, which is not set here either; add =VALUE"
+                "the variable has no value in the env file or the environment; add =VALUE"
             )
         return name, known[name], at
     if (opening := _QUOTE.match(text, at)) is None:
@@ -114,46 +121,61 @@ def _assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str,
         assert line is not None, "every line has an end"
         if (value := line[0].strip()).startswith(("`", "\u201c", "\u201e", "\u2018")):
             raise _BadSyntax("the value begins with a backtick or a curly quote; use ' or \"")
-        return name, _expanded(value, "", known), line.end()
+        return name, _expand_value(value, "", known), line.end()
     quote = opening[1]
     if (inner := _QUOTED[quote].match(text, opening.end())) is None:
-        raise _BadSyntax(f"the quote is never closed; add {quote} at the end of the value")
+        raise _BadSyntax(f"missing closing quote; add {quote} at the end of the value")
     if not _BLANK.match(text, inner.end()):
         remedy = f"close it at the end of the value, and write \\{quote} for one inside"
-        raise _BadSyntax(f"text follows where the quote is closed; {remedy}")
-    value = inner[1].replace("\\'", "'") if quote == "'" else _expanded(inner[1], quote, known)
+        raise _BadSyntax(f"unexpected text follows the value's closing quote; {remedy}")
+    value = inner[1].replace("\\'", "'") if quote == "'" else _expand_value(inner[1], quote, known)
     return name, value, inner.end()
 
 
-def _expanded(value: str, quote: str, known: Mapping[str, str]) -> str:
+def _expand_value(value: str, quote: str, known: Mapping[str, str]) -> str:
+    """Replace the escapes and `${NAME}` references in a value of a `.env` file.
+
+    `quote` is the quotation mark around the value, which decides what is replaced.  `known` holds
+    the variables.
+    """
     room = VALUES_BYTES_MAX
 
-    def replaced(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
+        """Expand one escape or variable, and raise an error if the value grows too large."""
         nonlocal room
-        meant = _meaning(match, known)
+        meant = _expand_match(match, known)
         room -= len(meant)
         if room < 0:
-            raise _too_large()
+            raise _too_large_error()
         return meant
 
-    return _SPECIAL[quote].sub(replaced, value)
+    return _SPECIAL[quote].sub(substitute, value)
 
 
-def _meaning(match: re.Match[str], known: Mapping[str, str]) -> str:
+def _expand_match(match: re.Match[str], known: Mapping[str, str]) -> str:
+    """Return the text that one escape or `${NAME}` reference in a `.env` value stands for."""
     if escape := match.groupdict().get("escape"):
         return _CONTROLS.get(escape, escape)
-    if match["bare"]:  # Compose replaces it, and python-dotenv does not.
+    # Refuse `$NAME` without braces if NAME is set, because tools disagree about it: Docker Compose
+    # expands it, and python-dotenv does not.
+    if match["bare"]:
         if match["bare"] in known:
-            raise _BadSyntax(f"$NAME may be a variable or text; write ${{NAME}}, {_AS_TEXT}")
+            raise _BadSyntax(
+                f"$NAME without braces is ambiguous in an env file; write ${{NAME}} to expand the "
+                f"variable, {_AS_TEXT}"
+            )
         return match[0]
     if not match["name"]:
         raise _BadSyntax(
-            f"only ${{NAME}} and ${{NAME:-default}} are replaced; use these, {_AS_TEXT}"
+            f"the value has a $ expression that env files do not support; use ${{NAME}} or "
+            f"${{NAME:-default}}, {_AS_TEXT}"
         )
     value = known.get(match["name"])
     if value or (value is not None and match["how"] != ":-"):
         return value
     if not match["how"]:
         cause = "${NAME} names a variable that is set neither above nor where the reconciler runs"
-        raise _BadSyntax(f"{cause}; set it, write ${{NAME:-default}}, {_AS_TEXT}")
+        raise _BadSyntax(
+            f"{cause}; set the variable, give a default with ${{NAME:-default}}, {_AS_TEXT}"
+        )
     return match["default"]

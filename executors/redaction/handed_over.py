@@ -44,12 +44,12 @@ remote controller host, or else "this machine".
 """
 
 
-def own_machine() -> str:
+def reconciler_machine_phrase() -> str:
     """Return the phrase that messages use for the machine that runs the reconciler."""
     return "the controller" if is_controller() else "this computer"
 
 
-def take(new: Secrets) -> None:
+def store_secrets(new: Secrets) -> None:
     """Keep in memory the secrets that the user's computer has sent to this remotely running
     reconciler.
 

@@ -4,7 +4,7 @@ import ast
 import re
 from hashlib import sha256
 
-from tests.compat.record import HERE
+from tests.compat.record import HERE, additions
 from tests.compat.runs import APIS, COMMITS
 from tests.kits.documents import read
 from tests.kits.releases import released_commits
@@ -43,6 +43,13 @@ def test_an_edit_an_addition_and_a_removal_are_each_noticed(tmp_path):
     found = differences(tmp_path)
 
     assert found == {"api.json": "edited", "data/deep/.new": "added", "data/lost": "removed"}
+
+
+def test_the_preview_of_a_release_names_only_what_a_class_has_gained():
+    lines = list(additions(APIS["d88da291"], earlier=[APIS["70417f11"]]))
+
+    assert "names: cluster_reconciler.messages.ListedProvider gains failover stay" in lines
+    assert "options: gc --disk (new)" in lines
 
 
 def test_the_kit_has_each_release_of_the_changelog():

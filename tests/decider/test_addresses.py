@@ -7,7 +7,11 @@ from cluster_reconciler import decider as d
 from cluster_reconciler import messages as m
 from cluster_reconciler.actors.testing import words
 from cluster_reconciler.actors.testing.words import T0, shape
-from cluster_reconciler.decider.limits import Gate, Limit, gate_of
+from cluster_reconciler.decider.limits import (
+    ConcurrencyLimitKey,
+    ConcurrencyLimitKind,
+    concurrency_limit_of,
+)
 from tests.kits.decider.broken.addresses import (
     BROKEN_ADDRESSES,
     DESIRED,
@@ -31,7 +35,7 @@ from tests.kits.decider.broken.addresses import (
         ([group("s"), group("w", S="s-1")], "group s has only s-0;"),
         ([group("s", 3), group("w", S="s-01")], "group s has only s-0 to s-2"),
         ([group("s", 0), group("w", S="s-0")], "group s has count 0"),
-        ([group("w", 2, A="w-0", B="w-1")], "circle: w-0 -> w-1 -> w-0;"),
+        ([group("w", 2, A="w-0", B="w-1")], "node addresses: w-0 -> w-1 -> w-0;"),
         ([group(a, X=f"{b}-0") for a, b in ("ab", "bc", "cd", "dc")], ": c-0 -> d-0 -> c-0;"),
     ],
 )
@@ -93,8 +97,10 @@ def test_a_cluster_is_not_converged_while_a_node_still_uses_the_old_address_of_a
 
 def test_the_concurrent_repair_limit_does_not_apply_to_a_lost_node_whose_dependency_is_also_down():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
-    assert gate_of(action(READY, lost), lost, lost.record.desired) == Gate(Limit.REPAIRS, "w")
-    assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
+    assert concurrency_limit_of(
+        action(READY, lost), lost, lost.record.desired
+    ) == ConcurrencyLimitKey(ConcurrencyLimitKind.REPAIRS, "w")
+    assert concurrency_limit_of(action(DOWN, lost), lost, lost.record.desired) is None
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_ADDRESSES)

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from cluster_reconciler import BootSpec, ReadyCheck, RetryPolicy
 from cluster_reconciler.actors.testing import words
 from cluster_reconciler.actors.testing.words import SESSION, at, node, seen
-from cluster_reconciler.decider.allowances import join_progress, start_allowance
-from cluster_reconciler.decider.standstill import standstill
+from cluster_reconciler.decider.allowances import extra_startup_timeout, join_deadline
+from cluster_reconciler.decider.standstill import suspended_time
 from cluster_reconciler.messages import (
     BootstrapCancelled,
     BootstrapObserved,
@@ -66,7 +66,7 @@ def test_edited_code_has_setup_time_to_be_installed_before_the_command(report, h
     boot = replace(record.desired.boot, lifecycle=Lifecycle(install=(".",), setup_time=HOUR))
     record = replace(record, desired=replace(record.desired, boot=boot))
 
-    assert start_allowance(replace(node(cluster), record=record)) == hours * HOUR
+    assert extra_startup_timeout(replace(node(cluster), record=record)) == hours * HOUR
 
 
 def test_the_startup_timeout_is_extended_by_the_timeout_of_the_readiness_check():
@@ -146,7 +146,7 @@ def test_a_node_that_was_taken_over_may_join_until_the_later_of_its_two_deadline
 ):
     found = replace(node(cluster_of()), attach_until=at(attach_until))
 
-    assert join_progress(found, at(0), words.NO_JITTER).deadline == at(deadline)
+    assert join_deadline(found, at(0), words.NO_JITTER).deadline == at(deadline)
 
 
 @pytest.mark.parametrize(
@@ -156,4 +156,6 @@ def test_a_node_that_was_taken_over_may_join_until_the_later_of_its_two_deadline
 def test_the_reconciler_counts_as_suspended_only_if_its_timer_is_well_overdue(
     seen_at, wake_at, seconds
 ):
-    assert standstill(at(seen_at), wake_at and at(wake_at), at(100)) == timedelta(seconds=seconds)
+    assert suspended_time(at(seen_at), wake_at and at(wake_at), at(100)) == timedelta(
+        seconds=seconds
+    )

@@ -10,12 +10,18 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import T0, group, shape
 from cluster_reconciler.decider.account import Bill
-from cluster_reconciler.decider.budget import price_share
-from cluster_reconciler.decider.folding.results import after_operation
+from cluster_reconciler.decider.budget import max_price_per_machine
+from cluster_reconciler.decider.folding.results import with_updated_bill
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Budget
-from cluster_reconciler.messages.money import KEEPS_DISK, PRICE, RENTED_AT, as_price, dollars
+from cluster_reconciler.messages.money import (
+    KEEPS_DISK,
+    PRICE,
+    RENTED_AT,
+    dollars,
+    parse_price_or_zero,
+)
 from tests.kits.decider.broken.budget import BROKEN_BUDGET, HOUR, MINUTE, Rented, new_node
 from tests.kits.decider.lives_kit import World, gang, job, service
 
@@ -83,7 +89,7 @@ def test_a_machines_cost_is_counted_from_the_rental_start_that_its_provider_repo
     node = new_node()
     lease = msg.LeaseFacts("memory", "m", provider_metadata=metadata)
 
-    bill = after_operation(replace(node, record=replace(node.record, lease=lease)), T0).bill
+    bill = with_updated_bill(replace(node, record=replace(node.record, lease=lease)), T0).bill
 
     assert bill == (since and Bill(2.0, 2.0, since, is_certain=True))
 
@@ -94,7 +100,7 @@ def test_a_machines_cost_is_counted_from_the_rental_start_that_its_provider_repo
 def test_the_cost_estimate_assumes_full_price_during_a_reconciler_outage_until_the_machine_shuts_down(
     lasts, cost
 ):
-    assert Bill(2.0, 0.1, T0, 1.0).after_absence(T0 + 10 * HOUR, lasts).before == cost
+    assert Bill(2.0, 0.1, T0, 1.0).with_unattended_cost(T0 + 10 * HOUR, lasts).before == cost
 
 
 # -- per_hour -------------------------------------------------------------------------------------
@@ -104,8 +110,8 @@ def test_a_job_that_would_exceed_the_hourly_budget_says_so_and_starts_once_anoth
     world = Rented(job(count=3), budget=Budget(per_hour=2.5))
     assert sorted(world.running) == ["g-0", "g-1"]
     assert world.status("g-2").waits_for == (
-        "room in budget.per_hour: its machine costs $1.00/h, and $0.50 of $2.50 is left; "
-        "raise it, or lower a count"
+        "enough budget.per_hour: its machine costs $1.00/h, and $0.50 of $2.50 is left; "
+        "raise the budget, or lower a count"
     )
 
     world.exit("g-0")
@@ -201,6 +207,7 @@ def test_shutdown_does_not_wait_for_a_machine_whose_creation_was_postponed():
     assert not cluster.state.nodes
 
 
+@pytest.mark.slow
 def test_the_timeout_for_getting_a_machines_address_pauses_while_the_provider_queues_the_machine():
     def given(script):
         script.lookup().play(lambda *_: msg.EndpointLookup(is_queued=True), 400)
@@ -234,6 +241,7 @@ def never_fetches(script):
     script.fetch().play(lambda call, _effect: msg.Fetching(call.number), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_down", [False, True])
 def test_a_fetch_that_would_exceed_the_total_budget_is_abandoned(is_down):
     budget = Budget(total=1, margin=MINUTE)
@@ -252,6 +260,7 @@ def test_a_fetch_that_would_exceed_the_total_budget_is_abandoned(is_down):
     assert world.status().spend.is_spent != is_down
 
 
+@pytest.mark.slow
 def test_running_out_of_budget_does_not_destroy_a_machine_with_unfetched_outputs_on_a_persistent_disk():
     budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
@@ -334,11 +343,12 @@ def test_a_cost_reported_by_the_machine_corrects_the_spend_estimate():
 
 
 def test_the_cost_estimate_counts_only_disk_charges_after_a_machine_has_powered_itself_off():
-    bill = Bill(2.0, 2.0, T0).after_absence(T0 + 10 * HOUR, 3 * HOUR, 0.1)
+    bill = Bill(2.0, 2.0, T0).with_unattended_cost(T0 + 10 * HOUR, 3 * HOUR, 0.1)
 
     assert bill.before == pytest.approx(6.7)
 
 
+@pytest.mark.slow
 def test_lowering_the_budget_below_the_spend_still_leaves_time_to_fetch_outputs():
     work = job(outputs=("model.pt",)), group("free", 0)
     world = Rented(*work, given=never_fetches)
@@ -402,8 +412,8 @@ def test_renting_for_a_service_pauses_after_three_unusable_machines_and_resumes_
     world.run(50 * MINUTE)
     assert (len(world.provider.ledger), world.live) == (3, frozenset())
     assert "".join(world.told("blocked")) == (
-        "g-0 3 rented machines in a row were unusable: machine 7: login refused; the next is "
-        "rented in an hour, or after `restart g-0`"
+        "g-0 3 rented machines in a row were unusable: machine 7: login refused; the next "
+        "machine is rented in an hour, or after `restart g-0`"
     )
     world.order("restart", "g-0")
     world.run(MINUTE)
@@ -482,7 +492,13 @@ def test_an_empty_or_invalid_budget_is_refused(budget, said):
 
 
 def test_prices_are_parsed_leniently_and_formatted_as_dollars():
-    assert [as_price(one) for one in ("0.5", None, "inf", "-1", "?")] == [0.5, 0, 0, 0, 0]
+    assert [parse_price_or_zero(one) for one in ("0.5", None, "inf", "-1", "?")] == [
+        0.5,
+        0,
+        0,
+        0,
+        0,
+    ]
     shown = [dollars(one) for one in (0, 0.0004, 0.085, 0.5, 1234.567)]
     assert shown == ["$0.00", "$0.0004", "$0.085", "$0.50", "$1,234.57"]
 
@@ -526,13 +542,15 @@ def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budg
     groups = own, replace(own, group_id="other", count=1, provider=provider, shape=wanted)
     run = msg.ClusterShape(run_id=1, groups=groups, budget=budget)
 
-    assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
+    assert (
+        max_price_per_machine(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
+    )
 
 
 def test_the_total_budget_sets_no_hourly_price_cap_without_a_minimum_run_time():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 
-    limit = price_share(run, run.expand()["rented-0"], {"cloud"}, alone=None, spent=1.0)
+    limit = max_price_per_machine(run, run.expand()["rented-0"], {"cloud"}, alone=None, spent=1.0)
 
     assert limit == inf

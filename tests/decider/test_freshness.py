@@ -4,17 +4,17 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.messages.freshness import (
-    Assessment,
-    OwnFiles,
-    Tag,
-    Wanted,
-    assess,
-    assess_reads,
+    FreshnessAssessment,
+    ImageTag,
+    TaskFiles,
+    WantedTasks,
+    assess_cached_call_freshness,
+    assess_task_freshness,
     changes_since_checkpoint,
-    presumptions,
-    to_rerun,
-    to_run,
-    wanted_in,
+    expected_upstream_results,
+    tasks_to_rerun,
+    tasks_to_run,
+    wanted_tasks,
 )
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.reads import Reads
@@ -26,8 +26,8 @@ from cluster_reconciler.messages.records import (
     MadeFrom,
     PrintedNumbers,
     Settings,
-    earlier_step,
-    table_digest,
+    hash_earlier_step,
+    results_table_digest,
     task_key,
 )
 from cluster_reconciler.messages.start_mode import Mode
@@ -88,14 +88,15 @@ class Pipeline:
 
     def __init__(self, *, is_gang=False):
         self.wanted = {
-            "best": Wanted((BEST,), ("trial",)),
-            "trial": Wanted((ONE, TWO), ("prep",), is_gang),
-            "prep": Wanted((PREP,)),
+            "best": WantedTasks((BEST,), ("trial",)),
+            "trial": WantedTasks((ONE, TWO), ("prep",), is_gang),
+            "prep": WantedTasks((PREP,)),
         }
         self.current, self.records, self.outputs = dict.fromkeys(self.wanted, NOW), {}, {}
         for group in reversed(self.wanted.values()):
             got = {
-                name: earlier_step(self.wanted[name].tasks, self.records) for name in group.after
+                name: hash_earlier_step(self.wanted[name].tasks, self.records)
+                for name in group.after
             }
             self.records |= {task: success(task, made(after=got)) for task in group.tasks}
 
@@ -109,13 +110,17 @@ class Pipeline:
         self.outputs |= {self.records[task].id: "gone" for task in tasks}
 
     def verdict(self, task):
-        return assess(self.wanted, self.current, self.records, self.outputs).verdicts[task]
+        return assess_task_freshness(
+            self.wanted, self.current, self.records, self.outputs
+        ).verdicts[task]
 
     def runs(self, mode=Mode.RESUME):
         return set(self.causes(mode))
 
     def causes(self, mode=Mode.RESUME):
-        return to_run(assess(self.wanted, self.current, self.records, self.outputs), mode)
+        return tasks_to_run(
+            assess_task_freshness(self.wanted, self.current, self.records, self.outputs), mode
+        )
 
 
 @pytest.mark.parametrize(
@@ -170,11 +175,13 @@ def test_a_succeeded_job_is_stale_when_its_code_command_or_inputs_have_changed(
 ):
     records = {PREP: success(PREP, made_from)}
 
-    assessment = assess({"prep": Wanted((PREP,))}, {"prep": now}, records, (), FILES)
+    assessment = assess_task_freshness(
+        {"prep": WantedTasks((PREP,))}, {"prep": now}, records, (), FILES
+    )
 
     assert assessment.verdicts == {PREP: verdict}
-    assert not to_run(assessment, Mode.RESUME)
-    assert bool(to_run(assessment, Mode.STALE)) == isinstance(verdict, Stale)
+    assert not tasks_to_run(assessment, Mode.RESUME)
+    assert bool(tasks_to_run(assessment, Mode.STALE)) == isinstance(verdict, Stale)
 
 
 def test_reordering_a_job_matrix_reruns_no_task():
@@ -234,14 +241,14 @@ def test_resuming_reruns_a_job_if_the_matrix_of_its_upstream_job_was_edited(rows
 
 def test_adding_a_dependency_to_a_job_makes_its_result_stale():
     run = Pipeline()
-    run.wanted["best"] = Wanted((BEST,), ("trial", "prep"))
+    run.wanted["best"] = WantedTasks((BEST,), ("trial", "prep"))
     assert run.verdict(BEST) == stale(AfterStep("prep", "added"))
 
 
 def test_dropping_a_dependency_makes_a_job_stale_but_repeats_it_only_on_request():
     run = Pipeline()
     run.amend(BEST, made_from=replace(run.records[BEST].made_from, settings=Settings()))
-    run.wanted["best"] = Wanted((BEST,))
+    run.wanted["best"] = WantedTasks((BEST,))
     assert run.verdict(BEST) == stale(AfterStep("trial", "dropped"))
     assert (run.runs(), run.runs(Mode.STALE)) == (set(), {BEST})
 
@@ -255,7 +262,7 @@ def test_a_dependency_that_is_not_assessed_does_not_count_as_dropped():
 
 def test_a_rebuilt_record_that_names_groups_outside_its_after_is_not_stale():
     run = Pipeline()
-    run.wanted["best"] = Wanted((BEST,))
+    run.wanted["best"] = WantedTasks((BEST,))
     assert run.verdict(BEST) == Done()
 
 
@@ -275,7 +282,7 @@ def test_a_checkpoint_is_compared_with_the_results_of_the_earlier_steps(results,
     assert changes_since_checkpoint(run.records[ONE].made_from) == changes
 
 
-@pytest.mark.parametrize("got", [None, {"prep": EarlierStep(earlier_step([PREP], {}).tasks)}])
+@pytest.mark.parametrize("got", [None, {"prep": EarlierStep(hash_earlier_step([PREP], {}).tasks)}])
 def test_dependencies_are_reported_as_unchecked_if_a_job_did_not_record_their_results(got):
     run = Pipeline()
     run.amend(ONE, made_from=made(after=got))
@@ -296,11 +303,14 @@ def test_code_in_a_workdir_is_compared_if_it_was_recorded_and_its_gaps_are_named
     recorded, gaps, expected
 ):
     now = replace(NOW, code=None, workdir="now")
-    wanted = {"prep": Wanted((PREP,), code_gaps=gaps)}
+    wanted = {"prep": WantedTasks((PREP,), code_gaps=gaps)}
     records = {PREP: success(PREP, made(now, workdir=recorded))}
     files = FILES | {("written", "now"): FolderDiff(unchecked=("a.csv",))}
 
-    assert assess(wanted, {"prep": now}, records, None, files).verdicts[PREP] == expected
+    assert (
+        assess_task_freshness(wanted, {"prep": now}, records, None, files).verdicts[PREP]
+        == expected
+    )
 
 
 def test_edited_outputs_are_stale_but_a_resumed_later_step_uses_them():
@@ -354,9 +364,9 @@ def test_a_rerun_that_another_task_forces_names_that_tasks_group_as_the_cause():
 
 def test_the_staleness_check_covers_the_tasks_of_every_job_but_no_services():
     groups = service("web"), grid("1e-3", name="trial"), gang("best", 2, after=("trial",))
-    assert wanted_in(shape(*groups)) == {
-        "trial": Wanted((("trial", (("x", "1e-3"),)),), lifecycle=groups[1].boot.lifecycle),
-        "best": Wanted(
+    assert wanted_tasks(shape(*groups)) == {
+        "trial": WantedTasks((("trial", (("x", "1e-3"),)),), lifecycle=groups[1].boot.lifecycle),
+        "best": WantedTasks(
             (("best", "best-0"), ("best", "best-1")),
             ("trial",),
             is_gang=True,
@@ -386,9 +396,11 @@ def test_an_unfinished_repeat_spares_later_steps_if_it_only_replaces_removed_out
     old = replace(run.records[PREP], made_from=made(code=code))
     run.amend(PREP, id="repeat", outcome="stopped")
 
-    found = assess(run.wanted, run.current, run.records, {old.id: condition}, {}, {PREP: [old]})
+    found = assess_task_freshness(
+        run.wanted, run.current, run.records, {old.id: condition}, {}, {PREP: [old]}
+    )
 
-    assert to_run(found, mode).keys() == {PREP, *later}
+    assert tasks_to_run(found, mode).keys() == {PREP, *later}
 
 
 @pytest.mark.parametrize(("files", "later"), [("same", ()), ("other", (ONE, TWO, BEST))])
@@ -398,9 +410,11 @@ def test_a_failed_repeat_spares_later_steps_if_it_has_made_the_same_files(files,
     old = replace(run.records[PREP], result_id=same)
     run.amend(PREP, id="repeat", outcome="failed", result_id=same if files == "same" else files)
 
-    found = assess(run.wanted, run.current, run.records, {old.id: "intact"}, {}, {PREP: [old]})
+    found = assess_task_freshness(
+        run.wanted, run.current, run.records, {old.id: "intact"}, {}, {PREP: [old]}
+    )
 
-    assert to_run(found, Mode.STALE).keys() == {PREP, *later}
+    assert tasks_to_run(found, Mode.STALE).keys() == {PREP, *later}
 
 
 def test_making_the_removed_outputs_of_a_single_job_again_repeats_no_later_step():
@@ -413,23 +427,28 @@ def test_all_later_steps_presume_that_a_remade_step_gives_the_same_files():
     run = Pipeline()
     run.remove_outputs(PREP, ONE)
 
-    found = assess(run.wanted, run.current, run.records, run.outputs)
+    found = assess_task_freshness(run.wanted, run.current, run.records, run.outputs)
 
     same = (("prep-0", run.records[PREP].id),)
-    assert presumptions(found, Mode.STALE) == {"trial": same, "best": same}
-    assert presumptions(found, Mode.RESUME) == {}
+    assert expected_upstream_results(found, Mode.STALE) == {"trial": same, "best": same}
+    assert expected_upstream_results(found, Mode.RESUME) == {}
 
 
 def test_later_steps_presume_the_files_of_every_member_of_a_remade_gang():
     first, second = ("prep", "prep-0"), ("prep", "prep-1")
-    wanted = {"prep": Wanted((first, second), is_gang=True), "best": Wanted((BEST,), ("prep",))}
+    wanted = {
+        "prep": WantedTasks((first, second), is_gang=True),
+        "best": WantedTasks((BEST,), ("prep",)),
+    }
     records = {task: success(task, made(after={})) for task in (first, second)}
-    records[BEST] = success(BEST, made(after={"prep": earlier_step((first, second), records)}))
+    records[BEST] = success(BEST, made(after={"prep": hash_earlier_step((first, second), records)}))
 
-    found = assess(wanted, dict.fromkeys(wanted, NOW), records, {records[first].id: "gone"})
+    found = assess_task_freshness(
+        wanted, dict.fromkeys(wanted, NOW), records, {records[first].id: "gone"}
+    )
 
-    assert to_run(found, Mode.STALE).keys() == {first, second}
-    assert dict(presumptions(found, Mode.STALE)["best"]) == {
+    assert tasks_to_run(found, Mode.STALE).keys() == {first, second}
+    assert dict(expected_upstream_results(found, Mode.STALE)["best"]) == {
         "prep-0": records[first].id,
         "prep-1": records[second].id,
     }
@@ -444,9 +463,11 @@ def test_a_stale_step_runs_alone_if_its_present_code_has_given_the_same_files(ol
     run.amend(PREP, result_id=run.records[PREP].id, made_from=made(code="edited"))
     older = replace(run.records[PREP], made_from=made(code=older_code))
 
-    assessment = assess(run.wanted, run.current, run.records, successes={PREP: [older]})
+    assessment = assess_task_freshness(
+        run.wanted, run.current, run.records, successes={PREP: [older]}
+    )
 
-    assert to_run(assessment, Mode.STALE).keys() == due
+    assert tasks_to_run(assessment, Mode.STALE).keys() == due
 
 
 def test_changes_since_a_checkpoint_include_settings_but_not_data_that_was_never_hashed():
@@ -471,7 +492,7 @@ def test_a_cancelled_task_does_not_run_even_if_the_step_before_it_does(mode, is_
 def test_a_step_that_ran_without_a_cancelled_task_is_done_until_that_is_undone():
     pipeline = Pipeline()
     pipeline.amend(ONE, outcome="cancelled")
-    got = earlier_step((ONE, TWO), pipeline.records)
+    got = hash_earlier_step((ONE, TWO), pipeline.records)
     pipeline.amend(BEST, made_from=made(after={"trial": got}))
     assert pipeline.verdict(BEST) == Done() and not pipeline.runs(Mode.STALE)
 
@@ -488,8 +509,8 @@ def test_a_checkpoint_is_compared_with_the_defaults_of_the_provider_that_saved_i
     made = MadeFrom(command="remote", provider="lab", checkpoint=(saved,))
     job = JobRecord(id="1", group="t", node="t-0", outcome="succeeded", made_from=made)
 
-    found = assess(
-        {"t": Wanted((job.task,))},
+    found = assess_task_freshness(
+        {"t": WantedTasks((job.task,))},
         {"t": Fingerprints(command="remote")},
         {job.task: job},
         elsewhere={"t": {"process": Fingerprints(command=on_laptop)}},
@@ -504,8 +525,8 @@ def test_a_call_is_stale_by_each_thing_that_it_has_read_and_that_differs_now():
         files = {"a.csv": version, "b.csv": "same"}
         return Reads(files, {"data/*": version}, {"LR": version}, {"/lib/numpy": version}, ("env",))
 
-    assert assess_reads(reads("1"), reads("1")) == Done(("env",))
-    assert assess_reads(reads("1"), reads("2")).reasons == (
+    assert assess_cached_call_freshness(reads("1"), reads("1")) == Done(("env",))
+    assert assess_cached_call_freshness(reads("1"), reads("2")).reasons == (
         InputChanged("a.csv"),
         InputChanged("data/*"),
         SettingChanged("$LR"),
@@ -515,12 +536,14 @@ def test_a_call_is_stale_by_each_thing_that_it_has_read_and_that_differs_now():
 
 @pytest.mark.parametrize("provider", ["here", "lab"])
 def test_a_task_is_stale_only_by_its_own_files(provider):
-    own = {ONE: OwnFiles("old"), TWO: OwnFiles("new", "b.txt"), NEW: OwnFiles(None)}
+    own = {ONE: TaskFiles("old"), TWO: TaskFiles("new", "b.txt"), NEW: TaskFiles(None)}
     made_from = made(inputs={"data": "now", OWN_FILES: "old"}, provider=provider)
     records = {task: success(task, made_from) for task in own}
-    wanted = {"trial": Wanted((*own,), own_files=(*own.items(),))}
+    wanted = {"trial": WantedTasks((*own,), own_files=(*own.items(),))}
 
-    found = assess(wanted, {"trial": NOW}, records, elsewhere={"trial": {"lab": NOW}})
+    found = assess_task_freshness(
+        wanted, {"trial": NOW}, records, elsewhere={"trial": {"lab": NOW}}
+    )
 
     assert found.verdicts == {
         ONE: Done(),
@@ -533,17 +556,20 @@ def test_even_a_resume_repeats_a_task_of_another_number_of_shards():
     now = replace(NOW, settings=Settings(shards=3))
     records = {ONE: success(ONE, given(shards=2)), TWO: success(TWO, given(shards=3))}
 
-    found = assess({"trial": Wanted((ONE, TWO))}, {"trial": now}, records)
+    found = assess_task_freshness({"trial": WantedTasks((ONE, TWO))}, {"trial": now}, records)
 
-    assert to_run(found, Mode.RESUME) == {ONE: None}
+    assert tasks_to_run(found, Mode.RESUME) == {ONE: None}
 
 
 def test_a_step_is_stale_while_a_new_file_has_no_task_before_it():
     records = {ONE: success(ONE, made())}
-    records[BEST] = success(BEST, made(after={"trial": earlier_step((ONE,), records)}))
-    wanted = {"trial": Wanted((ONE,), new_files=("b.txt",)), "best": Wanted((BEST,), ("trial",))}
+    records[BEST] = success(BEST, made(after={"trial": hash_earlier_step((ONE,), records)}))
+    wanted = {
+        "trial": WantedTasks((ONE,), new_files=("b.txt",)),
+        "best": WantedTasks((BEST,), ("trial",)),
+    }
 
-    found = assess(wanted, dict.fromkeys(wanted, NOW), records)
+    found = assess_task_freshness(wanted, dict.fromkeys(wanted, NOW), records)
 
     assert found.verdicts == {ONE: Done(), BEST: stale(AfterStep("trial", "other_tasks"))}
 
@@ -565,7 +591,7 @@ def test_a_step_is_stale_while_a_new_file_has_no_task_before_it():
 )
 def test_a_result_of_another_image_runs_again_with_the_steps_after_it(software, made_from, verdict):
     run = Pipeline()
-    tags = {"": Tag("app", {"old": False, "new": True})}
+    tags = {"": ImageTag("app", {"old": False, "new": True})}
     run.wanted["prep"] = replace(run.wanted["prep"], tags=tags)
 
     run.amend(PREP, software=software, made_from=made_from)
@@ -581,8 +607,8 @@ def test_a_result_of_a_provider_without_a_table_is_judged_by_the_other_entries(o
     made_from = made(provider="spot", other_commands={"gone": "any", "lab": "same"})
     now = replace(NOW, command=on_lab)
 
-    found = assess(
-        {"trial": Wanted((ONE,))},
+    found = assess_task_freshness(
+        {"trial": WantedTasks((ONE,))},
         {"trial": now},
         {ONE: success(ONE, made_from)},
         elsewhere={"trial": {"lab": now}},
@@ -637,13 +663,13 @@ def test_a_chosen_task_runs_again_with_its_gang_and_later_steps_but_no_cancelled
     ranks = ("train", "train-0"), ("train", "train-1")
     prepare, kept, given_up = ("prepare", "prepare-0"), ("eval", "eval-0"), ("eval", "eval-1")
     groups = {
-        "prepare": Wanted((prepare,)),
-        "train": Wanted(ranks, after=("prepare",), is_gang=True),
-        "eval": Wanted((kept, given_up), after=("train",)),
+        "prepare": WantedTasks((prepare,)),
+        "train": WantedTasks(ranks, after=("prepare",), is_gang=True),
+        "eval": WantedTasks((kept, given_up), after=("train",)),
     }
     verdicts = dict.fromkeys((prepare, *ranks, kept), Done()) | {given_up: Cancelled()}
 
-    assert to_rerun(Assessment(groups, verdicts), {ranks[1], given_up}) == {
+    assert tasks_to_rerun(FreshnessAssessment(groups, verdicts), {ranks[1], given_up}) == {
         ranks[0]: Along("train", "gang"),
         ranks[1]: Along("train", "chosen"),
         kept: Along("train", "after"),
@@ -652,9 +678,9 @@ def test_a_chosen_task_runs_again_with_its_gang_and_later_steps_but_no_cancelled
 
 def test_a_resuming_start_runs_a_chosen_success_and_the_steps_after_it():
     steps = Pipeline()
-    assessment = assess(steps.wanted, steps.current, steps.records, steps.outputs)
+    assessment = assess_task_freshness(steps.wanted, steps.current, steps.records, steps.outputs)
 
-    running = to_run(assessment, Mode.RESUME, rerun=to_rerun(assessment, {ONE}))
+    running = tasks_to_run(assessment, Mode.RESUME, rerun=tasks_to_rerun(assessment, {ONE}))
 
     assert running == {ONE: Along("trial", "chosen"), BEST: Along("trial", "after")}
 
@@ -674,8 +700,8 @@ def test_a_resuming_start_runs_a_chosen_success_and_the_steps_after_it():
 def test_a_step_with_a_table_depends_on_its_numbers_but_not_on_times_or_paths(edit, keys, is_stale):
     run = Pipeline()
     run.amend(ONE, printed=PrintedNumbers({"loss": (1, 1, 1)}))
-    table = table_digest((TWO, ONE), run.records, Lifecycle())
-    got = replace(earlier_step((ONE, TWO), run.records), table=table)
+    table = results_table_digest((TWO, ONE), run.records, Lifecycle())
+    got = replace(hash_earlier_step((ONE, TWO), run.records), table=table)
     run.amend(BEST, made_from=made(after={"trial": got}))
 
     run.amend(ONE, **edit)

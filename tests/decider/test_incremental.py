@@ -27,19 +27,20 @@ from tests.kits.decider.random_steps import STEPS
 
 ASKED = st.sets(st.integers(0, 119))
 """The steps after which a plan is made that nobody applies."""
-CLEARED_OUT = st.sampled_from((incremental.STALE_MIN, 1, -4))
+CLEARED_OUT = st.sampled_from((incremental.HEAP_SLACK, 1, -4))
 """How early a heap is cleared out; below 0 at nearly every change."""
 FIRST_ATTEMPTS = st.sampled_from((1, 1, ATTEMPT_ID_MAX - 1, ATTEMPT_ID_MAX - 4))
 """The last two leave only a few attempt ids."""
 
 
+@pytest.mark.slow
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), ASKED, FIRST_ATTEMPTS, CLEARED_OUT)
 def test_incremental_planning_matches_planning_from_scratch_for_random_sequences_of_events(
     trace, asked, first_attempt, stale_min
 ):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(incremental, "STALE_MIN", stale_min)
+        patch.setattr(incremental, "HEAP_SLACK", stale_min)
         world = WatchedWorld(asked, first_attempt)
         world.run(trace)
         world.compare()
@@ -67,11 +68,12 @@ ACTS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(ACTS, min_size=10, max_size=60), FIRST_ATTEMPTS, CLEARED_OUT)
 def test_incremental_and_full_plans_match_on_arbitrary_node_states(acts, next_attempt, stale_min):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(incremental, "STALE_MIN", stale_min)
+        patch.setattr(incremental, "HEAP_SLACK", stale_min)
         states = MadeStates()
         for act in acts:
             states.take(act, next_attempt)

@@ -325,7 +325,7 @@ def test_only_the_overdue_node_among_a_thousand_is_replanned(monkeypatch):
 def test_stale_entries_are_purged_from_the_deadline_heap(monkeypatch):
     # given ten waiting nodes, of which one changes again and again, with a later deadline each time
     life = Life(*many(creating(), 10), next_attempt=11)
-    most, cleared, longest = 2 * 10 + incremental.STALE_MIN, [], 0
+    most, cleared, longest = 2 * 10 + incremental.HEAP_SLACK, [], 0
     monkeypatch.setattr(heapq, "heapify", lambda entries: cleared.append(len(entries)))
     for second in range(1_000):
         life.put(but(creating(), pending=replace(creating().pending, deadline=at(60_000 + second))))
@@ -346,7 +346,7 @@ def test_the_queue_of_nodes_blocked_by_the_concurrency_limit_stays_small_despite
         assert life.incremental.reconcile(life.state, life.desired, at(1)).actions == ()
 
     queues = life.incremental._queues.values()
-    assert max(len(queue._entries) for queue in queues) <= 2 * 2 + incremental.STALE_MIN
+    assert max(len(queue._entries) for queue in queues) <= 2 * 2 + incremental.HEAP_SLACK
     assert life.plan(1).held_back == ("g-1",)
 
 

@@ -18,7 +18,7 @@ from tests.kits.decider.lives_kit import World, gang, job
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 LONGER = DesiredNodeShape(options={"time": "2h"})
 LIMITED = {"time_limit": timedelta(hours=1)}

@@ -8,21 +8,21 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.testing.words import T0, group, shape
 from cluster_reconciler.decider import Life, expand_shape
 from cluster_reconciler.decider.account import Bill
-from cluster_reconciler.decider.consequences import count_turn
+from cluster_reconciler.decider.consequences import account_for_machine_use
 from cluster_reconciler.decider.inheritance import Inherited, InheritedNode, inherited_state
 from cluster_reconciler.decider.notices import HostLeft, MatrixAbandoned
 from cluster_reconciler.decider.policies import Policies, PolicySteps, matrices
 from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.decider.revision import UNCHANGED
 from cluster_reconciler.messages import ShapeError, ShapeRefused
-from cluster_reconciler.messages.matrix import rows_from
+from cluster_reconciler.messages.matrix import normalize_rows
 from tests.kits.decider.fleet import Fleet
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.decider.situations import empty, revised, situation_of
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
-ROWS = rows_from([{"x": 1}, {"x": 2}])
+ROWS = normalize_rows([{"x": 1}, {"x": 2}])
 
 
 def trials(name="g", **keys):
@@ -32,10 +32,10 @@ def trials(name="g", **keys):
 def test_plain_services_need_no_policy_and_the_last_job_leaves_them_in_force():
     services = situation_of(World(group(count=3)))
     policies = Policies()
-    assert policies.steps(services.desired) == PolicySteps()
+    assert policies.steps_for_cycle(services.desired) == PolicySteps()
 
-    policies.steps(expand_shape(shape(job())))
-    steps = policies.steps(services.desired)
+    policies.steps_for_cycle(expand_shape(shape(job())))
+    steps = policies.steps_for_cycle(services.desired)
 
     rules = (*steps.before_plan, *steps.after_plan, *steps.when_idle)
     assert rules and all(rule(services) is UNCHANGED for rule in rules)
@@ -59,7 +59,7 @@ def test_open_matrices_close_when_their_clients_have_been_silent_and_the_next_se
 def test_a_cluster_that_shuts_down_takes_no_rows():
     situation = empty(shape(trials()), is_draining=True)
 
-    with pytest.raises(ShapeRefused, match="it takes no more rows"):
+    with pytest.raises(ShapeRefused, match="it accepts no more matrix rows"):
         matrices.MatrixPolicy().add_rows(situation, "g", ROWS)
 
 
@@ -79,7 +79,7 @@ def test_a_job_that_has_not_used_its_machine_leaves_a_host_that_has_turned_out_t
     world.work()
     situation = situation_of(world).with_nodes([unused])
 
-    revision = Policies().hosts.avoid_failing(situation)
+    revision = Policies().hosts.avoid_failing_hosts(situation)
 
     [change] = revision.nodes
     assert change.node == replace(unused, life=Life(leaves=True))
@@ -91,11 +91,11 @@ def test_a_pools_machines_avoid_a_host_only_once_its_tasks_have_failed_there():
     world = Fleet(tasks, fails=lambda _index, host: host == "a")
     machine = world.node("g.pool-0")
     hosts = world.cluster._driver.policies.hosts
-    assert hosts.avoided_by(machine, world.cluster.state) == frozenset()
+    assert hosts.hosts_to_avoid(machine, world.cluster.state) == frozenset()
 
     world.work()
 
-    assert hosts.avoided_by(machine, world.cluster.state) == {"a"}
+    assert hosts.hosts_to_avoid(machine, world.cluster.state) == {"a"}
 
 
 @pytest.mark.parametrize(("excuses", "expected"), [(True, 0), (False, 2)], ids=["today", "0.4.0"])
@@ -106,7 +106,9 @@ def test_a_tasks_arrival_ends_its_machines_series_of_unusable_rentals(excuses, e
     situation = situation_of(world).with_nodes([replace(world.node("g.pool-0"), failed_rentals=2)])
     state = replace(situation.state, rules=Rules(excuses_rentals=excuses))
 
-    revision = count_turn(situation._replace(state=state), replace(task, life=Life()), task)
+    revision = account_for_machine_use(
+        situation._replace(state=state), replace(task, life=Life()), task
+    )
 
     assert revised(revision)["g.pool-0"].failed_rentals == expected
 

@@ -94,6 +94,7 @@ def test_the_reconcile_node_function_decides_the_same_as_the_rule_table_in_every
             assert reconcile_node(node, desired, NOW) == by_table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", DESIRED)
 def test_invariants_hold_in_every_node_state_and_after_every_possible_next_step(wanted):
     groups = {"same": [group()], "other": [group(command="another command")], "absent": []}

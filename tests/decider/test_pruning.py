@@ -6,15 +6,21 @@ from math import inf, nan
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.decider.lives.overtaken import without_pruning
 from cluster_reconciler.decider.orders import shapes
 from cluster_reconciler.decider.plan import expand_shape
-from cluster_reconciler.decider.pruning import goes_on, rung_values, to_prune
+from cluster_reconciler.decider.pruning import rung_values, trains_beyond_rung, trials_to_prune
 from cluster_reconciler.messages import NEXT_GENERATION, OrderNodes
-from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, to_rerun, to_run
+from cluster_reconciler.messages.freshness import (
+    FreshnessAssessment,
+    WantedTasks,
+    assess_task_freshness,
+    tasks_to_rerun,
+    tasks_to_run,
+)
 from cluster_reconciler.messages.lifecycle import Prune, Pruned
-from cluster_reconciler.messages.records import JobRecord, MadeFrom, earlier_step
+from cluster_reconciler.messages.records import JobRecord, MadeFrom, hash_earlier_step
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     AfterStep,
@@ -24,6 +30,7 @@ from cluster_reconciler.messages.verdicts import (
     is_stale,
 )
 from tests.kits.decider.lives_kit import World, grid, job, shape
+from tests.kits.decider.older_rules import follow_rules
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -53,6 +60,12 @@ def test_a_later_try_has_values_only_from_its_own_first_step_on(since, expected)
     assert rung_values(LOWEST, [5, 10, 15, 21], [1, 5, 4, 6], {}, since) == expected
 
 
+def test_rungs_may_be_fractions_and_whole_ones_are_integers():
+    values = rung_values(Prune(minimize="loss", after=0.25), [0.25, 0.5, 1.0], [3, 2, 1], {})
+
+    assert repr(values) == "{0.25: 3, 0.5: 2, 1: 1}"
+
+
 def test_values_that_were_read_from_lost_lines_still_count():
     assert rung_values(LOWEST, [15, 20], [7, 8], {10: 1}) == {10: 1, 20: 1}
 
@@ -67,19 +80,21 @@ def test_values_that_were_read_from_lost_lines_still_count():
         (LOWEST, [1, 1, 1, 1], []),
         (HIGHEST, [None, -5, -9], [0]),
         (LOWEST, [None, None, None], []),
+        (LOWEST, [None, 1], []),
+        (LOWEST, [None, 1, None, 2, None], [0, 2, 4]),
     ],
 )
 def test_a_trial_is_pruned_if_half_of_at_least_three_are_strictly_better(prune, values, pruned):
     trials = {n: {10: value} for n, value in enumerate(values)}
 
-    assert [*to_prune(prune, trials, trials, going_on=trials)] == pruned
+    assert [*trials_to_prune(prune, trials, trials, going_on=trials)] == pruned
 
 
 def test_only_a_running_trial_is_judged_and_only_at_its_latest_rung():
     trials = {"a": {10: 1}, "b": {10: 2}, "late": {10: 9, 20: 8}, "ended": {10: 7}, "new": {}}
     trials |= {"c": {10: 3}, "poor": {10: 6}}
 
-    pruned = to_prune(LOWEST, trials, ["late", "new", "poor"], going_on=trials)
+    pruned = trials_to_prune(LOWEST, trials, ["late", "new", "poor"], going_on=trials)
 
     assert pruned == {"poor": Pruned("loss", 10, 6, rank=4, among=6)}
 
@@ -91,7 +106,7 @@ def test_only_a_running_trial_is_judged_and_only_at_its_latest_rung():
 def test_a_trial_is_pruned_only_once_it_or_another_has_gone_beyond_the_rung(best, going_on, pruned):
     trials = {"best": best, "good": {10: 2}, "poor": {10: 3}}
 
-    assert [*to_prune(LOWEST, trials, ["poor"], going_on)] == pruned
+    assert [*trials_to_prune(LOWEST, trials, ["poor"], going_on)] == pruned
 
 
 @pytest.mark.parametrize(
@@ -106,7 +121,7 @@ def test_a_trial_is_pruned_only_once_it_or_another_has_gone_beyond_the_rung(best
     ],
 )
 def test_a_trial_goes_on_once_its_step_is_beyond_its_report(values, steps, latest_step, expected):
-    assert goes_on(values, steps, latest_step) == expected
+    assert trains_beyond_rung(LOWEST, values, steps, latest_step) == expected
 
 
 def trials(prune=LOWEST, **keys):
@@ -139,7 +154,7 @@ def test_a_run_succeeds_without_a_pruned_trial_which_keeps_its_outputs(is_killed
     assert (pruned.result, pruned.pruned, pruned.outputs) == ("cancelled", CAUSE, "/results/t-2")
     assert pruned.verdict == "pruned at step 10: loss 0.5, rank 3 of 3"
     assert world.status().finished and world.status().failure is None
-    assert version_of(world.stored()) == 9
+    assert required_format_version(world.stored()) == 9
 
 
 @pytest.mark.parametrize(
@@ -179,6 +194,30 @@ def test_a_pruned_trial_that_is_started_again_is_exempt_and_the_user_can_still_c
     assert (world.status("t-2").result, world.status("t-2").pruned) == ("cancelled", None)
 
 
+@pytest.mark.parametrize(
+    ("keys", "version"),
+    [
+        ({"after": 2.0}, 9),
+        ({"after": 0.5}, 10),
+        ({"after": 1, "within": ("x",)}, 10),
+        ({"after": 1, "step": "step"}, 10),
+        ({"after": 1, "last_step": 3}, 10),
+    ],
+)
+def test_only_the_newer_settings_need_a_newer_state_file(keys, version):
+    assert (
+        required_format_version(World(trials(Prune(minimize="loss", **keys))).stored()) == version
+    )
+
+
+def test_a_trial_pruned_at_a_fraction_needs_the_newer_state_file_whatever_the_settings():
+    world = World(trials())
+
+    send(world, replace(order_for(world), pruned=replace(CAUSE, step=0.5)))
+
+    assert required_format_version(world.stored()) == 10
+
+
 def test_an_edit_of_prune_restarts_nothing():
     world = World(trials())
     world.exit("t-0")
@@ -198,11 +237,11 @@ def test_a_pruned_trial_is_repeated_like_a_success_and_a_cancelled_one_never():
         stale: Cancelled(edited, is_pruned=True),
         cancelled: Cancelled(edited),
     }
-    assessment = Assessment({"t": Wanted(tuple(verdicts))}, verdicts)
+    assessment = FreshnessAssessment({"t": WantedTasks(tuple(verdicts))}, verdicts)
 
-    assert [*to_run(assessment, Mode.RESUME)] == []
-    assert [*to_run(assessment, Mode.STALE)] == [stale]
-    assert [*to_rerun(assessment, verdicts)] == [current, stale]
+    assert [*tasks_to_run(assessment, Mode.RESUME)] == []
+    assert [*tasks_to_run(assessment, Mode.STALE)] == [stale]
+    assert [*tasks_to_rerun(assessment, verdicts)] == [current, stale]
 
 
 def pruned_sweep(*groups):
@@ -233,6 +272,30 @@ def test_an_edit_that_repeats_the_successes_repeats_a_pruned_trial_from_scratch(
     assert world.commands("t-2")[-1][1] == "other"
     assert world.node("t-2").life.resumes == ""
     send(world, order_for(world))
+    assert world.status("t-2").pruned == CAUSE
+
+
+@pytest.mark.parametrize("word", ["t-2", "t"])
+def test_no_edit_repeats_a_pruned_trial_that_the_user_has_cancelled(word):
+    world = pruned_sweep()
+
+    world.order("cancel", word)
+    world.take_over()
+    world.change(trials(command="other"))
+    world.run(60)
+
+    assert sorted(world.running) == ["t-0", "t-1"]
+    assert world.status("t-2").result == "cancelled"
+    assert world.status("t-2").pruned == replace(CAUSE, cancelled=True)
+    assert required_format_version(world.stored()) == 10
+
+
+def test_in_an_older_trace_cancel_does_not_change_a_pruned_trial():
+    world = pruned_sweep()
+    follow_rules(world, moves_workers=False)
+
+    world.order("cancel", "t-2")
+
     assert world.status("t-2").pruned == CAUSE
 
 
@@ -290,11 +353,11 @@ def test_a_step_is_stale_after_a_stale_pruned_trial():
         good: replace(done, made_from=new),
         poor: replace(done, outcome="cancelled", pruned=CAUSE, made_from=old),
     }
-    got = {"t": earlier_step((good, poor), records)}
+    got = {"t": hash_earlier_step((good, poor), records)}
     records[step] = replace(done, made_from=MadeFrom(after=got))
-    wanted = {"t": Wanted((good, poor)), "best": Wanted((step,), ("t",))}
+    wanted = {"t": WantedTasks((good, poor)), "best": WantedTasks((step,), ("t",))}
 
-    verdicts = assess(wanted, {"t": new}, records).verdicts
+    verdicts = assess_task_freshness(wanted, {"t": new}, records).verdicts
 
     assert [is_stale(verdicts[task]) for task in (good, poor)] == [False, True]
     assert verdicts[step] == Stale((AfterStep("t", "stale"),))
@@ -303,14 +366,16 @@ def test_a_step_is_stale_after_a_stale_pruned_trial():
 def test_a_pruned_trial_known_only_from_the_records_runs_again_after_an_edit():
     world = World(trials())
     old = expand_shape(replace(world.cluster.desired, cancelled=("t-2",), pruned={"t-2": CAUSE}))
-    situation = world.cluster._driver._situation()
+    situation = world.cluster._driver._situation_for_rules()
     situation = situation._replace(desired=old, state=replace(situation.state, nodes={}))
     edited = shape(trials(command="other"), generation=NEXT_GENERATION)
 
-    new = shapes.with_pins(situation, shapes.offer(situation, edited, None, {}).offer)
+    new = shapes.adjust_for_started_jobs(
+        situation, shapes.propose_shape(situation, edited, None, {}).offer
+    )
 
     assert "t-2" in new.nodes and (new.shape.pruned, new.shape.exempt) == ({}, ())
-    assert shapes.switch(situation, new, ()).nodes == []
+    assert shapes.switch_shape(situation, new, ()).nodes == []
 
 
 def test_a_trial_that_runs_from_scratch_loses_its_exemption():

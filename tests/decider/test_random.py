@@ -16,6 +16,7 @@ from tests.kits.decider.decider_world import Step, World, encode
 from tests.kits.decider.random_steps import STEPS
 
 
+@pytest.mark.slow
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), st.integers(0, 3))
 def test_the_cluster_converges_and_leaks_no_machine_after_any_random_sequence_of_events(
@@ -81,7 +82,7 @@ def test_planning_does_not_depend_on_the_python_hash_seed(repository):
 @pytest.mark.parametrize(
     ("name", "instead"),
     [
-        ("folding.results._ambiguous", lambda node, *_: node),
+        ("folding.results._mark_ambiguous", lambda node, *_: node),
         ("steps.holds_nothing", lambda _: True),
         ("steps.is_deleting", lambda _: False),
     ],

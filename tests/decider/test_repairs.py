@@ -152,12 +152,12 @@ def test_lost_nodes_that_can_never_be_replaced_are_cleaned_up_at_once(ids_left, 
 def test_removing_a_group_deletes_lost_nodes_that_were_waiting_for_repair():
     life = of_three(REPAIRED)
     life.plan()
-    assert life.incremental.groups_that_wait() == {"g"}
+    assert life.incremental.groups_awaiting_repair() == {"g"}
 
     life.desired = expand_shape(w.shape(w.group("other"), generation=2), life.desired)
 
     assert begun(life.plan()) == ["g-1", "g-2"]
-    assert life.incremental.groups_that_wait() == set()
+    assert life.incremental.groups_awaiting_repair() == set()
 
 
 def test_the_limit_on_concurrent_repairs_of_lost_nodes_applies_to_each_group_separately():
@@ -172,7 +172,7 @@ def test_a_new_node_delayed_by_the_provider_call_limit_is_not_reported_as_awaiti
     life = Life(*many(repairing, 2), named(w.new(), 2), in_flight=2, next_attempt=4)
 
     assert life.plan().held_back == ("g-2",)
-    assert life.incremental.groups_that_wait() == set()
+    assert life.incremental.groups_awaiting_repair() == set()
 
 
 def test_no_group_waits_to_replace_lost_nodes_once_the_limit_on_concurrent_repairs_is_removed():
@@ -182,4 +182,4 @@ def test_no_group_waits_to_replace_lost_nodes_once_the_limit_on_concurrent_repai
     life.desired = wanted(life, 3, 1)
     life.plan()
 
-    assert life.incremental.groups_that_wait() == set()
+    assert life.incremental.groups_awaiting_repair() == set()

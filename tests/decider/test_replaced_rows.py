@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.reports import life_status
 from cluster_reconciler.actors.reports.status import cluster_status
 from cluster_reconciler.decider import IncrementalReconciler, expand_shape, reconcile
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.lives.rules import LifeRules
 from tests.kits.decider.lives_kit import World, grid
 
@@ -44,10 +44,10 @@ def test_the_status_is_the_same_without_a_look_at_the_former_tasks():
     facts = world.cluster.state, expand_shape(world.cluster.desired), world.now
 
     with patch.object(life_status, "results_of", return_value={}) as results_of:
-        cluster_status(*facts, groups=Groups.of(*facts))
+        cluster_status(*facts, groups=GroupCounts.of(*facts))
 
     assert [node.record.logical_node_id for node in results_of.call_args.args[0]] == ["g-4"]
-    assert cluster_status(*facts, groups=Groups.of(*facts)) == cluster_status(*facts)
+    assert cluster_status(*facts, groups=GroupCounts.of(*facts)) == cluster_status(*facts)
 
 
 def test_a_row_that_returns_after_many_others_has_its_result_and_does_not_run_again():

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster_reconciler.decider import ATTEMPT_ID_MAX, END_OF_TIME, RetryPolicy, backoff, later
-from cluster_reconciler.decider.retry import deadline_after, spread
+from cluster_reconciler.decider.retry import deadline_after, jitter_for_wait
 from cluster_reconciler.messages import EffectError
 from tests.kits.decider.decider_words import G0, T0, answered, at, bootstrapping, creating, lost
 
@@ -54,6 +54,7 @@ def test_backoff_does_not_overflow_when_max_delay_is_the_largest_possible_durati
     assert wait(policy, 1000) == wait(policy, 10**9) == timedelta.max
 
 
+@pytest.mark.slow
 @given(st.floats(0, 1), st.integers(1, 200), st.integers(0, 2**64), st.text(max_size=8))
 def test_jitter_shortens_a_delay_by_at_most_the_jitter_fraction(jitter, failures, seed, node):
     whole = wait(PLAIN, failures)
@@ -101,7 +102,7 @@ def test_a_failure_schedules_its_retry_after_the_computed_backoff():
 
 def spreads(span, policy=FULL):
     """What is added for a hundred nodes with the same `retry_after`."""
-    return [spread(policy, 7, f"g-{number}", 1, 1, span) for number in range(100)]
+    return [jitter_for_wait(policy, 7, f"g-{number}", 1, 1, span) for number in range(100)]
 
 
 @pytest.mark.parametrize(("asked", "most"), [(20, 20), (3600, 60)])
@@ -110,7 +111,7 @@ def test_a_bounded_random_delay_is_added_to_the_retry_delay_that_a_provider_asks
 
     due = answered(creating(), error, T0, FULL).retry.next_effect_at
 
-    assert due == at(asked) + spread(FULL, 7, G0, 1, 1, most * SECOND)
+    assert due == at(asked) + jitter_for_wait(FULL, 7, G0, 1, 1, most * SECOND)
     assert at(asked) < due < at(asked + most)
 
 

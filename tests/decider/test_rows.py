@@ -127,7 +127,9 @@ def test_decision_table_rows_are_in_the_expected_order_and_all_have_examples():
 def test_a_node_that_matches_no_decision_table_row_raises_an_error_naming_it(monkeypatch):
     monkeypatch.setattr(node_table, "_ACTIVE_ROWS", node_table._ACTIVE_ROWS[:-1])
 
-    with pytest.raises(AssertionError, match=r"^g-0: no row holds for ManagedNode"):
+    with pytest.raises(
+        AssertionError, match=r"^g-0: internal error: no rule .* matches ManagedNode"
+    ):
         row_of(w.reachable(), SPEC, at(0))
 
 

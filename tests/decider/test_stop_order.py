@@ -5,10 +5,13 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.drain_time import default_limit, time_to_wait
+from cluster_reconciler.actors.runtime.drain_time import (
+    default_drain_timeout,
+    dependency_wait_limit,
+)
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.decider.stop_order import longest_wait
+from cluster_reconciler.decider.stop_order import max_wait_for_clients
 from cluster_reconciler.messages import BootSpec, Budget, Drain, Lifecycle, ProviderLimits
 from tests.kits.decider.broken.budget import Rented
 from tests.kits.decider.broken.stop_order import BROKEN_ORDER, HEAD, checked_plan, deleting, plain
@@ -49,6 +52,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_head_node_is_stopped_only_after_all_workers_that_use_its_address_have_stopped(
@@ -217,18 +221,18 @@ def test_running_out_of_budget_stops_the_head_node_in_time_even_if_its_workers_a
 def test_waiting_for_workers_to_stop_leaves_enough_of_the_shutdown_timeout_to_stop_the_head_node(
     limit, boot, wait
 ):
-    assert longest_wait(timedelta(seconds=limit), [boot]) == timedelta(seconds=wait)
+    assert max_wait_for_clients(timedelta(seconds=limit), [boot]) == timedelta(seconds=wait)
 
 
 def test_the_default_drain_timeout_allows_workers_and_head_to_stop_in_sequence():
     groups = plain("head", stop_time=96), plain("w", 2, env=HEAD, stop_time=596)
     nodes = shape(*groups).expand().values()
 
-    limit = default_limit(nodes, {})
+    limit = default_drain_timeout(nodes, {})
 
     assert limit == timedelta(seconds=600 + 100 + 60)
-    assert time_to_wait(limit, nodes, {}) == timedelta(seconds=630)
-    assert time_to_wait(timedelta(seconds=200), nodes, {}) == timedelta(seconds=80)
+    assert dependency_wait_limit(limit, nodes, {}) == timedelta(seconds=630)
+    assert dependency_wait_limit(timedelta(seconds=200), nodes, {}) == timedelta(seconds=80)
 
 
 def test_replay_uses_the_stop_order_rule_recorded_in_the_trace_header(tmp_path):

@@ -16,7 +16,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.decider.lives_kit import World, gang, job, service
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 MODEL = ("model",)
 

@@ -14,7 +14,7 @@ from cluster_reconciler.decider import (
     Restart,
     RetryState,
 )
-from cluster_reconciler.decider.transitions import apply, refusal
+from cluster_reconciler.decider.transitions import apply, why_action_is_stale
 from cluster_reconciler.messages import (
     CreateLease,
     NodeIntent,
@@ -53,8 +53,8 @@ def dispatch(sequence=1):
 def test_a_planned_action_is_refused_if_its_node_has_since_been_replaced_or_removed(action):
     state = w.state_of(new(attempt=2))
 
-    assert refusal(state, action) == "g-0 is at attempt 2, the plan meant attempt 1"
-    assert refusal(w.state_of(), action) == "g-0 is not there any more"
+    assert why_action_is_stale(state, action) == "g-0 is at attempt 2, the plan meant attempt 1"
+    assert why_action_is_stale(w.state_of(), action) == "g-0 is not there any more"
 
 
 NOT_CLEAN = "g-0 is not cleaned up, or was marked before"
@@ -95,7 +95,7 @@ NOT_CLEAN = "g-0 is not cleaned up, or was marked before"
 def test_a_planned_action_that_is_invalid_in_the_nodes_current_state_is_refused_with_the_reason(
     node, action, reason
 ):
-    assert refusal(w.state_of(node), action) == reason
+    assert why_action_is_stale(w.state_of(node), action) == reason
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_planned_action_that_is_invalid_in_the_nodes_current_state_is_refused_
     ],
 )
 def test_adding_a_node_is_refused_unless_it_uses_the_next_free_attempt_id(free, planned, reason):
-    assert refusal(w.state_of(next_attempt=free), Insert(planned, SPEC)) == reason
+    assert why_action_is_stale(w.state_of(next_attempt=free), Insert(planned, SPEC)) == reason
 
 
 # -- what an action changes -----------------------------------------------------------------------

@@ -19,7 +19,7 @@ from tests.kits.decider.decider_walk import POLICY, SHAPES, deadlines, moves, wa
 from tests.kits.decider.decider_words import ENDPOINT, LEASE
 
 # The walk needs 16 s of CPU time, of which it may get a twentieth beside the other steps of CI.
-pytestmark = [pytest.mark.search, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_exploring_all_reachable_node_states_covers_every_decision_table_row_and_lasting_stage():

@@ -78,8 +78,13 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
         local=f'{job}provider = "process"\ninherit_env = true',
     )
 
-    user("up")
+    said = user("up --logs")
 
+    hints = re.findall(r'(\w+)-0 *\|.* imports tiny from .*env.PYTHONPATH = ".*/(\w+)"', said)
+    assert dict(hints) == {
+        **dict.fromkeys(["plain", "local"], "login"),
+        **dict.fromkeys(["login", "wrapped"], "profile"),
+    }
     assert seen(user) == {
         "plain": "1.0 login",
         "login": "1.0 profile",
@@ -112,6 +117,21 @@ def test_uv_sync_and_uv_run_work_and_leave_the_shared_environment_alone(user):
     user("up")
 
     assert seen(user) == {"w": "1.0 login"}
+
+
+def test_a_missing_module_is_blamed_on_uv_sync_only_under_uv_run(user):
+    (user.folder / "code/pyproject.toml").write_text(PROJECT)
+    (user.folder / "code/remarks.py").write_text(
+        "import atexit, os\natexit.register(os.write, 2, b'tracker: syncing\\n' * 9)\nimport absent"
+    )
+    sync = 'setup = "uv sync --offline"\n'
+    with_uv = "uv run python -E -m tiny"  # -E ignores the login's `tiny`.
+    write(user, a=f'{sync}command = "{with_uv}"', b=f'{sync}command = "python remarks.py"')
+
+    said = user("up", JOBS_FAILED)
+
+    assert "named tiny; `uv sync` has switched `uv run` to the project's .venv" in said
+    assert "named 'absent'; if it is a package, add it" in said
 
 
 def test_uv_run_returns_to_the_environment_once_an_edited_setup_no_longer_syncs(user):

@@ -9,7 +9,10 @@ import pytest
 
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.executors.provider import Wait
-from cluster_reconciler.executors.providers.common.reporter import KeeperReports, build_wait
+from cluster_reconciler.executors.providers.common.reporter import (
+    KeeperReporter,
+    environment_build_status,
+)
 from cluster_reconciler.messages import AttemptIdentity, WaitKind
 from tests.kits.cli.in_process import printed_by
 from tests.kits.waiting import until
@@ -71,7 +74,9 @@ def test_a_long_build_of_many_nodes_prints_few_lines():
 
     for seconds in range(0, 1000, 2):
         for index in range(3):
-            notices.waits(AttemptIdentity(1, f"w-{index}", 1), build_wait(state_after(seconds)))
+            notices.waits(
+                AttemptIdentity(1, f"w-{index}", 1), environment_build_status(state_after(seconds))
+            )
 
     assert [(event.at - began).seconds for event in events] == [10, 20, 40, 80, 160, 320, 620, 920]
     assert events[0].text == "waits for its Python environment (10s so far: Getting torch)"
@@ -94,15 +99,15 @@ def test_a_long_wait_of_many_nodes_for_a_slot_prints_one_line(kind):
 
 def test_progress_does_not_reach_the_driver():
     reports = []
-    keeper = KeeperReports(SimpleNamespace(session_id=1, report=reports.append))
+    keeper = KeeperReporter(SimpleNamespace(session_id=1, report=reports.append))
 
     for seconds in 0, 2, 4:
-        keeper.take(state_after(seconds))
+        keeper.handle_report(state_after(seconds))
 
     assert len(reports) == 1
 
 
 def test_the_last_line_is_short_and_has_no_control_characters():
-    what = build_wait(state_after(5, "\x1b]0;title\x07" + "x" * 300)).what
+    what = environment_build_status(state_after(5, "\x1b]0;title\x07" + "x" * 300)).what
 
     assert what.isprintable() and len(what) < 150

@@ -71,7 +71,7 @@ def test_cancelled_trials_keep_their_numbers_and_run_again_only_when_that_is_und
 
     # and no way of resuming runs them
     for flag in "--resume", "--failed", "--stale":
-        assert "it leaves out 2 cancelled jobs" in user(f"up {flag}")
+        assert "this start leaves out 2 cancelled jobs" in user(f"up {flag}")
     assert len(starts()) == 2 and table() == expected
 
     # until the user undoes that, and then the trial continues from its files
@@ -156,6 +156,8 @@ def test_an_ended_runs_status_follows_a_cancellation_and_its_undoing(user, has_s
     assert run.cancel("trial-1").run.cancelled == 1
     assert not has_state or "2/4 succeeded, 1 cancelled" in user("ps --all")
     assert run.start("trial-1").run.failed == 1
+    run.cancel("trial-1")
+    assert "--resume` runs the jobs that are left" in user("start trial-1")
 
 
 def test_removing_cancelled_rows_from_the_file_leaves_the_later_step_done(user):

@@ -66,7 +66,7 @@ def test_an_outbid_spot_job_resumes_from_its_checkpoint_without_using_a_retry(tm
 
         assert project.process.wait(DEADLINE_S) == 0
         starts = re.findall(r"\| from step (\d+)", project.said())
-        assert "can be taken away" not in project.said()
+        assert "can be preempted" not in project.said()
         assert starts == [str(number * steps) for number in range(outbids + 1)]
         assert (project.folder / "outputs/worker-0/model").read_text() == "trained"
         assert {path.name for path in project.folder.glob("outputs/*")} == {".results", "worker-0"}

@@ -131,7 +131,7 @@ def test_the_report_names_a_channel_but_not_its_address(tmp_path, channel, path,
     (tmp_path / "conda-meta/b-c-1-h0.json").write_text(json.dumps({"url": url}))
     conda._save_channel_names(str(tmp_path), [], [f"{channel}::b-c"])
 
-    software.write_report(str(tmp_path), None, set())
+    software.write_version_report(str(tmp_path), None, set())
 
     packages = json.loads((tmp_path / "software.json").read_text())["packages"]
     assert packages == {"conda:b-c": version}
@@ -148,7 +148,7 @@ def test_the_report_names_a_channel_but_not_its_address(tmp_path, channel, path,
 def test_conda_gets_nodefaults_as_an_option_but_no_token(tmp_path, monkeypatch, channels, start):
     monkeypatch.chdir(tmp_path)
 
-    arguments = conda._arguments("/bin/conda", channels, ["greet"])
+    arguments = conda._arguments_for_create("/bin/conda", channels, ["greet"])
 
     assert " ".join(arguments).startswith(start)
 
@@ -163,7 +163,7 @@ def test_conda_gets_nodefaults_as_an_option_but_no_token(tmp_path, monkeypatch, 
 )
 def test_a_failure_quotes_the_cause_from_long_output(output):
     with pytest.raises(BuildFailed, match="the cause"):
-        conda.run("sh", "-c", 'echo "$0"; exit 1', output, error_start=conda._ERROR)
+        conda.run_installer("sh", "-c", 'echo "$0"; exit 1', output, error_start=conda._ERROR)
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_an_unreachable_channel_on_slurm_names_the_key_once(tmp_path, monkeypatc
     monkeypatch.setenv("CLUSTER_RECONCILER_TOOLS", f"{tmp_path}/tools")
 
     with pytest.raises(BuildFailed, match="index was not reached") as failure:
-        conda.create(f"{tmp_path}/made", ["lab"], ["greet"])
+        conda.create_conda_environment(f"{tmp_path}/made", ["lab"], ["greet"])
 
     assert str(failure.value).count("build_on_login") == 1
 

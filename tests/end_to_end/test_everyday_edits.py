@@ -101,9 +101,11 @@ def test_runs_keep_their_order_and_their_own_times_after_the_clock_was_set_back(
     for name, end in ends.items():
         monkeypatch.setattr(archiving, "time", SimpleNamespace(time_ns=lambda end=end: end))
         (folder := RunFolder(runs_dir() / name)).path.mkdir(parents=True)
-        archiving.archive(folder)
+        archiving.archive_run_folder(folder)
 
-    found = [(archive.id_of(run), archive.ended_at(run)) for run in archive.ended_runs()]
+    found = [
+        (archive.run_id_from_folder(run), archive.ended_at(run)) for run in archive.ended_runs()
+    ]
     assert found == [(name, ends[name] / 1e9) for name in ("slow", "right", "fast")]
 
 
@@ -114,7 +116,7 @@ def test_results_shows_the_last_start_although_an_earlier_one_is_archived_in_the
     user("up")
 
     first = archive.ended_runs()[-1]
-    name = f"{time.time_ns() + TWO_DAYS_NS}.{archive.id_of(first)}"
+    name = f"{time.time_ns() + TWO_DAYS_NS}.{archive.run_id_from_folder(first)}"
     first.path.rename(first.path.with_name(name))
 
     shown = user("results")

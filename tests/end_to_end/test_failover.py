@@ -31,8 +31,8 @@ def test_a_failure_names_the_key_and_apply_then_revives_only_the_failed_task(use
     write(count=2)
     user("up -d --keep")
     until(lambda: user.json("status")["finished"])
-    assert "has failed on a; `failover = true` in the entry b" in user("status")
-    assert "for t-0, `failover = true` in the entry b" in user("wait", code=5)
+    assert "has failed on a; `failover = true` for b in the provider list" in user("status")
+    assert "for t-0, `failover = true` for b in the provider list" in user("wait", code=5)
     assert job(user)["failover"]["needs_key_on"] == ["b"]
 
     write(", failover = true", count=2)

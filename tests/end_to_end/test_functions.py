@@ -29,7 +29,7 @@ from cluster_reconciler import (
     list_runs,
 )
 from cluster_reconciler.actors.functions import call_run
-from cluster_reconciler.actors.functions.call_run import CallRun, rented_calls
+from cluster_reconciler.actors.functions.call_run import CallRun, call_ids_from_rented_machines
 from cluster_reconciler.actors.start import background
 from tests.kits.clouds.vast_kit import environment, project_at_vast
 from tests.kits.exec_kit import provider_table
@@ -356,8 +356,10 @@ def test_slurm_that_runs_the_projects_reconciler_gives_an_executor_one_that_stay
     table = "[providers.slurm]\nreconciler = 'job'\nreconciler_sbatch = '-p cpu'\ntime = '1h'"
     Path("cluster.toml").write_text(f"[limits.slurm]\nin_flight = 3\n{table}")
     warnings = []
-    monkeypatch.setattr(call_run, "inform", warnings.append)
-    monkeypatch.setattr(background, "_start", start := Mock(side_effect=RequestRefused("stop")))
+    monkeypatch.setattr(call_run, "log_warning", warnings.append)
+    monkeypatch.setattr(
+        background, "_start_background_run", start := Mock(side_effect=RequestRefused("stop"))
+    )
 
     with pytest.raises(RequestRefused, match="stop"):
         ClusterExecutor("tune", provider="slurm")
@@ -415,7 +417,7 @@ def test_a_call_that_reads_the_outputs_of_another_executor_is_stale_when_they_ch
 
 
 def test_ctrl_c_in_the_constructor_leaves_no_run(user, monkeypatch):
-    monkeypatch.setattr(CallRun, "_outdated", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(CallRun, "_find_outdated_nodes", Mock(side_effect=KeyboardInterrupt))
 
     with pytest.raises(KeyboardInterrupt):
         ClusterExecutor("tune")
@@ -533,7 +535,7 @@ def test_renting_needs_consent_and_only_plain_answers_are_trusted(vast):
 
     assert plain.result() == 1 and isinstance(other.exception(), UntrustedValue)
     assert other.exception().load() == Fraction(1, 2)
-    assert len(rented_calls("tune", "process", pool.run.status())) == 2
+    assert len(call_ids_from_rented_machines("tune", "process", pool.run.status())) == 2
 
 
 @pytest.mark.proof

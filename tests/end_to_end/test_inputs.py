@@ -1,14 +1,18 @@
 """Data and a `.env` that Git ignores reach real nodes, and stay out of everything else."""
 
 import json
+import shutil
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.executors.providers.docker.containers import OWN_FOLDER
 from tests.kits.docker.engines import IMAGE, own_engine
+from tests.kits.documents import blocks
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -19,10 +23,11 @@ FILES = {
     "code/data/.gitignore": "*\n",
     "code/data/deep/rows": "rows\n",
     "code/.env": f"export HF_TOKEN='{TOKEN}'\nMODE={MODE}\nWORD=overridden\n",
+    "code/evaluate.py": "",
     "other/deep/rows": "other rows\n",
     "base.pt": "weights\n",
 }
-KEYS = 'copy = "code"\nenv_file = "code/.env"\n'
+KEYS = 'copy = "code"\ncopy_exclude = ["evaluate.py"]\nenv_file = "code/.env"\n'
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +64,7 @@ def stored():
 @pytest.mark.parametrize("provider", ["process", "ssh", "docker"], indirect=True)
 def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user, provider):
     command = 'cat seen models/base.pt; echo "$HF_TOKEN ${#HF_TOKEN} $MODE $WORD"; ! test -e .env'
+    command += " && ! test -e evaluate.py"
     (user.folder / "cluster.toml").write_text(
         f'[groups.w]\ncommand = {json.dumps(command)}\nrestart = "never"\nenv.WORD = "env"\n{KEYS}'
         'inputs = { data = "code/data", "models/base.pt" = "base.pt" }\n'
@@ -69,6 +75,18 @@ def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user
 
     assert user("logs w-0").endswith(f"rows\nweights\n*** {len(TOKEN)} {MODE} env\n")
     assert all((user.folder / name).read_text() == text for name, text in FILES.items())
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["process", *proofs("ssh", "docker")], indirect=True)
+def test_a_plain_service_does_not_get_the_files_in_copy_exclude(user, provider):
+    user.write(count=1, command="ls -a; echo up; exec sleep 300", more=KEYS + provider)
+
+    user("up -d")
+
+    until(lambda: "up\n" in user("logs w-0"))
+    assert ".gitignore" in user.out and "evaluate.py" not in user.out
+    user("down")
 
 
 READS_INPUT = "cat set/deep/rows; echo up ${#HF_TOKEN}; exec sleep 300"
@@ -87,6 +105,7 @@ def test_a_new_reconciler_does_not_restart_a_service_whose_input_files_were_edit
     user("up -d")
 
     # then it goes on, and no value was written down
+    assert "outdated inputs" not in user("status")
     assert user.commands(1) == pids
     kept = stored() + (user.folder / "trace.jsonl").read_bytes()
     assert TOKEN.encode() not in kept and MODE.encode() not in kept
@@ -135,7 +154,9 @@ def test_run_command_symlinks_inputs_into_the_current_folder_without_replacing_e
     shown = user(f"run -q --inputs d=other {line}")
 
     assert shown.replace("job-0 | ", "") == f"other rows\nweights\n{MODE}\n"
-    assert "--inputs: expected a name that is free" in user(f"run --inputs d=code/data {line}", 2)
+    assert "--inputs: expected an input name that is not already in use" in user(
+        f"run --inputs d=code/data {line}", 2
+    )
     assert (user.folder / "d").readlink() == user.folder / "other"
 
 
@@ -168,3 +189,69 @@ def test_a_job_fails_if_a_mount_would_hide_one_of_its_inputs(user, provider):
 
     assert "the input data overlaps with the mount" in " ".join(user("up", 5).split())
     assert (user.folder / "other/deep/rows").read_text() == FILES["other/deep/rows"]
+
+
+GUIDE = "docs/guides/services.md"
+SERVE = 'import sys, time; print("serving", open(sys.argv[1]).read()); time.sleep(300)'
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
+def test_a_service_is_given_a_new_model_as_the_guide_shows(user, provider):
+    # given the guide's service on an SSH host, and a file that a node has written
+    [shape] = (text for text in blocks(GUIDE, "toml") if "serve.toml" in text)
+    group = shape.partition("[providers.ssh]")[0].replace('provider = "ssh"', "")
+    Path("serve.toml").write_text(f'{group}min_healthy_time = "1s"\n{provider}\nslots = 2')
+    for name, text in {"serve.py": SERVE, "model.pt": "old", "better.pt": "new"}.items():
+        Path(name).write_text(text)
+    user("up -d serve.toml --trace trace.jsonl")
+    user("exec model-0 -- touch cache")
+    Path("model.pt").write_text("old")
+    assert "outdated" not in user("status")
+    copy, status, restart = (
+        line.partition("#")[0].removeprefix("cluster-reconciler")
+        for line in blocks(GUIDE, "bash")[0].splitlines()
+    )
+
+    # when the model is replaced, then each command names the nodes and the fix, but sends nothing
+    shutil.copy(*copy.split()[1:])
+    for line in status, "status model-0", "plan serve.toml", "apply --yes", "restart model-0":
+        shown = user(line)
+        assert "outdated inputs on model-0, model-1: model.pt changed" in shown, line
+        assert "`restart --new-machine -r serve model`" in shown
+    assert user("exec model-0 -- cat cache model.pt") == "old"
+
+    # when the nodes get new machines, then one after the other serves the new model
+    shown = user(restart)
+    assert "lose their files" in shown and "outdated" not in shown + user("status")
+    assert user("logs model").count("serving new") == 2
+    user("exec model-0 -- test ! -e cache")
+    events = [json.loads(line) for line in user("events -v --json").splitlines()]
+    steps = [event["kind"] for event in events if event["kind"] in {"deleting", "ready"}]
+    assert steps[-4:] == ["deleting", "ready", "deleting", "ready"]
+    user("down")
+    assert "EQUAL" in user("replay trace.jsonl")
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
+def test_a_new_reconciler_names_only_the_replica_from_before_a_link_was_changed(user, provider):
+    # given two replicas that got different folders through one link
+    Path("latest").symlink_to("code/data")
+    user.write(count=1, more=f'inputs.set = "latest/deep"\n{provider}\nslots = 2')
+    user("up -d")
+    Path("latest").unlink()
+    Path("latest").symlink_to("other")
+    user("scale w=2")
+    [before] = user.json("status")["outdated_inputs"]
+
+    user.kill()
+    user("up -d")
+
+    assert user.json("status")["outdated_inputs"] == [before]
+    assert "`restart --new-machine -r job w-0`" in before
+
+    # and a plan that replaces the nodes anyway does not name them
+    user.write(more=f'inputs.set = "other"\n{provider}\nslots = 2')
+    assert user.json("apply --dry-run")["outdated_inputs"] == []
+    user("down")

@@ -7,12 +7,15 @@ import zipfile
 import pytest
 
 from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from tests.kits.cli.fake_terminal import terminal
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.lab_project import TRAIN, builds, models, offline, write_lab, write_wheels
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 from tests.kits.wheels import UV, index_of, wheel
+
+__all__ = ["terminal"]
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
@@ -116,6 +119,23 @@ def test_a_project_runs_on_a_bare_host_after_init_and_its_new_code_after_an_edit
     assert not [*state.glob("*/kept/*"), *host.places()]
 
 
+@pytest.mark.server
+def test_after_init_a_job_runs_the_projects_fork_of_a_requirement(user, lab):
+    # given a project that requires `lab`, of which its wheels have another release
+    project = user.folder / "project"
+    write_lab(project / "third_party/fork")
+    write_wheels(project / "wheels")
+    wheel(project / "wheels", "lab", code="def main(): open('model.pt', 'w').write('old')")
+    (project / "requirements.txt").write_text("--no-index\n--find-links wheels\nlab\n")
+    os.chdir(project)
+
+    command = f"cd third_party/fork && {TRAIN} && mv model.pt ../.."
+    user(f"init --job --host h0 --outputs model.pt '{command}'")
+    user("up")
+
+    assert models(project) == ["first 1.0"]
+
+
 def test_each_task_installs_its_own_copy_once_for_its_setup_and_all_its_tries(user, code):
     # given a host that has the environment
     write(user, KEYS + JOB)
@@ -179,7 +199,7 @@ def test_the_build_of_new_code_may_outlast_join_timeout(user, code):
     user("down")
 
 
-def test_a_failed_build_gives_one_error_with_its_cause(user, code):
+def test_a_failed_build_gives_one_error_with_its_cause(user, code, terminal):
     write_lab(code, "broken")
     write(user, f"{KEYS}command = 'lab-train'\nrestart = 'on-failure'\nretries = 1\ncount = 2")
 
@@ -280,6 +300,20 @@ def test_a_rented_machine_installs_the_project(user):
         (project.folder / "requirements.txt").write_text("--no-index\n--find-links wheels\ntiny\n")
         project.write(f"image = 'pytorch/pytorch'\nrequirements = 'requirements.txt'\n{KEYS}{JOB}")
 
-        exit_code, said = project.run("up")
+        # Without uv, the machine installs pip into two environments, which is slow under load.
+        exit_code, said = project.run("up", seconds=250)
 
         assert (exit_code, models(project.folder)) == (0, ["first 1.0"]), said
+
+
+def test_the_log_of_a_rebuild_on_import_is_not_taken_for_a_result(user, code):
+    # given a backend that makes a build folder, in which the job then writes a log
+    [backend] = (file for file in code.rglob("*.py") if "def build_editable" in file.read_text())
+    logs = "build/meson-logs"
+    backend.write_text(f"{backend.read_text()}\nimport os; os.makedirs({logs!r}, exist_ok=True)")
+    command = f"{TRAIN} && echo no work >{logs}/meson-python-build-log.txt"
+    write(user, f"{KEYS}command = '{command}; echo 1 >build/score'\n{RESULT}")
+
+    said = user("up")
+
+    assert "build/score" in said and logs not in said

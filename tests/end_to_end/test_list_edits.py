@@ -81,7 +81,7 @@ def test_begun_tasks_keep_their_code_and_settings_on_any_provider_without_restar
 
     edit("new", REVERSED, "pqr")
     until(lambda: "without --no-restart" in user("status"))
-    assert "stay as they began for t-0, t-1" in user("apply --no-restart --yes")
+    assert "code are kept for t-0, t-1" in user("apply --no-restart --yes")
     until(lambda: len(starts()) == 3)
     user.kill()
     user("up -d --keep")

@@ -43,3 +43,15 @@ def test_workers_outlast_a_killed_reconciler_and_return_to_the_first_entry(user)
 
     user("down")
     assert not user.processes()
+
+
+def test_scale_warns_if_the_listed_providers_allow_fewer_nodes(user):
+    write("[{ name = 'a', parallel = 1 }, { name = 'b', parallel = 1 }]")
+    user("up -d")
+    warning = "w: the listed providers allow only 2 of 3 nodes"
+
+    assert user("scale w=3 --no-wait").count(warning) == 1
+
+    assert warning in user("events")
+    assert "allow only" not in user("scale w=2")
+    user("down")

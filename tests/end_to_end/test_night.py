@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from tests.kits.exec_kit import PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_clock import OutageClock
@@ -67,7 +67,7 @@ class Night(User):
         stack.callback(self._clean_up)
 
     def _clean_up(self):
-        for pid in filter(None, (folder.pid() for folder in run_folders())):
+        for pid in filter(None, (folder.pid() for folder in active_run_folders())):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
         subprocess.run([*PROGRAM, "down", "--timeout=20"], capture_output=True, check=False)
@@ -160,7 +160,7 @@ def test_a_job_in_unattended_mode_finishes_after_its_reconciler_is_killed(
     assert "jobs that have started run to their end; " in night("status", code=1).out
     night(morning)
     assert night.has_the_model_made_once()
-    assert not [*run_folders()]
+    assert not [*active_run_folders()]
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("docker")])
@@ -290,7 +290,7 @@ def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone
     (log := night.folder / "up.log").write_text("")
     second = night.up()
     until(lambda: "hosts gone" in log.read_text(), log.read_text)
-    until(lambda: "an answer of" in night("status").out, log.read_text)
+    until(lambda: "a response from" in night("status").out, log.read_text)
 
     # when any other node would have been given up
     night.works_beyond_timeouts(clock)

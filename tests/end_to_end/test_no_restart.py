@@ -41,7 +41,7 @@ def test_trials_finish_as_they_began_across_a_takeover_and_are_then_stale(user, 
     assert "1 running job would start again; `apply --no-restart`" in user("apply --dry-run")
     assert "first run `cancel t-2`" in user("apply --no-restart --yes", 2)
     write("abce", code="new", word="new")
-    assert "stay as they began for t-0, t-1, t-2" in user("apply --no-restart --yes")
+    assert "code are kept for t-0, t-1, t-2" in user("apply --no-restart --yes")
     user("cancel t-2")
     assert "no changes" in user("apply --no-restart")
     user.kill()
@@ -84,6 +84,6 @@ def test_undoing_an_edit_that_the_trials_never_got_plans_and_makes_no_restart(us
     run.apply(plan := run.plan("cluster.toml"))
     let_end("b")
 
-    assert plan.lines == ("= t-0, t-1: kept, having begun with these settings",)
+    assert plan.lines == ("= t-0, t-1: kept, already started with these settings",)
     assert (plan.restarted, plan.replaced, plan.repeated) == (0, 0, ())
     assert not any(node.stale for node in run.wait().nodes) and len(starts()) == 2

@@ -117,7 +117,7 @@ def test_a_resumed_run_answers_added_rows_from_current_records(user):
     Path("outputs/trial-1/score").write_text("edited")
 
     # when they are asked for after a new row
-    assert "left from an earlier start" not in user("up -d --resume")
+    assert "old output folders" not in user("up -d --resume")
     assert scores("d") == "d" and scores("cba") == "cba"
 
     # then only the edited one has run again, and each has kept its folder

@@ -60,7 +60,7 @@ def test_no_request_fails_during_a_rolling_update_behind_haproxy(user, tmp_path)
 
     (tmp_path / "examples").mkdir()
     (tmp_path / "examples/haproxy.toml").write_text(on_free_ports(read("examples/haproxy.toml")))
-    start, update = map(on_free_ports, blocks("docs/guides/services.md", "bash"))
+    _, start, update = map(on_free_ports, blocks("docs/guides/services.md", "bash"))
     assert "version 1 from api-" in shell(start, no_proxy="127.0.0.1")
     answers, stop = [], threading.Event()
 

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import size_text
 from cluster_reconciler.executors.node.keeper import timer
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
-from cluster_reconciler.executors.providers.remote.machines.timers import RELEASE_S
+from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_S, RELEASE_S
 from cluster_reconciler.executors.providers.remote.transport.channel import PING_S, PINGS_MAX
 from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.ec2_kit import project_at_ec2
@@ -207,6 +207,18 @@ def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_
     assert_collected(cloud)
     assert not re.search("failed|restart|to replace", said), said
     assert how == "frozen" or "rents 1 machine" not in said, said
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_short_lost_after_does_not_shorten_the_time_to_log_in_to_a_restarted_machine(cloud):
+    cloud.configure(SOON_LOST)
+    box = start(cloud)
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+
+    cloud.fake.wake(cloud.machines()[0].id)
+
+    assert until(lambda: seconds_left(box), "the timer runs again") == LOGIN_S
 
 
 def leaving(cloud):
@@ -569,7 +581,7 @@ def test_fully_fetched_files_are_kept_when_the_budget_runs_out_in_the_middle_of_
 
     kept = cloud.project.folder / "outputs/incomplete/worker-0"
     assert ([one.name for one in kept.iterdir()], cloud.left()) == (["model"], [])
-    assert f"arrived whole are in {kept}" in cloud.project.said()
+    assert f"fetched completely are in {kept}" in cloud.project.said()
 
 
 @ON_EC2
@@ -677,7 +689,8 @@ def test_a_machine_that_is_outbid_during_the_upload_costs_no_try(cloud, keys):
     cloud.fake.prepare = f"echo '{held} | {python}' >/run/python"
     cloud.configure(f"{SOON_LOST}\npython = 'sh /run/python'")
     (project.folder / "code").mkdir()
-    (project.folder / "code/data").write_bytes(os.urandom(6_000_000))
+    # An upload of this size gets its own connection, so the main one keeps working.
+    (project.folder / "code/data").write_bytes(os.urandom(9_000_000))
     keys = f"retries = 0\nspot = true\ncopy = 'code'\n{keys}"
     cloud.write("", f"command = 'echo ran >model'\n{RETRIES}{keys}")
     project.up()

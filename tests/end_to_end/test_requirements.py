@@ -12,9 +12,12 @@ import pytest
 from cluster_reconciler import ClusterExecutor, Group, up
 from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from tests.kits.cli.fake_terminal import terminal
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.wheels import OFFLINE, UV, wheel, write_requirements
+
+__all__ = ["terminal"]
 
 pytestmark = pytest.mark.process
 
@@ -111,7 +114,8 @@ def test_a_setup_that_installs_packages_gets_an_environment_of_its_own(user, lab
     setup = "setup = 'pip install --no-index -f ~/wheels tiny==2.0'\n"
     write(user, f"{KEY}{JOB}{setup}count = 2\nreuse = true\nparallel = 1\nprovider = 'lab'\n{lab}")
 
-    assert "an environment of its own" in " ".join(user("up").split())
+    assert "an environment of its own" in user("validate")
+    user("up")
 
     assert [version for version, _ in seen(user.folder)] == ["2.0"]
     assert not environments(user.folder / "far")
@@ -133,7 +137,7 @@ def test_pip_and_uv_run_use_the_environment_and_a_missing_module_names_pythonpat
     assert 'env.PYTHONPATH = "src"' in said
 
 
-def test_a_failed_build_shows_the_error_of_the_installer_once(user):
+def test_a_failed_build_shows_the_error_of_the_installer_once(user, terminal):
     (user.folder / "requirements.txt").write_text(f"{OFFLINE}absent\n")
     write(user, f"{KEY}command = 'true'\nrestart = 'on-failure'\nretries = 1\ncount = 2")
 

@@ -74,7 +74,7 @@ def test_a_retry_gets_its_spoiled_files_again_and_keeps_its_other_work(user, req
         said = " ".join(user("up").split())
 
     assert_three_equal_tries(user.folder, more)
-    assert 'w-0: gets the original of "texts/a n"' in said
+    assert 'w-0: restoring the original of "texts/a n"' in said
 
 
 def test_a_retry_gets_the_spoiled_files_in_the_folder_of_its_row_again(user):
@@ -171,7 +171,7 @@ def test_a_container_finds_no_old_data_of_its_image_and_its_old_output_gets_a_wa
     assert seen == ["outputs/w-0", "texts/a.md", "texts/a.txt", "texts/host"]
     assert (user.folder / "host/mine.txt").exists()
     assert (user.folder / "outputs/w-0/model.pt").exists()
-    assert 'from the image and the job has not written it: "model.pt";' in said
+    assert 'came with the image, and were not written by the job: "model.pt";' in said
 
 
 @pytest.mark.parametrize("mount", ["./host/texts:/alias/texts", *proofs("./host:/alias")])

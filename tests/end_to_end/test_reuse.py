@@ -5,7 +5,9 @@ import signal
 
 import pytest
 
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.clouds.shutdown_timers import expire_timers
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.control.customer import shop
 from tests.kits.control.fixtures import user
@@ -28,6 +30,7 @@ test $CLUSTER_RECONCILER_INDEX = 1 || until test -e /run/go; do sleep 0.1; done'
 @pytest.fixture
 def project(tmp_path):
     with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+        project.fake.rack.pauses_uptime = True
         yield project
 
 
@@ -41,6 +44,14 @@ def first_task(project, top=BUDGET):
     project.up()
     project.until(lambda: "| began" in project.said(), "the first task runs")
     return project.fake.running()[0]
+
+
+def end_task_and_stop(machine):
+    """Let the first task end, and advance the machine's timer until the machine stops itself."""
+    machine.box.run("touch /run/go")
+    search = f"""grep -rls '"cause"' --include {LIFE_FILE} ~ | grep /task-"""
+    until(lambda: machine.box.run(search, check=False), "the keeper records the task's end")
+    expire_timers([machine.box], lambda: machine.status == "exited", within=5)
 
 
 @pytest.mark.server
@@ -111,8 +122,7 @@ def test_a_new_reconciler_fetches_outputs_from_a_stopped_machine_and_runs_the_re
 ):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
-    machine.box.run("touch /run/go")
-    until(lambda: machine.status == "exited", "the machine stops")
+    end_task_and_stop(machine)
 
     code, said = project.run("up", "--logs")
 
@@ -127,8 +137,7 @@ def test_a_reconciler_resumed_after_sigstop_fetches_outputs_from_a_machine_that_
 ):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.process.send_signal(signal.SIGSTOP)
-    machine.box.run("touch /run/go")
-    until(lambda: machine.status == "exited", "the machine stops")
+    end_task_and_stop(machine)
 
     project.process.send_signal(signal.SIGCONT)
 
@@ -220,7 +229,7 @@ def test_a_machine_is_not_reused_after_a_task_changes_a_file_made_by_setup(proje
     code, said = project.run("up")
 
     assert code == 0, said
-    assert "takes no further task: the task has changed state" in said
+    assert "takes no further task: cannot reset the machine: the task has changed state" in said
     assert (models(project), len(project.fake.rentals)) == (["0\n", "0\n"], 2)
     assert project.fake.existing() == []
 
@@ -231,7 +240,7 @@ def test_an_open_matrix_is_priced_for_all_its_machines_before_it_has_a_row(proje
 
     project.write(keys, BUDGET)
     code, said = project.run("up")
-    assert code == 2 and "set parallel to the most machines" in said, said
+    assert code == 2 and "set `parallel` to the maximum number" in said, said
 
     project.write(f"{keys}parallel = 2", BUDGET)
     code, said = project.run("up")

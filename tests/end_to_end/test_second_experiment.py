@@ -120,8 +120,12 @@ def test_a_second_sweep_in_its_own_folder_evaluates_only_its_own_models(user, tr
 
     assert Path("outputs/b/eval-0/report.txt").read_text() == "counted 2\n"
     assert 'results in "outputs" are copied as code' in said
-    Path(".gitignore").write_text("outputs/\n")
-    assert "another run" not in user("validate a.toml b.toml")
+
+    # and following the notice leaves the first sweep's results up to date
+    assert 'add "/outputs/" to copy_exclude' in said
+    second.write_text(second.read_text().replace("copy =", 'copy_exclude = ["/outputs/"]\ncopy ='))
+    assert "notice" not in user("validate a.toml b.toml")
+    assert "would run 0 of" in user("plan --stale a.toml")
 
 
 @pytest.mark.parametrize("command", ["status a", "results a --sort loss --top 3"])
@@ -134,7 +138,7 @@ def test_a_narrow_terminal_shows_the_settings_that_differ_beside_a_step_without_
     )
     user("up a.toml")
     monkeypatch.setenv("COLUMNS", "60")
-    monkeypatch.setattr(output, "_is_terminal", lambda _: True)
+    monkeypatch.setattr(output, "_is_capable_terminal", lambda _: True)
 
     user(command)
 

@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.messages import ClusterShape
 from tests.kits.control.fixtures import user
 from tests.kits.waiting import until
@@ -62,4 +62,4 @@ def test_a_group_with_the_key_is_stored_so_that_earlier_releases_refuse_it():
     group = Group("t", command="true", restart="never", silence_limit="20m")
 
     assert group.boot.lifecycle.silence_limit == timedelta(minutes=20)
-    assert version_of(Stored(ClusterShape(0, 1, (group,)))) == 9
+    assert required_format_version(Stored(ClusterShape(0, 1, (group,)))) == 9

@@ -13,7 +13,7 @@ import pytest
 
 from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.executors.kinds import BUILT_IN, ONCE_FREE
+from cluster_reconciler.executors.kinds import BUILT_IN, LATER_BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.kits.releases import released_build
 from tests.kits.waiting import DEADLINE_S
@@ -54,7 +54,7 @@ def on_kind(kind, keys=""):
     return f'[providers.lab]\nkind = "{kind}"\n{keys}\n[groups.w]\nprovider = "lab"\n{NODE}'
 
 
-@pytest.mark.parametrize("kind", sorted(ONCE_FREE))
+@pytest.mark.parametrize("kind", sorted(LATER_BUILT_IN))
 def test_a_plug_in_is_chosen_when_the_built_in_provider_of_the_same_name_rejects_the_settings(
     site, kind
 ):
@@ -93,14 +93,14 @@ def test_the_group_class_accepts_settings_for_a_plug_in_that_shares_a_built_in_p
 def test_saving_and_reloading_a_providers_configuration_preserves_which_kind_of_provider_it_is(
     kind,
 ):
-    assert ProviderEntry.restored(ProviderEntry, ProviderEntry(kind).stored()).kind == kind
+    assert ProviderEntry.from_stored(ProviderEntry, ProviderEntry(kind).to_stored()).kind == kind
 
 
-@pytest.mark.parametrize("kind", sorted(ONCE_FREE))
+@pytest.mark.parametrize("kind", sorted(LATER_BUILT_IN))
 def test_a_saved_run_keeps_its_plug_in_when_a_release_adds_a_built_in_provider_of_that_name(kind):
-    stored = ProviderEntry("free").stored() | {"kind": kind}
+    stored = ProviderEntry("free").to_stored() | {"kind": kind}
 
-    assert ProviderEntry.restored(ProviderEntry, stored).kind == f"plug-in:{kind}"
+    assert ProviderEntry.from_stored(ProviderEntry, stored).kind == f"plug-in:{kind}"
 
 
 def test_a_run_on_a_built_in_provider_rejects_a_setting_meant_for_a_plug_in_of_the_same_name(
@@ -108,7 +108,7 @@ def test_a_run_on_a_built_in_provider_rejects_a_setting_meant_for_a_plug_in_of_t
 ):
     record = tmp_path / "state/cluster-reconciler/runs/7-abcdef/run.json"
     record.parent.mkdir(parents=True)
-    run = {"providers": {"lab": ProviderEntry("slurm").stored()}}
+    run = {"providers": {"lab": ProviderEntry("slurm").to_stored()}}
     record.write_text(json.dumps({"version": 1, "providers": {}, "record": run}))
 
     assert loading_of(on_kind("slurm")).loaded.providers["lab"].kind == "slurm"

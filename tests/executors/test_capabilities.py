@@ -4,7 +4,7 @@ import gc
 import weakref
 
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 
 
 class Locking:
@@ -57,6 +57,6 @@ def test_a_plug_in_does_not_enable_an_internal_feature_by_defining_a_method_of_t
 
         def credit(self): ...
 
-    proxy = proxy_of(PlugIn(), "mine", [])
+    proxy = wrap_plug_in(PlugIn(), "mine", [])
 
     assert Capabilities.of(proxy) == Capabilities(locks=proxy)

@@ -78,7 +78,7 @@ class SteppedClock(remote_clock.WaitingClock):
         """Make the clusters that start from now on use this clock for their timeouts."""
         monkeypatch.setattr(assembly, "SystemClock", self.for_actors)
         # The driver would take a step for a suspended laptop, and extend its deadlines.
-        monkeypatch.setattr(standstill, "LATE", timedelta.max)
+        monkeypatch.setattr(standstill, "SUSPENSION_THRESHOLD", timedelta.max)
         for name in "FIRST_WAIT", "LONGEST_WAIT":
             monkeypatch.setattr(timers, name, timedelta(seconds=POLL_S))
 

@@ -21,7 +21,9 @@ _CLOSE_ON_EXEC = 8
 
 
 def pytest_addoption(parser):
-    parser.addoption("--cpu-times", type=int, metavar="N", help="list the N dearest test files")
+    parser.addoption(
+        "--cpu-times", type=int, metavar="N", help="list the N most expensive test files"
+    )
 
 
 def pytest_configure(config):
@@ -64,6 +66,8 @@ class CpuTimes:
         if not self._seconds:
             terminalreporter.line("No CPU times: they need Linux's perf events, and usually root.")
             return
-        terminalreporter.section(f"the dearest files, of {self._seconds.total():.0f} s of CPU")
+        terminalreporter.section(
+            f"the most expensive files, of {self._seconds.total():.0f} s of CPU"
+        )
         for file, seconds in self._seconds.most_common(config.option.cpu_times):
             terminalreporter.line(f"{seconds:6.1f} s  {file}")

@@ -1,12 +1,19 @@
 """Reads the documents and their blocks of code."""
 
+import os
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent.parent.parent
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install -e . && "
 """Begins the README's first command.  Tests run the rest of it, and `.ci/run` all of it."""
+FILE = re.compile(r"# (\w+\.\w+)\n")
+"""Begins a block that the reader saves under this name."""
+SET_UP = "python3 -m venv .venv && "
+"""Begins the commands of the README that make an environment. `.ci/run` checks those."""
 
 
 def read(document):
@@ -26,3 +33,21 @@ def all_blocks(document):
 
 def blocks(document, language):
     return [text for named, text in all_blocks(document) if named == language]
+
+
+def script(document, shell="sh"):
+    """Return a command that saves the document's files and runs its blocks for `shell`."""
+    lines = ["set -eu"]
+    for language, text in all_blocks(document):
+        if file := FILE.match(text):
+            lines.append(f"cat > {file[1]} <<'END'\n{text}END")
+        elif language == shell:
+            commands = text.removeprefix(INSTALL).splitlines()
+            lines += [line for line in commands if not line.startswith(SET_UP)]
+    return [shell, "-c", "\n".join(lines).replace(".venv/bin/", "")]
+
+
+def follow_guide(document, folder):
+    """Run the `bash` blocks of a guide whose server the test has started."""
+    env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    subprocess.run(script(document, "bash"), cwd=folder, env=env, check=True)

@@ -3,7 +3,7 @@
 import os
 import threading
 
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 
 STUBBORN = "trap '' HUP TERM"
 SLEEP = f"sleep 900.{os.getpid()}"
@@ -36,7 +36,9 @@ def sleepers():
     """On this machine, which also sees those in namespaces and containers."""
     wanted = f"{SLEEP} ".replace(" ", "\0").encode()
     return [
-        pid for pid in os.listdir("/proc") if pid.isdecimal() and read(pid, "cmdline") == wanted
+        pid
+        for pid in os.listdir("/proc")
+        if pid.isdecimal() and read_proc(pid, "cmdline") == wanted
     ]
 
 

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.executors import Executors, MemoryProvider, SwarmTicket
 from cluster_reconciler.executors.operations.checked_provider import CallFailed, CheckedProvider
 from cluster_reconciler.executors.operations.provisioner import Provisioner
-from cluster_reconciler.executors.operations.session_context import Listener, SessionIds
+from cluster_reconciler.executors.operations.session_context import SessionCallbacks, SessionIds
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootSpec,
@@ -81,7 +81,7 @@ class Attempt:
         self.script, self.world = self.provider.script, self.provider.world
         self.errors, self.observed, self.lines, self.dropped = [], [], [], []
         self.over = False
-        listener = Listener(
+        listener = SessionCallbacks(
             observed=self.observed.append,
             output=lambda _identity, *line: self.lines.append(line),
             ticket=ticket,
@@ -108,7 +108,7 @@ class Attempt:
                 self.errors.append(failed.error)
                 answers.append(failed.error.disposition)
             except SystemExit:
-                self.provisioner.interrupted()
+                self.provisioner.record_interruption()
                 answers.append(None)
         return answers
 

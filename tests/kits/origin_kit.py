@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
-from cluster_reconciler.executors.origins import STAMP, Origin, Stamp
+from cluster_reconciler.executors.origins import STAMP, Origin, OriginStamp
 
 
 @contextmanager
@@ -14,7 +14,7 @@ def stamped(run, *, needs_digest=False):
         now = datetime.now(UTC)
         return Origin(ids=(id_,), run=run, run_id=1, node="n-0", attempt=1, fetched_at=now)
 
-    token = STAMP.set(Stamp(describe, needs_digest=needs_digest))
+    token = STAMP.set(OriginStamp(describe, needs_digest=needs_digest))
     try:
         yield
     finally:

@@ -179,7 +179,7 @@ class Cluster(stateful.RuleBasedStateMachine):
         stays_silent(world, 3_600)
         self.desire(0, 0, "x")
         world.run_until(self._is_home, within=HOME_WITHIN)
-        assert (provider.world.size, world.executors.attempts) == (0, 0)
+        assert (provider.world.size, world.executors.attempt_count) == (0, 0)
 
     def _is_home(self):
         """Converged in truth. The swarm and the listings tell of each machine that is missing, and

@@ -158,10 +158,8 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.skip(reason="needs Linux"))
         if suite_of(item) == "default":
             item.add_marker("default")
-            if _is_example_of_the_decider(item):
-                item.add_marker("covering")
-            if is_hypothesis_test(item.obj):
-                item.add_marker("search")
+        if suite_of(item) in {"default", "slow"} and _is_example_of_the_decider(item):
+            item.add_marker("covering")
     if chosen := _chosen_suites(config):
         config.hook.pytest_deselected(
             items=[item for item in items if suite_of(item) not in chosen]

@@ -7,7 +7,7 @@ import stat
 import subprocess
 from pathlib import Path
 
-from cluster_reconciler.executors.node.trees.listing import Lister
+from cluster_reconciler.executors.node.trees.listing import TreeBuilder
 from tests.kits.ssh.hosts import lacks
 
 NAMES = "a", "b c", "-x", "é", "日本", "new\nline", "$(x)", "*", "'q\"", "\udcff", "n" * 255, ".dot"
@@ -77,7 +77,7 @@ def as_rsync_brings(folder, copy):
 
 
 def tree_of(folder):
-    lister = Lister()
+    lister = TreeBuilder()
     for path in sorted(Path(folder).rglob("*")):
         lister.add(str(path.relative_to(folder)), str(path), path.lstat())
     return lister.tree

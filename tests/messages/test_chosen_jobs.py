@@ -39,11 +39,11 @@ def test_a_value_matches_itself_but_not_another_that_only_parses_alike(value, ot
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        ("", "a job is missing"),
-        ("t-0 t-9", "there is no job 't-9'; the groups of jobs are: t, u, best"),
+        ("", "no job was specified"),
+        ("t-0 t-9", "there is no job 't-9'; available job groups: t, u, best"),
         ("LR=1", "the settings are: lr, seed"),
-        ("seed=3", "its values are: 1, 2"),
-        ("t-0 t-2 lr=1e-6", "no job matches both t-2"),
+        ("seed=3", "available values: 1, 2"),
+        ("t-0 t-2 lr=1e-6", "t-2 matches none of the jobs"),
     ],
 )
 def test_a_word_that_selects_no_job_is_refused(words, error):
@@ -56,5 +56,5 @@ def test_equal_numbers_that_a_group_spells_differently_must_be_written_exactly()
 
     assert chosen_jobs(["py=3.1"], jobs) == ["t-0"]
     assert chosen_jobs(["py=3.10"], jobs) == ["t-1"]
-    with pytest.raises(ShapeError, match=r"exactly: 3\.1, 3\.10"):
+    with pytest.raises(ShapeError, match=r"use one of: 3\.1, 3\.10"):
         chosen_jobs(["py=3.100"], jobs)

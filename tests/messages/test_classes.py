@@ -5,6 +5,7 @@ The tests find the types by themselves, so that a new one is covered too.
 
 import importlib
 import pkgutil
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import cache
@@ -169,6 +170,7 @@ PLAIN = {
     int: st.integers(-(2**63), 2**64 - 1),  # what one JSON number carries exactly
     float: st.floats(allow_nan=False, allow_infinity=False),
     str: st.text(max_size=12),
+    bytes: st.binary(max_size=12),
     NoneType: st.none(),
     msgspec.UnsetType: st.just(msgspec.UNSET),
     datetime: st.datetimes(timezones=st.just(UTC)),
@@ -201,7 +203,9 @@ def _values(hint):
         return st.frozensets(_values(arguments[0]), max_size=2)
     if get_origin(hint) is Literal:
         return st.sampled_from(arguments)
-    if get_origin(hint) is dict:
+    if get_origin(hint) is Sequence:
+        return st.lists(_values(arguments[0]), max_size=2)
+    if get_origin(hint) in {dict, Mapping}:
         return st.dictionaries(*map(_values, arguments), max_size=2)
     if issubclass(hint, Enum):
         return st.sampled_from(hint)
@@ -228,6 +232,7 @@ def test_the_structs_in_each_message_union_type_have_distinct_serialization_tags
         assert len(set(tags)) == len(tags), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [*ON_THE_WIRE, *UNIONS.values()], ids=[*map(_name, ON_THE_WIRE), *UNIONS]
 )

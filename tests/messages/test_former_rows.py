@@ -16,7 +16,7 @@ def after(former, *values):
     return replace(shape(grid(*values)), rows={"g": rows})
 
 
-@pytest.mark.parametrize(("module", "name"), [(matrix, "identity_of"), (shapes, "_plain")])
+@pytest.mark.parametrize(("module", "name"), [(matrix, "row_identity"), (shapes, "_to_plain_data")])
 def test_more_former_rows_cause_no_more_calls(module, name):
     def calls(former):
         with patch.object(module, name, wraps=getattr(module, name)) as function:
@@ -30,8 +30,8 @@ def test_a_former_row_with_the_same_values_under_other_names_is_another_row():
     known = (*after(10).rows["g"], {"a": "1", "b": "2"}, {"a": "1"})
     swapped, reordered = {"a": "2", "b": "1"}, {"b": "2", "a": "1"}
 
-    assert matrix.extended(known, (swapped, reordered)) == (*known, swapped)
-    assert matrix.indexes_in(known, (swapped, reordered)) == [10]
+    assert matrix.with_new_rows(known, (swapped, reordered)) == (*known, swapped)
+    assert matrix.row_indexes(known, (swapped, reordered)) == [10]
 
 
 def test_the_checked_copy_shares_no_row_and_has_only_plain_texts():

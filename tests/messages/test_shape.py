@@ -85,11 +85,11 @@ def test_the_nodes_of_two_groups_never_share_an_id(names):
         (shape(group(), group(count=0)), "group id 'g' is used twice"),
         (
             shape(group("a"), replace(group("b"), run_id=8)),
-            "group 'b' belongs to run 8, its shape to run 7",
+            "group 'b' belongs to run 8, but its shape belongs to run 7",
         ),
         (
             shape(group("a"), replace(group("b"), run_id=0)),
-            "group 'b' belongs to run 0, its shape to run 7",
+            "group 'b' belongs to run 0, but its shape belongs to run 7",
         ),
         (shape(group("")), "empty group_id"),
         (shape(group(count=-1)), "count must be at least 0, found -1"),
@@ -98,7 +98,7 @@ def test_the_nodes_of_two_groups_never_share_an_id(names):
         (shape(group(), limits={"memory": 0}), "in_flight must be at least 1, found 0"),
         (shape(replace(group(), repair_share=1.1)), "repair_share must be from 0 to 1, found 1.1"),
         (shape(replace(group(), repair_share=math.nan)), "must be from 0 to 1, found nan"),
-        (shape(group("a", m.NODES_MAX), group("b")), f"at most {m.NODES_MAX} may be"),
+        (shape(group("a", m.NODES_MAX), group("b")), f"exceeds the limit of {m.NODES_MAX}"),
     ],
 )
 def test_an_invalid_cluster_definition_raises_an_error_when_it_is_expanded_or_reconciled(
@@ -138,7 +138,7 @@ ENDLESS.append(ENDLESS)
             ],
             r"wrong type.*groups\[0\]\.shape\.image",
         ),
-        ("image", ["\ud800"], "cannot be written"),  # it would break every trace
+        ("image", ["\ud800"], "invalid Unicode text"),  # it would break every trace
         ("disk_gb", [True, 1.5, "5", None], r"wrong type.*groups\[0\]\.shape\.disk_gb"),
         (
             "provider_labels",

@@ -8,6 +8,8 @@ import re
 
 import pytest
 
+pytestmark = pytest.mark.scan
+
 OUR_TEXT = re.compile(
     r"(\.(waits_for|what|reason|last_error|failed_reason|verdict|summary|failure|topic|hint)"
     r"|(event|fault|caution|told)\.text)( or '')?$|^waits_for$"
@@ -96,6 +98,7 @@ def looks_for_a_phrase(node):
     return False
 
 
+@pytest.mark.slow
 def test_cli_and_service_code_do_not_depend_on_the_wording_of_our_messages(repository):
     found = [
         path.name

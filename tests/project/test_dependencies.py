@@ -6,6 +6,8 @@ import tomllib
 
 import pytest
 
+pytestmark = pytest.mark.scan
+
 
 def private_names(source):
     names = []

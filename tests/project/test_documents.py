@@ -17,7 +17,7 @@ import pytest
 from cluster_reconciler import actors, load_shape
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.messages import ShapeRefused
-from tests.kits.documents import HERE, INSTALL, all_blocks, blocks, copy_examples, read
+from tests.kits.documents import FILE, HERE, blocks, copy_examples, read, script
 from tests.project.lifecycle_documents import DRAWN, filled
 
 PAGES = sorted(str(path.relative_to(HERE)) for path in HERE.glob("docs/**/*.md"))
@@ -29,10 +29,6 @@ NAME = re.compile(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?:\(\))?`")
 MODULE = re.compile(r"python -m (tests(?:\.[a-z_]+)+)(?![\w.])")
 PAGE = re.compile(r'(?:"([^"]+)" in )?(docs/[\w/-]+\.md)')
 """How code names a page, or one of its headings."""
-FILE = re.compile(r"# (\w+\.\w+)\n")
-"""Begins a block that the reader saves under this name."""
-SET_UP = "python3 -m venv .venv && "
-"""Begins the commands of the README that make an environment. `.ci/run` checks those."""
 SECONDS_MAX = 240
 """Only ends a hang: the longest page needs 11 s of processor time, and shares the processors."""
 
@@ -40,18 +36,6 @@ SECONDS_MAX = 240
 def headings(document):
     text = re.sub(r"^```.*?^```$", "", read(document), flags=re.MULTILINE | re.DOTALL)
     return re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-
-
-def script(document):
-    """The files and commands of one document, as one program."""
-    lines = ["set -eu"]
-    for language, text in all_blocks(document):
-        if file := FILE.match(text):
-            lines.append(f"cat > {file[1]} <<'END'\n{text}END")
-        elif language == "sh":
-            commands = text.removeprefix(INSTALL).splitlines()
-            lines += [line for line in commands if not line.startswith(SET_UP)]
-    return ["sh", "-c", "\n".join(lines).replace(".venv/bin/", "")]
 
 
 def snippets(document):
@@ -102,6 +86,7 @@ def test_documented_commands_and_snippets_run_and_leave_no_machine(document, wor
         process.communicate()
 
 
+@pytest.mark.scan
 @pytest.mark.parametrize("document", [page for page in DOCUMENTS if blocks(page, "toml")])
 def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
     for text in blocks(document, "toml"):
@@ -113,7 +98,7 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
                 (tmp_path / name).touch()
             (tmp_path / "setup.py").write_text("from setuptools import setup; setup()")
             for group in groups:  # The page's commands make these.
-                for source in group.get("inputs", {}).values():
+                for source in (group.get("copy", "."), *group.get("inputs", {}).values()):
                     (tmp_path / source).mkdir(parents=True, exist_ok=True)
                 (tmp_path / group.get("env_file", ".env")).touch()
             for pattern in re.findall(r'files = "(.+?)"', text):
@@ -122,6 +107,7 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
             assert len(load_shape(tmp_path / "cluster.toml").shape.groups) == len(groups)
 
 
+@pytest.mark.scan
 def test_every_link_leads_to_a_path_or_heading():
     anchors = {
         (HERE / document, re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-"))
@@ -140,6 +126,7 @@ def test_every_link_leads_to_a_path_or_heading():
     assert broken == []
 
 
+@pytest.mark.scan
 def test_the_index_lists_every_page_once():
     links = LINK.findall(read("docs/README.md"))
 
@@ -148,6 +135,7 @@ def test_the_index_lists_every_page_once():
     assert sorted(["docs/README.md", *listed]) == PAGES
 
 
+@pytest.mark.scan
 def test_every_path_and_module_named_in_the_docs_exists():
     missing = []
     for document in DOCUMENTS:
@@ -157,6 +145,7 @@ def test_every_path_and_module_named_in_the_docs_exists():
     assert missing == []
 
 
+@pytest.mark.scan
 @pytest.mark.process
 def test_every_identifier_in_the_design_document_exists_in_the_code(committed_files):
     text = re.sub(r"<!-- (.+) -->.*<!-- /\1 -->", "", read("docs/design.md"), flags=re.DOTALL)
@@ -173,6 +162,7 @@ def test_every_identifier_in_the_design_document_exists_in_the_code(committed_fi
     assert missing == set()
 
 
+@pytest.mark.scan
 def test_each_invariant_in_the_design_document_names_tests_that_exist():
     section = read("docs/design.md").partition("## What always holds")[2]
     rows = re.findall(r"^\| (\d+) \| .+ \| (.+) \| .+ \|$", section, re.MULTILINE)
@@ -185,6 +175,7 @@ def test_each_invariant_in_the_design_document_names_tests_that_exist():
             assert f"\ndef test_{name.replace(' ', '_')}(" in read(file)
 
 
+@pytest.mark.scan
 @pytest.mark.process
 def test_doc_pages_and_headings_cited_in_the_code_exist(committed_files):
     elsewhere = re.compile(r"(?:spec|design) §|design rul[e]|case [F]\d")
@@ -200,8 +191,9 @@ def test_doc_pages_and_headings_cited_in_the_code_exist(committed_files):
     assert wrong == []
 
 
+@pytest.mark.scan
 @pytest.mark.parametrize("page", DRAWN)
-@pytest.mark.search
+@pytest.mark.slow
 def test_generated_sections_of_the_docs_are_up_to_date(page):
     text = read(f"docs/{page}")
     assert text == filled(text, page), "run: python -m tests.project.lifecycle_documents --write"
@@ -209,6 +201,7 @@ def test_generated_sections_of_the_docs_are_up_to_date(page):
         filled("no markers", page)
 
 
+@pytest.mark.scan
 def test_every_public_exception_is_in_the_python_reference():
     public = [getattr(actors, name) for name in actors.__all__]
     errors = {kind.__name__ for kind in public if issubclass(kind, Exception)}
@@ -217,6 +210,7 @@ def test_every_public_exception_is_in_the_python_reference():
     assert errors - {*NAME.findall(read("docs/reference/python.md"))} == set()
 
 
+@pytest.mark.scan
 def test_every_shape_file_setting_is_documented():
     """Finds a table of the schema for which nothing is generated."""
     pages = ["docs/reference/shape-file.md", *(page for page in PAGES if "/machines/" in page)]

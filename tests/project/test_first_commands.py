@@ -1,4 +1,4 @@
-"""The commands on the README's first screen show what it says, and leave the clone clean."""
+"""The first commands of the README and the manual print what is shown, and leave the clone clean."""
 
 import os
 import re
@@ -24,6 +24,11 @@ def typed(line, *, check=True):
     return said
 
 
+def without_durations(output):
+    """Return the set of lines, without the durations and padding that vary between runs."""
+    return {" ".join(line.split()) for line in re.sub(r"[\d.]+s ", "", output).splitlines()}
+
+
 @pytest.fixture
 def clone(tmp_path, monkeypatch):
     copy_examples(tmp_path / "clone")
@@ -40,11 +45,12 @@ def clone(tmp_path, monkeypatch):
 
 def test_the_sweep_ends_with_its_table_and_then_a_killed_node_comes_back(clone):
     sweep = blocks("README.md", "sh")[0].removeprefix(INSTALL)
-    up, kill, wait, status, down = blocks("README.md", "bash")[0].splitlines()
+    up, kill, wait, status, down = blocks("docs/installation.md", "bash")[2].splitlines()
 
     table = typed(sweep)
 
     assert len(re.findall(r"(?m)^trial-\d+ +k=\d+ +succeeded +0 .* 0\.\d+ ", table)) == 12, table
+    assert without_durations(blocks("README.md", "text")[0]) - without_durations(table) == {"..."}
     assert "5 of 5 nodes are running" in typed(up)
 
     typed(kill, check=False)  # It runs inside the node, and so may end with it.

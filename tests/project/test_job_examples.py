@@ -1,4 +1,4 @@
-"""The examples of the guides.  `.ci/run` runs those that need PyTorch or other libraries."""
+"""The examples of the guides.  `.ci/run --release` runs those that need PyTorch or other libraries."""
 
 import json
 import re

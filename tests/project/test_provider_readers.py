@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-pytestmark = pytest.mark.search
+pytestmark = [pytest.mark.slow, pytest.mark.scan]
 
 PARTS = "actors", "decider", "executors", "messages"
 NAME_OF_GROUP = re.compile(r"g|(.*[._])?(group|groups\[.*\])")
@@ -21,52 +21,52 @@ CHECKS = "actors/shapes/checks"
 """The loader runs these once for each entry, on tables that have one provider."""
 READERS = {
     # The group is a report or a record, which has its own field for a list.
-    "actors/cli/preflight:_group_lines",
-    "actors/cli/preflight:_offers_lines",
-    "actors/cli/running/tables:_providers",
-    "actors/control/run_dir/intake:_start_of",
+    "actors/cli/preflight:_group_offer_lines",
+    "actors/cli/preflight:_offers_report_lines",
+    "actors/cli/running/tables:_provider_names_text",
+    "actors/control/run_dir/intake:_rebuild_start_record",
     "actors/control/run_dir/recorded:_group_view",
     "actors/control/run_dir/recorded:_status",
     "actors/records/groups:recorded_providers",
     # A run with a list is refused before this, or takes another branch.
-    "actors/service/changes/live_settings:_pass_options",
-    "actors/service/costs/needs:needs_of",
-    "actors/service/leaving_answer:_other_host",
-    "actors/service/passes:_define",
+    "actors/service/changes/live_settings:_reconciler_sbatch_options",
+    "actors/service/costs/needs:machine_needs_of",
+    "actors/service/leaving_answer:_relocation_advice",
+    "actors/service/passes:_configure_pass_jobs",
     "actors/service/passes:_poll_interval",
-    "actors/service/python_shape:_group_keys",
-    "actors/shapes/shape_file:_with_passes",
-    "decider/lives/pins:_why_not",
+    "actors/service/python_shape:_group_table",
+    "actors/shapes/shape_file:_set_up_slurm_reconciler",
+    "decider/lives/pins:_why_cannot_pin",
     # The first provider is meant, and the others are handled beside it.
     "actors/records/groups:group_record",
     "actors/records/judge:sources_by_group",
-    "actors/service/changes/no_restart:reverted",
+    "actors/service/changes/no_restart:reverted_jobs",
     "actors/service/status_view:_group_views",
-    "actors/shapes/comparison:_changes_with_list",
-    "actors/shapes/former_settings:with_former",
-    "actors/shapes/shape_file:_elsewhere",
-    "messages/former_providers:entries_of",
-    "messages/provider_lists:_of_entries",
-    "messages/shape:node_of",
+    "actors/shapes/comparison:_changes_across_providers",
+    "actors/shapes/former_settings:with_former_providers",
+    "actors/shapes/shape_file:_specs_on_other_providers",
+    "messages/former_providers:entries_by_provider",
+    "messages/provider_lists:_provider_list_errors",
+    "messages/shape:build_node_spec",
     "messages/shape:specs_of",
     # The group has been reduced to one provider already.
-    "actors/checks/conformance:_node_like",
-    "actors/checks/conformance:prepare",
+    "actors/checks/conformance:_conformance_node_spec",
+    "actors/checks/conformance:prepare_checks",
     "actors/prices/estimates:prices_of",
-    "actors/prices/offers:_ask",
-    "actors/prices/offers:_row",
+    "actors/prices/offers:_query_offers",
+    "actors/prices/offers:_group_offers_row",
     "actors/prices/offers:offers_for",
-    "actors/resume/image_tags:_look_up",
-    "actors/resume/image_tags:present_tags",
+    "actors/resume/image_tags:_look_up_image",
+    "actors/resume/image_tags:compare_image_tags",
     "actors/runtime/internals:providers_that_avoid",
-    "actors/service/costs/quotes:_ask_for_credits",
-    "actors/service/costs/quotes:_left_alone",
-    "actors/service/costs/quotes:_low_credit",
-    "actors/service/costs/quotes:alone",
-    "actors/shapes/comparison:_effect_on",
-    "executors/kinds/ssh:_check_words",
-    "executors/providers/slurm/machines:_groups",
-    "executors/providers/ssh/placement:_needed_by_others",
+    "actors/service/costs/quotes:_request_account_balances",
+    "actors/service/costs/quotes:_unattended_behaviour",
+    "actors/service/costs/quotes:_low_credit_warnings",
+    "actors/service/costs/quotes:unattended_lines",
+    "actors/shapes/comparison:_effect_on_provider",
+    "executors/kinds/ssh:_check_selectors_match",
+    "executors/providers/slurm/machines:_groups_on_this_provider",
+    "executors/providers/ssh/placement:_hosts_needed_by_other_groups",
     "messages/shape:_check_group",
 }
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.search
+pytestmark = [pytest.mark.slow, pytest.mark.scan]
 
 PURE_IMPORTS = {
     "bisect", "collections", "collections.abc", "datetime", "enum", "fnmatch", "graphlib",

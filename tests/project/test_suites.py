@@ -97,5 +97,31 @@ def test_a_marker_that_its_suite_would_not_find_in_the_text_fails_the_default_su
     assert "the suite server would miss tests/test_sample.py::test_hidden" in output
 
 
+def test_first_cases_runs_the_first_selected_case_of_each_file(run_tests, tmp_path):
+    (tmp_path / "tests" / "test_other.py").write_text("def test_other(): pass")
+    source = """
+@pytest.mark.proof
+def test_proof(): pass
+@pytest.mark.scan
+def test_scan(): pass
+def test_first(): pass
+def test_second(): pass
+"""
+
+    output = run_tests(source, "--first-cases", "--no-scans")
+
+    assert names_with("PASSED", output) == {"first", "other"}
+
+
+def test_the_shards_run_each_test_once_and_split_no_file(run_tests, tmp_path):
+    for name in "ab":
+        (tmp_path / "tests" / f"test_{name}.py").write_text(f"def test_{name}(): pass")
+    source = "def test_c(): pass\ndef test_d(): pass"
+
+    shards = [names_with("PASSED", run_tests(source, "--shard", part)) for part in ("1/2", "2/2")]
+
+    assert shards == [{"a", "c", "d"}, {"b"}]
+
+
 def test_all_files_that_should_run_on_the_oldest_python_exist(repository):
     assert [name for name in ON_THE_OLDEST if not (repository / "tests" / name).exists()] == []

@@ -43,7 +43,8 @@ PROOFS = {
     "properties": Proof(
         "the property tests and replays of the suite, with a fresh seed",
         """pytest -q -m hypothesis
-        pytest -q tests/proofs/test_state_machine.py tests/actors/trace""",
+        pytest -q tests/actors/trace
+        pytest -q -m slow tests/proofs/test_state_machine.py tests/actors/trace""",
     ),
     "dispatch": Proof(
         "every fault at every point where an effect is dispatched",
@@ -117,8 +118,9 @@ PROOFS = {
         tests.proofs.simulation --lists --pools --seeds 2000 --first SEED --workers N""",
     ),
     "release-traces": Proof(
-        "simulated lives that 0.7.0 has recorded replay as equal",
-        "tests.proofs.release_traces --workers N",
+        "simulated lives that 0.7.0 and 0.8.0 have recorded replay as equal",
+        """tests.proofs.release_traces --release 70417f11 --workers N
+        tests.proofs.release_traces --release d88da291 --workers N""",
     ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
@@ -156,6 +158,8 @@ PROOFS = {
     "recipes": Proof(
         "Trainer, accelerate, Lightning, Hydra, Optuna and uv, as the guide has them",
         """tests.proofs.recipes --mistakes
+        tests.proofs.bayesian_search
+        tests.proofs.pruning_settings
         tests.proofs.lightning_sweep""",
     ),
     "hydra-launcher": Proof(
@@ -213,6 +217,9 @@ PROOFS = {
         "a sample sheet with files in its rows, in turns with Snakemake", "tests.proofs.sheet_costs"
     ),
     "transfer-speed": Proof("trees over SSH, compared with rsync", "tests.proofs.transfer_speed"),
+    "edit-loop": Proof(
+        "editing and running, compared with rsync and ssh", "tests.proofs.edit_loop"
+    ),
     "transfer-breaks": Proof(
         "cuts of the link and kills of the reconciler during transfers",
         "tests.proofs.transfer_breaks --seed SEED",
@@ -229,6 +236,9 @@ PROOFS = {
     ),
     "bad-market": Proof("a real training on a market with faults", "tests.proofs.bad_market"),
     "list-costs": Proof("what a list of providers costs", "tests.proofs.provider_list_costs"),
+    "worker-costs": Proof(
+        "what workers cost with a tight budget or a broken provider", "tests.proofs.worker_costs"
+    ),
     "list-sweep": Proof("a real sweep on four providers", "tests.proofs.provider_list_sweep"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }

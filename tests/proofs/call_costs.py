@@ -38,11 +38,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterExecutor
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
-from cluster_reconciler.actors.records.contents import with_contents
-from cluster_reconciler.actors.records.format import encoded
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.contents import with_file_listing
+from cluster_reconciler.actors.records.format import encode_record
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.executors import origins
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PR_SET_CHILD_SUBREAPER, collect_all, cpu_of, give_up, started
@@ -106,7 +106,7 @@ def record_calls(count):
     """Leave an ended run of `count` successes in the current directory, and return their rows."""
     with ClusterExecutor(NAME) as pool:
         pool.submit(abs, -1).result()
-    [start] = read(["outputs"]).starts
+    [start] = read_records(["outputs"]).starts
     [job], [group] = start.jobs.values(), start.record.groups
     label = origins.read(f"outputs/{job.node}")
     os.rename(f"outputs/{job.node}", "pattern")
@@ -117,8 +117,10 @@ def record_calls(count):
         key, folder = f"{index:012x}", shutil.copytree("pattern", f"outputs/{node}")
         origins.write(folder, replace(label, ids=(key,)))
         copy = replace(job, id=key, node=node, values=values, outputs=node, fetch=key)
-        lines.append(with_contents(copy, folder))
-    Path(f"outputs/.results/{run.id}.jsonl").write_bytes(b"".join(map(encoded, [*lines, run])))
+        lines.append(with_file_listing(copy, folder))
+    Path(f"outputs/.results/{run.id}.jsonl").write_bytes(
+        b"".join(map(encode_record, [*lines, run]))
+    )
     return list(rows.values())
 
 
@@ -262,7 +264,7 @@ def many_files(options):
         for path, surroundings in zip(
             paths, (ScriptSurroundings({}, is_local=True), None), strict=True
         ):
-            Packer("", surroundings).pack(read_all, [str(project / "data")], {}).save(path)
+            CallPacker("", surroundings).pack(read_all, [str(project / "data")], {}).save(path)
             run(path)
         is_quick = compare(run, paths, {TIME: 1.2}, 5 * options.turns)
     return is_within("more memory", peaks[paths[0]] - peaks[paths[1]], 20) and is_quick

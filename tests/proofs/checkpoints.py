@@ -86,7 +86,7 @@ def copies_of(way, provider, folder, count, seed):
             shutil.copytree(f"{work}/ckpt", f"{plain}/ckpt")
             counts.update({"plain": 1, "plain torn": not is_whole(plain)})
         try:
-            before, last = last, checkpoints.copy(node, order, quiet).folder
+            before, last = last, checkpoints.download_checkpoints(node, order, quiet).folder
         except ProviderError:
             counts["repeated"] += 1
             assert counts["repeated"] < 10 + count, f"{way}: no copy succeeds"

@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from cluster_reconciler.actors.runtime.monitors.leases import LeaseCheck
+from cluster_reconciler.actors.runtime.monitors.leases import MachineListMonitor
 
 
 def lease_check(world, provider, seconds, is_alive, lost):
@@ -15,7 +15,7 @@ def lease_check(world, provider, seconds, is_alive, lost):
             if node.record.desired.provider == provider.kind
         }
 
-    return LeaseCheck(
+    return MachineListMonitor(
         provider,
         world.cluster.desired.run_id,
         timedelta(seconds=seconds),

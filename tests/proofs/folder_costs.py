@@ -30,7 +30,7 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.bench.local import memory_of
+from cluster_reconciler.actors.bench.local import process_memory_bytes
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PARALLEL, PR_SET_CHILD_SUBREAPER, UP, below, collect_all
 
@@ -102,7 +102,7 @@ def measured(words, project, home, *, samples=False):
                     process.wait(SAMPLE_S)
                     ended.append(time.monotonic())
                 if samples:
-                    memory = max(memory, sum(map(memory_of, below())))
+                    memory = max(memory, sum(map(process_memory_bytes, below())))
         finally:
             process.terminate()
             process.wait()

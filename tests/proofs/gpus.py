@@ -14,7 +14,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from tests.kits.gpus.kit import Bench, parent_of
 from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
@@ -56,7 +56,7 @@ def compete(bench, kinds, faults, chance):
         pids = bench.commands(run.name)
         if fault in {"command", "keeper"}:
             pid = chance.choice(pids)
-            has_keeper = b"\0keeper" in read(parent_of(pid), "cmdline")
+            has_keeper = b"\0keeper" in read_proc(parent_of(pid), "cmdline")
             kill(parent_of(pid) if fault == "keeper" and has_keeper else pid)
             until(lambda pid=pid: pid not in bench.commands())
         elif fault == "scale":  # Its devices change hands.

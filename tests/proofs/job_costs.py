@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, RetryPolicy
 from cluster_reconciler.actors.bench.loop import DriverLoop
-from cluster_reconciler.actors.bench.replies import replies_to, shape_of
-from cluster_reconciler.actors.bench.stopwatch import quiet
+from cluster_reconciler.actors.bench.replies import shape_of, simulated_success_replies
+from cluster_reconciler.actors.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import (
     BootSpec,
     CommandEnded,
@@ -96,18 +96,22 @@ def microseconds_of_an_end(shape, code, events):
     loop, firsts, wholes = DriverLoop(shape), [], []
     loop.converge_in_batches(SafetyTick())
     nodes = loop.driver.state.nodes
-    with quiet():
+    with gc_disabled():
         for turn in range(events):
             group = shape.groups[turn * len(shape.groups) // events].group_id
             running = (n for n in nodes.values() if n.record.group_id == group and n.record.ready)
             node = next(running)
             end = LifeEnd(node.life.number, EndCause.EXIT, f"exited with code {code}", code)
             report = CommandEnded(node.record.bootstrap.session_id, end)
-            spent = loop.timed(NodeObserved(node.record.logical_node_id, node.attempt, report))
+            spent = loop.time_messages(
+                NodeObserved(node.record.logical_node_id, node.attempt, report)
+            )
             firsts.append(spent)
             assert loop.executors.effects, "a command has ended, and nothing is done about it"
-            while effects := loop.executors.take():
-                spent += loop.timed(*(reply for one in effects for reply in replies_to(one)))
+            while effects := loop.executors.pop_requested_calls():
+                spent += loop.time_messages(
+                    *(reply for one in effects for reply in simulated_success_replies(one))
+                )
             wholes.append(spent)
     assert not loop.driver.planning.differences, "the planners differ"
     return [statistics.median(times) * 1e6 for times in (firsts, wholes)]

@@ -41,7 +41,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.actors.bench.local import family, memory_of
+from cluster_reconciler.actors.bench.local import process_memory_bytes, process_tree
 from tests.proofs.command_line import parser_of
 
 ROWS = {
@@ -102,7 +102,7 @@ def cpu_of(pid):
 
 def below():
     """This process adopts orphans, so no process of a side is missed."""
-    return set(family([os.getpid()])) - {os.getpid()}
+    return set(process_tree([os.getpid()])) - {os.getpid()}
 
 
 def collect_all(seconds):
@@ -159,7 +159,7 @@ def nodes(words, files, sign, times, options):
         if {"memory", "idle"} & set(options.parts):
             time.sleep(SETTLE_S)
             pids = below()
-            found["memory"] = sum(map(memory_of, pids)) / options.nodes / 1e6
+            found["memory"] = sum(map(process_memory_bytes, pids)) / options.nodes / 1e6
         if "idle" in options.parts:
             own, used, since = cpu_of(process.pid), sum(map(cpu_of, pids)), time.monotonic()
             time.sleep(options.idle)

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Tell, WakeAt
 from cluster_reconciler.decider import Insert, Restart, expire
-from cluster_reconciler.decider.addresses import awaited
-from cluster_reconciler.decider.folding.failures import count_failure
-from cluster_reconciler.decider.limits import Gate, Limit
+from cluster_reconciler.decider.addresses import nodes_awaited_for_address
+from cluster_reconciler.decider.folding.failures import count_failure_and_back_off
+from cluster_reconciler.decider.limits import ConcurrencyLimitKey, ConcurrencyLimitKind
 from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.messages import EffectError, NodeLost, NodeMissing, RunPass
 from cluster_reconciler.messages import OperationKind as Kind
@@ -43,7 +43,11 @@ def _answers(value):
 
 def _one_place_more(right, gate, *values):
     """The invariant checks nothing, so the simulation's own law must find it."""
-    return right(gate, *values) + (gate.limit is Limit.CHANGES) if isinstance(gate, Gate) else None
+    return (
+        right(gate, *values) + (gate.limit is ConcurrencyLimitKind.CHANGES)
+        if isinstance(gate, ConcurrencyLimitKey)
+        else None
+    )
 
 
 def _keep_old_backoff(right, node, now, retry):
@@ -53,7 +57,11 @@ def _keep_old_backoff(right, node, now, retry):
 
 def _expire_twice(_right, node, now, retry, *, not_run=False):
     after = expire(node, now, retry, not_run=not_run)
-    return node if after is node else count_failure(after, EffectError("once more"), now, retry)
+    return (
+        node
+        if after is node
+        else count_failure_and_back_off(after, EffectError("once more"), now, retry)
+    )
 
 
 def _believe_old_attempts(right, driver, node_id, attempt, observation):
@@ -100,7 +108,7 @@ def _drain_and_go_on(right, driver, *wait):
 def _await_only_machines(right, named, observed, desired):
     if right.__name__ == "_must_wait":
         # The invariants get the same fault, so that the simulation's own check must find it.
-        return bool(awaited(named, observed, desired))
+        return bool(nodes_awaited_for_address(named, observed, desired))
     node = observed.nodes.get(named)
     return node.record.connection.host if node and node.record.connection else None
 
@@ -125,51 +133,62 @@ FAULTS = {
         "decider.transitions:_begin_delete",
         lambda right, *values: replace(right(*values), pending=None),
     ),
-    "nothing is ambiguous": ("decider.folding.results:_ambiguous", lambda _right, node, *_: node),
+    "nothing is ambiguous": (
+        "decider.folding.results:_mark_ambiguous",
+        lambda _right, node, *_: node,
+    ),
     "a lost start ends the attempt": ("decider.folding.results:_CREATING", {Kind.CREATE_LEASE}),
-    "every join is overdue": ("decider.folding.results:progress_is_due", _answers(True)),
+    "every join is overdue": ("decider.folding.results:is_startup_overdue", _answers(True)),
     "the provider's wait is ignored": (
         "decider.folding.failures:retry_at",
         lambda right, *values: right(*values[:-1], None),
     ),
     "any result answers what is pending": (
-        "decider.folding.observe:_result_refusal",
+        "decider.folding.observe:_why_ignore_result",
         lambda _right, node, _operation: None if node.pending else "nothing is pending",
     ),
-    "an operation runs twice": (f"{_OPERATIONS}.ledger:OperationLedger.repeated", _answers(None)),
-    "a lost create has made nothing": (
-        f"{_HOLDING}.interrupted",
-        lambda _right, holding, _at: holding.refused(),
+    "an operation runs twice": (
+        f"{_OPERATIONS}.ledger:OperationLedger.find_duplicate",
+        _answers(None),
     ),
-    "a create does not look first": (f"{_HOLDING}.making", _answers(HeldResource())),
-    "every absence is conclusive": (f"{_HOLDING}.not_seen", _answers((HeldResource(), True))),
+    "a lost create has made nothing": (
+        f"{_HOLDING}.as_interrupted",
+        lambda _right, holding, _at: holding.as_refused(),
+    ),
+    "a create does not look first": (f"{_HOLDING}.as_creating", _answers(HeldResource())),
+    "every absence is conclusive": (
+        f"{_HOLDING}.after_empty_lookup",
+        _answers((HeldResource(), True)),
+    ),
     "provisioners forget lost creates": (
-        f"{_OPERATIONS}.provisioner:_after_failure",
+        f"{_OPERATIONS}.provisioner:_state_after_failed_create",
         _answers(HeldResource()),
     ),
     "a running operation is withdrawn": (_WITHDRAW, _answers(True)),
     "an expired operation runs": (_WITHDRAW, _answers(False)),
     "executors forget no attempt": (f"{_EXECUTORS}.retire", _answers(None)),
     "machines that no node has are not named": (
-        "actors.runtime.monitors.leases:UnknownLeases.judge",
+        "actors.runtime.monitors.leases:StrayMachineDetector.find_strays",
         _answers(()),
     ),
     "an expiry counts twice": ("actors.driver.driver:expire", _expire_twice),
-    "old attempts are believed": (f"{_DRIVER}._fold", _believe_old_attempts),
-    "a listing is believed": (f"{_DRIVER}._fold", _believe_listings),
+    "old attempts are believed": (f"{_DRIVER}._apply_observation", _believe_old_attempts),
+    "a listing is believed": (f"{_DRIVER}._apply_observation", _believe_listings),
     "two nodes have one machine": (
-        "decider.folding.machine_owners:MachineOwners.checked",
+        "decider.folding.machine_owners:MachineOwners.reject_shared_machine",
         lambda _right, _machines, _nodes, _node_id, observation: observation,
     ),
     "all lost nodes are repaired at once": (
-        "decider.reconcile:slots_of decider.incremental:slots_of",
-        lambda right, gate, *more: 1_000 if gate.limit is Limit.REPAIRS else right(gate, *more),
+        "decider.reconcile:slot_limit decider.incremental:slot_limit",
+        lambda right, gate, *more: (
+            1_000 if gate.limit is ConcurrencyLimitKind.REPAIRS else right(gate, *more)
+        ),
     ),
     "a new address restarts nobody": (
         (
             "decider.addresses:why_replaced decider.convergence:why_replaced "
-            "decider.incremental:why_replaced decider.invariants.addresses:must_end "
-            "decider.invariants.state:must_end"
+            "decider.incremental:why_replaced decider.invariants.addresses:must_be_replaced "
+            "decider.invariants.state:must_be_replaced"
         ),
         _answers(""),
     ),
@@ -182,8 +201,8 @@ FAULTS = {
     ),
     "a change has one place more": (
         (
-            "decider.reconcile:slots_of decider.incremental:slots_of "
-            "decider.invariants.paced:Paced.check"
+            "decider.reconcile:slot_limit decider.incremental:slot_limit "
+            "decider.invariants.paced:RollingUpdateChecker.check"
         ),
         _one_place_more,
     ),
@@ -191,16 +210,16 @@ FAULTS = {
         "messages.shape:ClusterShape.with_orders_of",
         lambda _right, shape, _other: shape,
     ),
-    "a trial wakes nobody": ("decider.incremental:trial_end", _answers(None)),
-    "no outdated node is spared": ("decider.changes:is_spared", _answers(False)),
+    "a trial wakes nobody": ("decider.incremental:min_healthy_time_end", _answers(None)),
+    "no outdated node is spared": ("decider.changes:may_await_update", _answers(False)),
     "a named node wakes nobody": (
-        "decider.incremental:IncrementalReconciler._open_who_names",
+        "decider.incremental:IncrementalReconciler._invalidate_address_users",
         _answers(None),
     ),
-    "news queues no cycle": (f"{_DRIVER}._fold", _queue_no_cycle),
-    "an insert queues no cycle": (f"{_DRIVER}._apply", _insert_without_cycle),
+    "news queues no cycle": (f"{_DRIVER}._apply_observation", _queue_no_cycle),
+    "an insert queues no cycle": (f"{_DRIVER}._apply_action", _insert_without_cycle),
     "a deadline wakes nobody": (
-        f"{_DRIVER}._apply",
+        f"{_DRIVER}._apply_action",
         lambda right, *all: (right(*all), None)[1],
     ),
     "a cycle sets no timer": (
@@ -209,6 +228,9 @@ FAULTS = {
     ),
     "a lost cycle stays lost": (f"{_DRIVER}.request_cycle", _lose_cycles),
     "a drained driver takes shapes": (f"{_DRIVER}.drain", _drain_and_go_on),
-    "a converged cluster wakes": ("actors.testing.cluster:_World.wake_at", _wake_every_minute),
+    "a converged cluster wakes": (
+        "actors.testing.cluster:_RecordingHost.wake_at",
+        _wake_every_minute,
+    ),
 }
 """The functions, and the wrong one, which is given the right one first."""

@@ -36,7 +36,8 @@ runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 def _pytest(*patterns):
     files = map(str, tests_matching(*patterns))
-    return ["pytest", *files, "-x", "-q", "-p", "no:cacheprovider", "--no-header", "-n0"]
+    options = "-x", "-q", "-p", "no:cacheprovider", "--no-header", "-n0"
+    return ["pytest", *files, "-m", "default or slow", *options]
 
 
 UNIT = ("decider/test_*.py", "decider/*/test_*.py", "operations/test_*.py", "test_driver*.py")

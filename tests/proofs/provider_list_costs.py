@@ -33,12 +33,12 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.ssh.placement import PAUSE_S
 from cluster_reconciler.messages.group import ListedProvider
-from tests.kits.decider import listed_services
 from tests.kits.decider.listed_pools import Pools, reusing
 from tests.kits.decider.several_providers import entry
 from tests.kits.decider.unfit_providers import HOUR, SCENES, minutes_to_start
 from tests.kits.ssh.hosts import Lab
 from tests.proofs.command_line import parser_of
+from tests.proofs.worker_costs import FORTNIGHT_H, PRICES, WORKERS, MeteredWorkers
 
 ROOMS = {"desk": 2, "lab": 4, "attic": 6}
 MACHINES = sum(ROOMS.values())
@@ -46,8 +46,6 @@ LENGTHS_S = (10, 30, 60, 120, 600)
 TASKS = 60
 TASK_S = 5
 IDEAL_S = TASKS * TASK_S / 4
-WORKERS = 8
-PRICES = {"spot": 0.3, "demand": 1.0}
 OUTAGES = {"lab": (168, 6, 4), "spot": (72, 1, 99)}
 """The mean hours between a provider's outages, the hours that one lasts, and its slots otherwise."""
 SPOT_LASTS_H = 48
@@ -234,38 +232,21 @@ def failover():
         print(f"  {name}: {scene(False)} without the key, {scene(True)} with it", flush=True)
 
 
-class Fortnight(listed_services.Workers):
-    """Runs workers through invented outages, without the checks of invariants."""
+class Fortnight(MeteredWorkers):
+    """Runs workers through invented outages."""
 
     def __init__(self, seed, stay):
-        entries = (
-            listed_services.entry("spot", WORKERS, wait=300, stay=stay),
-            listed_services.entry("demand", WORKERS, wait=600, stay=stay),
-        )
-        super().__init__(listed_services.workers(WORKERS, "lab", *entries), lab=4, boot_s=360)
-        for name, price in PRICES.items():
-            self.at[name].prices = (price,)
-        for name in "lab", *PRICES:
-            self.at[name].asks_again_s = 120
-        driver = self.cluster._driver
-        driver._guard = None
-        driver.planning._always = False
-        self.cluster._world.recording = None
+        super().__init__(stay=stay, lab=4, boot_s=360)
         self._chance = random.Random(seed)
         self._back_at = dict.fromkeys(OUTAGES, 0)
         self.ideal_cost = 0.0
-        self.down_s = 0.0
-        self.hours = 14 * 24
-
-    def check(self):
-        pass
 
     def live_through(self):
-        for hour in range(self.hours):
+        for hour in range(FORTNIGHT_H):
             self._disturb(hour)
             price = PRICES["spot" if self.at["spot"].slots else "demand"]
             self.ideal_cost += (WORKERS - self.at["lab"].slots) * price
-            self._run_an_hour()
+            self.run_an_hour()
         return self
 
     def _disturb(self, hour):
@@ -278,18 +259,6 @@ class Fortnight(listed_services.Workers):
                 self.at[name].slots = slots
         if self._chance.random() < self.at["spot"].world.size / SPOT_LASTS_H:
             self.vanish("spot", 1)
-
-    def _run_an_hour(self):
-        end = self.now + timedelta(hours=1)
-        self.settle()
-        while self.now < end:
-            step = min(end, self.due_at or end) - self.now
-            self.down_s += (WORKERS - len(self.ready)) * step.total_seconds()
-            self.run(step)
-
-    @property
-    def up_share(self):
-        return 1 - self.down_s / (WORKERS * self.hours * HOUR)
 
 
 def service(turns):

@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from cluster_reconciler import connect, list_runs
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from tests.kits.cli.process_kit import Command
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.schedulers.slurm_cluster import Slurm
@@ -209,8 +209,8 @@ def take_picture(project, picture):
 def left_behind(project, host, slurm):
     mark = f"XDG_STATE_HOME={project.env['XDG_STATE_HOME']}".encode()
     pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
-    own = (pid for pid in pids if mark in read(pid, "environ").split(b"\0"))
-    local = [pid for pid in own if b"train.py" in read(pid, "cmdline")]
+    own = (pid for pid in pids if mark in read_proc(pid, "environ").split(b"\0"))
+    local = [pid for pid in own if b"train.py" in read_proc(pid, "cmdline")]
     rented = [rental.id for rental in project.fake.existing()]
     return [*(run.name for run in list_runs()), *local, *host.places(), *slurm.jobs(), *rented]
 

@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.decider.pruning import goes_on, rung_values, to_prune
+from cluster_reconciler.decider.pruning import rung_values, trains_beyond_rung, trials_to_prune
 from cluster_reconciler.messages.lifecycle import Prune
 from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
@@ -39,8 +39,8 @@ command = 's=0; while :; do s=$((s + 1)); echo "step $s: loss 0.5"; sleep 1; don
 
 
 class Ours:
-    def __init__(self, after):
-        self.prune = Prune(minimize="value", after=after)
+    def __init__(self, after, last_step=None):
+        self.prune = Prune(minimize="value", after=after, last_step=last_step)
         self.trials = {}
         self.going_on = set()
 
@@ -49,9 +49,9 @@ class Ours:
         steps = range(1, len(curve) + 1)
         self.trials[trial] = rung_values(self.prune, steps, curve, {})
         self.going_on.discard(trial)
-        if goes_on(self.trials[trial], steps, steps[-1]):
+        if trains_beyond_rung(self.prune, self.trials[trial], steps, steps[-1]):
             self.going_on.add(trial)
-        return to_prune(self.prune, self.trials, running & self.trials.keys(), self.going_on)
+        return trials_to_prune(self.prune, self.trials, running & self.trials.keys(), self.going_on)
 
 
 class Optuna:
@@ -132,7 +132,9 @@ def cpu_share(prune, trials, seconds):
             spent = time.process_time()
             time.sleep(seconds)
             share = (time.process_time() - spent) / seconds
-            compared = sum(bool(job.rungs) for job in cluster.internals.recorder.latest().values())
+            compared = sum(
+                bool(job.rungs) for job in cluster.internals.recorder.latest_job_records().values()
+            )
     assert compared == (trials if prune else 0), f"{compared} trials have values at the rungs"
     return share
 

@@ -27,9 +27,9 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import with_contents
-from cluster_reconciler.actors.records.format import encoded
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.contents import with_file_listing
+from cluster_reconciler.actors.records.format import encode_record
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.executors import origins
 from tests.proofs.command_line import parser_of
 
@@ -96,7 +96,7 @@ def repeat_record(folder, done):
     """Make the record of the only task that has run into those of the sweep's first tasks."""
     [file] = Path(folder).rglob(".results/*.jsonl")
     home = file.parent.parent
-    [start] = read([str(home)]).starts
+    [start] = read_records([str(home)]).starts
     [job], [group] = start.jobs.values(), start.record.groups
     label = job.outputs and origins.read(f"{home}/{job.outputs}")
     rows = {f"job-{n}": {"x": str(n // 100), "y": str(n % 100)} for n in range(done)}
@@ -107,10 +107,10 @@ def repeat_record(folder, done):
             (home / node).mkdir()
             origins.write(f"{home}/{node}", replace(label, ids=(own.id,)))
             (home / node / "out").write_text("1\n")
-            own = with_contents(replace(own, outputs=node, fetch=own.id), f"{home}/{node}")
+            own = with_file_listing(replace(own, outputs=node, fetch=own.id), f"{home}/{node}")
         lines.append(own)
     groups = (replace(group, tasks=rows, rows=tuple(rows.values())),)
-    file.write_bytes(b"".join(map(encoded, [*lines, replace(start.record, groups=groups)])))
+    file.write_bytes(b"".join(map(encode_record, [*lines, replace(start.record, groups=groups)])))
 
 
 def seconds_of(run, *words):

@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from cluster_reconciler import list_runs
-from cluster_reconciler.executors.node.machine import read, stat
+from cluster_reconciler.executors.node.machine import proc_stat_fields, read_proc
 from tests.kits.ports import free_port
 from tests.kits.ssh.hosts import IP, Lab
 from tests.kits.waiting import until
@@ -78,7 +78,7 @@ class Project:
     def processes(self):
         mark = f"PROJECT={self.folder}".encode()
         pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
-        return [pid for pid in pids if mark in read(pid, "environ").split(b"\0")]
+        return [pid for pid in pids if mark in read_proc(pid, "environ").split(b"\0")]
 
     def left(self):
         """Runs, processes and node folders, also those that were kept for their outputs."""
@@ -124,8 +124,8 @@ def start_training(project, torch, steps):
 def rank_of(project, rank):
     """Its pid and its checkpoint, as seen from here; None if it does not run."""
     for pid in project.processes():
-        is_it = f"RANK={rank}".encode() in read(pid, "environ").split(b"\0")
-        if is_it and read(pid, "cmdline").split(b"\0")[1:2] == [b"train.py"]:
+        is_it = f"RANK={rank}".encode() in read_proc(pid, "environ").split(b"\0")
+        if is_it and read_proc(pid, "cmdline").split(b"\0")[1:2] == [b"train.py"]:
             with suppress(OSError):
                 return pid, Path(os.readlink(f"/proc/{pid}/cwd"), f"checkpoint-{rank}.pt")
     return None
@@ -148,7 +148,7 @@ def disturb_once(project):
     """Each start of the gang imports torch three times, so a build has time for one restart."""
     pid, checkpoint = after_a_checkpoint(project, 0)
     os.kill(pid, signal.SIGKILL)
-    until(lambda: not read(pid, "cmdline"), "rank 0 ends")
+    until(lambda: not read_proc(pid, "cmdline"), "rank 0 ends")
     checkpoint.unlink()
     print("killed rank 0, and deleted its checkpoint", flush=True)
 
@@ -170,9 +170,9 @@ def wipe_machine(project, rank):
     pid, checkpoint = rank_of(project, rank)
     host = next((host for host in project.hosts if checkpoint.is_relative_to(host.home)), None)
     if host is None:
-        keeper = int(stat(pid)[1])
+        keeper = int(proc_stat_fields(pid)[1])
         os.kill(pid, signal.SIGKILL)
-        until(lambda: not read(keeper, "cmdline"), "nothing writes to its folder")
+        until(lambda: not read_proc(keeper, "cmdline"), "nothing writes to its folder")
     else:
         host.power_off()
     shutil.rmtree((checkpoint.parents[1] / ".node").resolve())

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster_reconciler import connect, list_runs
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import Lab
 from tests.kits.waiting import until
@@ -34,8 +34,10 @@ def commands():
     """The pid and version of each living command, by node."""
     found = defaultdict(list)
     for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
-        if read(pid, "cmdline") == f"sleep\0{MARK}\0".encode():
-            env = dict(one.partition("=")[::2] for one in read(pid, "environ").decode().split("\0"))
+        if read_proc(pid, "cmdline") == f"sleep\0{MARK}\0".encode():
+            env = dict(
+                one.partition("=")[::2] for one in read_proc(pid, "environ").decode().split("\0")
+            )
             with suppress(KeyError):  # It has just ended.
                 version = int(env["VERSION"])
                 found[env["CLUSTER_RECONCILER_NODE"]].append((pid, version))
@@ -72,7 +74,7 @@ class Trial:
     def watch(self):
         while not self.ended.wait(0.1):
             for node, found in commands().items():
-                if sum(bool(read(pid, "cmdline")) for pid, _ in found) > 1:
+                if sum(bool(read_proc(pid, "cmdline")) for pid, _ in found) > 1:
                     self.doubles.add((node, *found))
 
     def change(self):
@@ -101,7 +103,7 @@ class Trial:
     def kill(self, pid, within):
         time.sleep(self.chance.uniform(0, within))
         os.kill(pid, signal.SIGKILL)
-        until(lambda: not read(pid, "cmdline"), "it ends")
+        until(lambda: not read_proc(pid, "cmdline"), "it ends")
         self.kills += 1
 
     def up(self, python=sys.executable):

@@ -43,9 +43,12 @@ BENCH = f"""
 from cluster_reconciler.actors.bench.cycles import cycle_cost
 from cluster_reconciler.actors.bench.loop import converge
 from cluster_reconciler.actors.bench.replies import shape_of
-from cluster_reconciler.actors.bench.stopwatch import quiet
+try:
+    from cluster_reconciler.actors.bench.stopwatch import gc_disabled
+except ImportError:  # Releases up to 0.8.0 have another name for it.
+    from cluster_reconciler.actors.bench.stopwatch import quiet as gc_disabled
 
-with quiet():
+with gc_disabled():
     ready, work = converge(shape_of({NODES}, in_flight={NODES}), one_at_a_time=True)
 print([cycle_cost(ready, turns=31, planned=27)["plan"], work.driver_seconds])
 """

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import with_contents
-from cluster_reconciler.actors.records.format import encoded
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.contents import with_file_listing
+from cluster_reconciler.actors.records.format import encode_record
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.executors import origins
 from tests.proofs.command_line import parser_of
 
@@ -45,7 +45,7 @@ def make_project(starts, tasks):
     Path("code/numbers").write_text('{"loss": 1, "val_loss": 1, "accuracy": 1, "f1": 1, "auc": 1}')
     Path("cluster.toml").write_text(SHAPE)
     subprocess.run([*PROGRAM, "up"], check=True, capture_output=True)
-    [start] = read(["outputs"]).starts
+    [start] = read_records(["outputs"]).starts
     [job], [group] = start.jobs.values(), start.record.groups
     label = origins.read("outputs/trial-0")
     rows = {f"trial-{n}": {"lr": f"{n // 5}e-4", "seed": str(n % 5)} for n in range(tasks)}
@@ -64,14 +64,16 @@ def make_project(starts, tasks):
             origins.write(folder, replace(label, ids=(key,)))
             Path(folder, "m.json").write_text(json.dumps(numbers))
             own = replace(own, numbers=numbers, outputs=node, fetch=key, fetched_at=at)
-            lines.append(with_contents(own, folder))
-        Path(f"outputs/.results/{run.id}.jsonl").write_bytes(b"".join(map(encoded, [*lines, run])))
+            lines.append(with_file_listing(own, folder))
+        Path(f"outputs/.results/{run.id}.jsonl").write_bytes(
+            b"".join(map(encode_record, [*lines, run]))
+        )
 
 
 def make_finished_sweep(tasks):
     """Make a project whose only start has finished all the tasks of its shape file."""
     make_project(1, tasks)
-    os.remove(f"outputs/.results/{read(['outputs']).starts[-1].record.id}.jsonl")
+    os.remove(f"outputs/.results/{read_records(['outputs']).starts[-1].record.id}.jsonl")
     shutil.rmtree("outputs/trial-0")
     for folder in [*Path("outputs/earlier").iterdir()]:
         folder.rename(f"outputs/{folder.name.rsplit('-', 2)[0]}")

@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.node.machine import descendants, read_proc
 from tests.kits.schedulers.alice import CLUSTERS, alice_on
 from tests.kits.schedulers.box import HOME
 from tests.kits.schedulers.kubernetes_cluster import BIN, IMAGE
@@ -103,7 +103,7 @@ def listings(alice, _turns):
 
 
 def megabytes(pid):
-    [line] = (one for one in read(pid, "smaps_rollup").splitlines() if one.startswith(b"Pss:"))
+    [line] = (one for one in read_proc(pid, "smaps_rollup").splitlines() if one.startswith(b"Pss:"))
     return int(line.split()[1]) / 1024
 
 
@@ -111,7 +111,7 @@ def memory(alice, _turns):
     sizes = []
     for count in (2, 32):
         up = running(alice, count)
-        links = [pid for pid in descendants(up.pid) if read(pid, "smaps_rollup")]
+        links = [pid for pid in descendants(up.pid) if read_proc(pid, "smaps_rollup")]
         sizes.append(sum(map(megabytes, [up.pid, *links])))
         up.interrupt()
     each = (sizes[1] - sizes[0]) / 30

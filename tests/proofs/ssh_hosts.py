@@ -20,7 +20,7 @@ import time
 from contextlib import contextmanager
 
 from cluster_reconciler import Cluster, ReadyCheck, SshProvider, list_runs
-from cluster_reconciler.executors.node.machine import descendants, stat
+from cluster_reconciler.executors.node.machine import descendants, proc_stat_fields
 from tests.kits.ssh import outage_kit
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.slow_line import SlowLine
@@ -72,9 +72,9 @@ def cost(lab):
         f"100 nodes on 10 hosts: {statistics.median(ours):.1f} s; the loop: {statistics.median(loop):.1f} s"
     )
     with up(lab, 100) as (pid, _):
-        before = sum(map(int, stat(pid)[11:13]))
+        before = sum(map(int, proc_stat_fields(pid)[11:13]))
         time.sleep(60)
-        used = (sum(map(int, stat(pid)[11:13])) - before) / os.sysconf("SC_CLK_TCK")
+        used = (sum(map(int, proc_stat_fields(pid)[11:13])) - before) / os.sysconf("SC_CLK_TCK")
     print(f"steady for a minute: {used / 60:.2%} of a core")
 
 
@@ -103,7 +103,7 @@ def tasks(lab):
         """Its sshd is process 1 there, and so collects all that ends."""
         until(lambda: len(descendants(host.sshd.pid)) == 1, "only sshd is left")
         [sshd] = descendants(host.sshd.pid)
-        return sum(map(int, stat(sshd)[11:15])) / os.sysconf("SC_CLK_TCK")
+        return sum(map(int, proc_stat_fields(sshd)[11:15])) / os.sysconf("SC_CLK_TCK")
 
     def of_children():
         return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])

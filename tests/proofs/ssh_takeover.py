@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 
-from cluster_reconciler.executors.node.machine import stat
+from cluster_reconciler.executors.node.machine import proc_stat_fields
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.ssh_kit import assert_clean
 from tests.proofs.command_line import parser_of
@@ -29,7 +29,7 @@ def up_and_killed(file):
     with subprocess.Popen([*PROGRAM, "up", file], **PIPES) as up:
         try:
             assert any(line.startswith("converged") for line in up.stdout), "`up` has ended"
-            ticks = sum(map(int, stat(up.pid)[11:13]))
+            ticks = sum(map(int, proc_stat_fields(up.pid)[11:13]))
             return time.monotonic() - began, ticks / os.sysconf("SC_CLK_TCK")
         finally:
             up.kill()

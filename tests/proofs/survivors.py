@@ -17,7 +17,7 @@ from collections import Counter
 from itertools import cycle, islice, product
 from pathlib import Path
 
-from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.containment import DescendantProcesses
 from cluster_reconciler.executors.node.machine import descendants
 from cluster_reconciler.executors.providers.process.spawning import unshare_command
 from tests.proofs.command_line import parser_of
@@ -82,7 +82,7 @@ def main():
     containments = ["namespace"] * bool(unshare_command()) + ["subreaper"]
     counts = {case: Counter() for case in product(containments, ("SIGTERM", "SIGKILL", "terminal"))}
     with tempfile.TemporaryDirectory() as folder:
-        file, orphans = Path(folder, "cluster.toml"), Processes(folder)
+        file, orphans = Path(folder, "cluster.toml"), DescendantProcesses(folder)
         assert orphans.adopts, "this Python cannot adopt orphans"
         for containment, way in islice(cycle(counts), options.rounds):
             file.write_text(SHAPE.format(containment=containment))

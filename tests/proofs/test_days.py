@@ -72,10 +72,10 @@ def test_the_target_of_a_planted_fault_exists(fault):
     ("fault", "steps", "law"),
     [
         ("copies", "copy; start --stale up", REPEATED),
-        ("steps", "edit code prepare; look", HIDDEN),
+        ("steps", "edit code prepare; check_results", HIDDEN),
         ("overwrite", "start '' up; finish", LOST),
         ("commands", "edit command best; start --stale up; finish", NOT_FRESH),
-        ("dashboard", "edit code best; look", DISAGREE),
+        ("dashboard", "edit code best; check_results", DISAGREE),
     ],
 )
 def test_a_planted_fault_breaks_its_law(fault, steps, law):

@@ -23,4 +23,4 @@ def test_each_verification_tool_refuses_to_run_when_python_assertions_are_disabl
     ended = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 
     assert ended.returncode == 1
-    assert "this Python leaves them out (-O or PYTHONOPTIMIZE)" in ended.stdout + ended.stderr
+    assert "this Python skips assertions (-O or PYTHONOPTIMIZE)" in ended.stdout + ended.stderr

@@ -14,15 +14,15 @@ from types import CodeType
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.admission import why_refused
+from cluster_reconciler.actors.driver.admission import why_report_is_ignored
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.cluster import InvariantBroken, SteppingCluster
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import convergence, reconcile_node, steps
 from cluster_reconciler.decider.folding import results
 from cluster_reconciler.decider.invariants import change, limits, plan, state
-from cluster_reconciler.decider.limits import slots_of
-from cluster_reconciler.decider.reconcile import number, reconcile
+from cluster_reconciler.decider.limits import slot_limit
+from cluster_reconciler.decider.reconcile import assign_attempt_ids, reconcile
 from cluster_reconciler.messages import NodeLost, NodeObserved
 from tests.kits.decider.decider_words import G0, POLICY, group, shape
 
@@ -89,8 +89,8 @@ def seen():
     return None
 
 
-_DECIDE = "    decisions = _in_order(_decisions(observed, expanded, groups, now), observed, now)\n"
-_APPLY = "self._put(node_id, node)\n"
+_DECIDE = "    decisions = _apply_stop_order(_decide_all_nodes(observed, expanded, groups, now), observed, now)\n"
+_APPLY = "self._store_node(node_id, node)\n"
 
 FAULTS = {
     "1 the decider notes its cycles in the limits that it was given": (
@@ -99,7 +99,7 @@ FAULTS = {
         "    from cluster_reconciler.messages import ProviderLimits\n"
         "    noted = f'pass {len(expanded.shape.limits)}'\n"
         "    expanded.shape.limits[noted] = ProviderLimits()\n" + _DECIDE,
-        state._check_inputs_kept,
+        state._check_inputs_unchanged,
     ),
     "2 the decider looks only at what has changed since it was asked before": (
         reconcile_node,
@@ -113,7 +113,7 @@ FAULTS = {
         decision = NodeDecision(None, decision.requeue_at)
     return decision
 """,
-        plan._check_waits,
+        plan._check_reason_to_wait,
     ),
     "3 the first attempts are replaced by attempts of their own, older spec": (
         steps.restart,
@@ -125,13 +125,13 @@ FAULTS = {
         vars(SteppingCluster)["state"].fget,
         ".copied()",
         "",
-        state.check_owner,
+        state.check_driver_is_only_writer,
     ),
     "5 folding a lease records the next operation as well, which nobody submits": (
-        results._success,
-        "return _lease_created(node, outcome, now, retry)",
+        results._apply_outcome_by_type,
+        "return _fold_lease_created(node, outcome, now, retry)",
         """return replace(
-                _lease_created(node, outcome, now, retry),
+                _fold_lease_created(node, outcome, now, retry),
                 pending=replace(
                     pending,
                     id=replace(pending.id, sequence=node.next_operation_sequence),
@@ -139,25 +139,25 @@ FAULTS = {
                 ),
                 next_operation_sequence=node.next_operation_sequence + 1,
             )""",
-        change._check_recorded,
+        change._check_operation_recorded,
     ),
     "6 each action that needs no attempt id is planned twice": (
-        number,
+        assign_attempt_ids,
         "numbered.append(action)",
         "numbered += [action, action]",
         plan._check_one_action_each,
     ),
     "7 an effect is submitted before its operation is recorded": (
-        Driver._apply,
+        Driver._apply_action,
         _APPLY,
-        "self._guard.dispatch(self.state, action.effect)\n        " + _APPLY,
+        "self._guard.verify_dispatch(self.state, action.effect)\n        " + _APPLY,
         state.check_dispatch,
     ),
     "8 nobody asks of which attempt the news is": (
-        why_refused,
+        why_report_is_ignored,
         "if node.attempt != attempt",
         "if False",
-        state.check_correlation,
+        state.check_observation_is_current,
     ),
     "9 a cycle is run, instead of queued, whenever one is asked for": (
         Driver.request_cycle,
@@ -166,19 +166,19 @@ FAULTS = {
         Driver._run_cycle,
     ),
     "10 one failed cancel is enough to destroy the machine under a running session": (
-        steps.cancel_gave_way,
+        steps.has_stop_timed_out,
         "        and node.cancel_deadline <= now\n",
         "",
         plan._check_cleanup_order,
     ),
     "11 what is ambiguous is named by its attempt's first operation": (
-        results._ambiguous,
+        results._mark_ambiguous,
         "ambiguous_operation=pending.id",
         "ambiguous_operation=replace(pending.id, sequence=1)",
-        change._check_ambiguity,
+        change._check_unknown_outcome_change,
     ),
     "12 while one node's operation is out, the others of its provider wait": (
-        slots_of,
+        slot_limit,
         "else DEFAULT_IN_FLIGHT",
         "else 1",
         limits.check_limits,
@@ -211,6 +211,7 @@ def test_the_scenario_used_for_mutation_testing_breaks_no_invariant_when_no_bug_
     assert seen() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_injected_bug_is_detected_by_exactly_one_invariant_check(fault):
     function, text, instead, check = FAULTS[fault]

@@ -22,32 +22,32 @@ from tests.proofs.simulation.jobs.schedule import draw_jobs
 from tests.proofs.simulation.kills import with_kills
 from tests.proofs.simulation.running import Mode, run
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def forget_results(put):
-    right = tracker.StoredStateTracker.stored
-    put(tracker.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
+    right = tracker.StoredStateTracker.file_content
+    put(tracker.StoredStateTracker, "file_content", lambda self: replace(right(self), resting=()))
 
 
 def skip_the_fetch(put):
-    put(rules, "owes_outputs", lambda _node: False)
+    put(rules, "has_unfetched_outputs", lambda _node: False)
 
 
 def stop_nothing(put):
     def wrong(self, _command):
-        self.session = self.session.ended()
+        self.session = self.session.as_gone()
         return CommandStopped()
 
-    put(Provisioner, "_stop", wrong)
+    put(Provisioner, "_stop_node_command", wrong)
 
 
 def give_one_place_more(put):
-    def wrong(gate, *values, right=limits.slots_of):
+    def wrong(gate, *values, right=limits.slot_limit):
         return right(gate, *values) + (gate.limit is limits.MACHINES)
 
-    put(incremental, "slots_of", wrong)
-    put(import_module("cluster_reconciler.decider.reconcile"), "slots_of", wrong)
+    put(incremental, "slot_limit", wrong)
+    put(import_module("cluster_reconciler.decider.reconcile"), "slot_limit", wrong)
 
 
 def take_any_session(put):
@@ -83,20 +83,20 @@ def test_the_job_simulation_detects_an_injected_bug_with_invariant_checks_off(pl
 
 
 def forget_creates_in_doubt(put):
-    right = results.after_operation
+    right = results.with_updated_bill
 
     def wrong(node, now):
         return right(node if node.record.lease else replace(node, bill=None), now)
 
-    put(results, "after_operation", wrong)
+    put(results, "with_updated_bill", wrong)
 
 
 def leave_no_margin(put):
-    put(budget, "margin_of", lambda *_: timedelta(seconds=-5))
+    put(budget, "shutdown_margin", lambda *_: timedelta(seconds=-5))
 
 
 def forget_the_spend(put):
-    put(first_state, "_account", lambda _stored, _shape: None)
+    put(first_state, "_carried_over_spend", lambda _stored, _shape: None)
 
 
 BUDGET_FAULTS = {

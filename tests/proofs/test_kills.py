@@ -28,11 +28,15 @@ def without(**facts):
 
 FAULTS = {
     "executors create without a look": (Provisioner, "inherit", lambda _self, _lease: None),
-    "no digest fits": (first_state, "_fits", lambda _machine, _spec: False),
-    "nothing waits for the file": (writer, "must_be_stored", lambda _effect: False),
+    "no digest fits": (first_state, "_matches_spec", lambda _machine, _spec: False),
+    "nothing waits for the file": (writer, "needs_saved_state", lambda _effect: False),
     "readiness is forgotten": without(attach_time=None),
     "addresses are forgotten": without(addresses=()),
-    "a second machine takes the slot": (first_state, "surplus_id", lambda node, _attempt: node),
+    "a second machine takes the slot": (
+        first_state,
+        "duplicate_machine_node_id",
+        lambda node, _attempt: node,
+    ),
 }
 
 
@@ -41,6 +45,7 @@ def first_failure(seeds, mode):
     return next(filter(None, failures), None)
 
 
+@pytest.mark.slow
 def test_simulated_clusters_converge_despite_reconciler_kills():
     assert first_failure(range(4, 8), Mode.LIVENESS) is None
 

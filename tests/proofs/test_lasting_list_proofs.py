@@ -11,9 +11,15 @@ from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.testing import cluster
 from cluster_reconciler.decider import budget, limits, plan
 from cluster_reconciler.decider.lives import backlog, entries, pools, spares
-from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.policies import lists
-from cluster_reconciler.decider.policies.services import arrivals, departures, pauses
+from cluster_reconciler.decider.policies.services import (
+    arrivals,
+    departures,
+    failover,
+    false_starts,
+    pauses,
+)
 from cluster_reconciler.executors.operations.checked_provider import CheckedProvider
 from cluster_reconciler.messages import Room, RunNodeGroupSpec
 from tests.kits.decider import lives_kit
@@ -30,25 +36,25 @@ def spoil(put, owner, name, change):
 
 
 def take_one_too_many(put):
-    right = entries.Entry.places
-    put(entries.Entry, "places", lambda entry: right(entry) + bool(entry.parallel))
+    right = entries.ProviderUsage.free_capacity
+    put(entries.ProviderUsage, "free_capacity", lambda entry: right(entry) + bool(entry.parallel))
     keep_the_surplus(put)
 
 
 def open_every_entry_at_once(put):
-    put(backlog.Survey, "_opens_at", lambda survey, _entry: survey.now)
+    put(backlog.ProviderSurvey, "_wait_ends_at", lambda survey, _entry: survey.now)
 
 
 def stop_too_late(put):
-    right = budget._moment_of
-    put(budget, "_moment_of", lambda amount, *rest: right(2 * amount, *rest))
+    right = budget._time_when_spent
+    put(budget, "_time_when_spent", lambda amount, *rest: right(2 * amount, *rest))
 
 
 def quote_only_first_entries(put):
-    def wrong(shape, group, paid, known, right=needs._needs_of_list):
+    def wrong(shape, group, paid, known, right=needs._needs_per_listed_provider):
         return right(shape, group, {group.provider} & {*paid}, known)
 
-    put(needs, "_needs_of_list", wrong)
+    put(needs, "_needs_per_listed_provider", wrong)
 
 
 # -- services -------------------------------------------------------------------------------------
@@ -72,11 +78,13 @@ def judge_a_lost_node_by_the_first_entry(put):
     def wrong(action, _node, desired):
         return desired.nodes.get(action.node)
 
-    put(limits.spec_at_gate, "__code__", wrong.__code__)  # Several modules have imported it.
+    put(
+        limits.spec_for_concurrency_limit, "__code__", wrong.__code__
+    )  # Several modules have imported it.
 
 
 def lose_the_turn_at_a_refusal(put):
-    put(pauses, "with_turn_kept", lambda _old, new: new)
+    put(pauses, "keep_repair_slot", lambda _old, new: new)
 
 
 def await_room_for_ever(put):
@@ -91,18 +99,22 @@ def replace_all_nodes_at_once(put):
 
 
 def wait_for_the_own_entry_again(put):
-    put(backlog, "served_wait", lambda *_: None)
+    put(backlog, "provider_wait_credit", lambda *_: None)
 
 
 def blame_the_entry_for_a_crash(put):
-    def wrong(self, situation, node, news, right=pauses.Pauses.fold):
-        folded = right(self, situation, node, news)
-        if folded.life and pauses.has_own_failure(folded.life):
-            self._until[node.record.desired.provider] = situation.now + timedelta(minutes=5)
-        return folded
+    def wrong(situation, node, news, right=pauses.apply_observation):
+        revision = right(situation, node, news)
+        if not pauses.has_failed_by_itself(revision.nodes[0].node.life):
+            return revision
+        group = node.record.group_id
+        faults = revision.state.faults_of(group)
+        pause = {node.record.desired.provider: situation.now + timedelta(minutes=5)}
+        faults = replace(faults, paused_until=faults.paused_until | pause)
+        return revision._replace(state=revision.state.with_faults(group, faults))
 
-    put(pauses.Pauses, "fold", wrong)
-    put(pauses, "with_tie", lambda _old, new: new)  # A tied node would ignore the pause.
+    put(pauses, "apply_observation", wrong)
+    put(pauses, "update_provider_tie", lambda _old, new: new)  # A tied node would ignore the pause.
 
 
 def pause_for_a_minute(put):
@@ -114,15 +126,15 @@ def pause_for_good(put):
 
 
 def keep_the_surplus(put):
-    put(departures.Departures, "_surplus", lambda _departures: ())
+    put(departures.DeparturePlanner, "_nodes_over_parallel", lambda _departures: ())
 
 
 def never_return(put):
-    put(departures.Departures, "_is_due", lambda *_: False)
+    put(departures.DeparturePlanner, "_is_stay_over", lambda *_: False)
 
 
 def return_all_at_once(put):
-    put(departures.Departures, "_is_whole", lambda *_: True)
+    put(departures.DeparturePlanner, "_is_service_stable", lambda *_: True)
 
 
 def count_a_stay_from_its_own_entry(put):
@@ -131,14 +143,30 @@ def count_a_stay_from_its_own_entry(put):
             if entry.stay and entry.attempts:
                 yield entry.provider, max(map(arrivals.arrived_at, entry.attempts)) + entry.stay
 
-    put(departures.Departures, "_stay_ends", wrong)
+    put(departures.DeparturePlanner, "_stay_deadlines", wrong)
 
 
 def take_a_full_entry_for_free(put):
     def wrong(situation, look):
-        return lists.see_room(situation, replace(look, room=Room.FREE))
+        return lists.record_capacity(situation, replace(look, room=Room.FREE))
 
-    put(driver, "see_room", wrong)
+    put(driver, "record_capacity", wrong)
+
+
+def overlook_the_nodes_that_lack_money(put):
+    put(departures, "exceeds_hourly_budget", lambda *_: False)
+
+
+def never_fail_over(put):
+    put(failover.ServiceFailover, "_next_failover_provider", lambda *_: None)
+
+
+def count_only_crashes_as_false_starts(put):
+    put(
+        false_starts,
+        "_has_crashed_or_lost_machine",
+        lambda node, _desired: false_starts.has_crashed(node),
+    )
 
 
 # -- pools ----------------------------------------------------------------------------------------
@@ -149,11 +177,11 @@ def hold_a_free_machine_for_good(put):
         machines = (node for entry in survey.entries for node in entry.spares)
         return {node.record.logical_node_id: spares.END_OF_TIME for node in machines}
 
-    put(lists, "kept_until", wrong)
+    put(lists, "spare_expiry_times", wrong)
 
 
 def use_each_machine_once(put):
-    put(pools, "_suits", lambda machine, _task: machine.life.idle_since is None)
+    put(pools, "_machine_suits_task", lambda machine, _task: machine.life.idle_since is None)
 
 
 def exceed_the_entrys_parallel(put):
@@ -165,53 +193,56 @@ def exceed_the_entrys_parallel(put):
 
 
 def fill_each_pool(put):
-    def wrong(self, seekers, others, *rest, right=pools.Pool._claimed):
+    def wrong(self, seekers, others, *rest, right=pools.Pool._with_reserved_machines):
         pool = right(self, seekers, others, *rest)
         return replace(pool, needed=pool.needed.union(others)) if pool.needed else pool
 
-    put(pools.Pool, "_claimed", wrong)
+    put(pools.Pool, "_with_reserved_machines", wrong)
 
 
 def store_no_finished_task(put):
-    spoil(put, StoredStateTracker, "stored", lambda stored: replace(stored, resting=()))
+    spoil(put, StoredStateTracker, "file_content", lambda stored: replace(stored, resting=()))
 
 
 def overlook_the_machines_without_a_file(put):
-    def wrong(stored, listings, shape, right=lives_kit.first_state):
+    def wrong(stored, listings, shape, right=lives_kit.build_takeover_state):
         return right(stored, listings if stored else {}, shape)
 
-    put(lives_kit, "first_state", wrong)
+    put(lives_kit, "build_takeover_state", wrong)
 
 
 def skip_the_tasks_at_one_failed_pool(put):
     def wrong(self, job, desired):
-        return [pool for pool in desired.pools[job] if self.has_only_failed(pool, desired)]
+        return [pool for pool in desired.pools[job] if self.has_whole_pool_failed(pool, desired)]
 
-    put(Groups, "_fatal_pools", wrong)
+    put(GroupCounts, "_failed_pools_blocking_job", wrong)
 
 
 def await_a_failover_to_a_failed_pool(put):
-    put(lists, "failed_setups", lambda *_: set())
+    put(lists, "providers_with_failed_setup", lambda *_: set())
 
 
 SERVICE_FAULTS = {
     converge_with_one_node: ("has converged with", 1),
-    leave_a_queue_without_cancelling: ("has two machines", 3),
+    leave_a_queue_without_cancelling: ("has two machines", 9),
     take_one_too_many: ("exceeds its entry's parallel", 1),
-    keep_the_surplus: ("stay beyond the parallel", 15),
+    keep_the_surplus: ("stay beyond the parallel", 17),
     open_every_entry_at_once: ("before its wait", 1),
     wait_for_the_own_entry_again: ("waits for its entry again", 14),
     judge_a_lost_node_by_the_first_entry: ("beyond repair_share", 14),
     lose_the_turn_at_a_refusal: ("beyond repair_share", 460),
     await_room_for_ever: ("room stays unused", 2125),
-    replace_all_nodes_at_once: ("beyond max_unavailable", 6),
-    blame_the_entry_for_a_crash: ("because of a crash", 64),
+    replace_all_nodes_at_once: ("beyond max_unavailable", 53),
+    blame_the_entry_for_a_crash: ("because of a crash", 504),
     pause_for_a_minute: ("within the hour", 65),
     pause_for_good: ("room stays unused", 65),
     never_return: ("stay on a later entry", 1),
     return_all_at_once: ("while another node is down", 2),
     count_a_stay_from_its_own_entry: ("before its stay", 119),
     take_a_full_entry_for_free: ("the earlier entries are full", 18),
+    overlook_the_nodes_that_lack_money: ("stay on an expensive provider", 93),
+    never_fail_over: ("never reach the provider that works", 57),
+    count_only_crashes_as_false_starts: ("never reach the provider that works", 57),
     stop_too_late: ("exceeds the total", 17),
     quote_only_first_entries: ("not in the quote", 1),
 }
@@ -243,6 +274,17 @@ def finds(draw, said, first):
 @pytest.mark.parametrize("seed", range(12))
 def test_simulated_services_and_pools_keep_the_laws(draw, seed):
     assert run(draw(seed), Mode.LIVENESS).failure is None
+
+
+def test_a_rented_node_returns_to_the_lab_slot_of_a_removed_node():
+    assert run(draw_service(910119), Mode.LIVENESS).failure is None
+
+
+def test_a_digest_does_not_change_the_outcome_of_a_simulated_service():
+    plain, digested = (run(draw_service(2), Mode.LIVENESS, digest=flag) for flag in (False, True))
+
+    assert digested.digest
+    assert replace(digested, digest="") == plain
 
 
 @pytest.mark.parametrize("plant", SERVICE_FAULTS)

@@ -34,28 +34,28 @@ def leave_a_queue_without_cancelling(put):
 
 
 def store_no_finished_task(put):
-    spoil(put, StoredStateTracker, "stored", lambda stored: replace(stored, resting=()))
+    spoil(put, StoredStateTracker, "file_content", lambda stored: replace(stored, resting=()))
 
 
 def take_one_too_many(put):
-    right = entries.Entry.places
-    put(entries.Entry, "places", lambda entry: right(entry) + bool(entry.parallel))
+    right = entries.ProviderUsage.free_capacity
+    put(entries.ProviderUsage, "free_capacity", lambda entry: right(entry) + bool(entry.parallel))
 
 
 def wait_on_through_a_break(put):
-    def wrong(survey, right=backlog.Survey.backlog):
+    def wrong(survey, right=backlog.ProviderSurvey.backlog):
         return replace(right(survey), since=survey.old.since or survey.now)
 
-    put(backlog.Survey, "backlog", wrong)
+    put(backlog.ProviderSurvey, "backlog", wrong)
 
 
 def read_the_list_backwards(put):
-    spoil(put, backlog.Survey, "that_are", lambda found: found[::-1])
-    spoil(put, backlog.Survey, "with_places", lambda found: found[::-1])
+    spoil(put, backlog.ProviderSurvey, "entries_in_state", lambda found: found[::-1])
+    spoil(put, backlog.ProviderSurvey, "providers_with_capacity", lambda found: found[::-1])
 
 
 def move_no_task(put):
-    put(moves.Moves, "due_move", lambda _moves: None)
+    put(moves.MovePlanner, "due_move", lambda _moves: None)
 
 
 def await_an_answer_for_ever(put):
@@ -63,29 +63,31 @@ def await_an_answer_for_ever(put):
 
 
 def fail_over_only_with_the_key(put):
-    put(failover, "has_own_failure", lambda _life: False)
+    put(failover, "has_failed_by_itself", lambda _life: False)
 
 
 def ignore_the_key(put):
-    def wrong(self, usable, *rest, right=failover.Failovers.decide, **options):
+    def wrong(self, usable, *rest, right=failover.FailoverTracker.choose_failovers, **options):
         return right(self, [replace(entry, failover=False) for entry in usable], *rest, **options)
 
-    put(failover.Failovers, "decide", wrong)
+    put(failover.FailoverTracker, "choose_failovers", wrong)
 
 
 def revive_no_task_at_the_first_success(put):
-    def wrong(self, *values, right=failover.Failovers.decide, **options):
-        self._open &= self._changed | {name for queue in self.queued.values() for name in queue}
+    def wrong(self, *values, right=failover.FailoverTracker.choose_failovers, **options):
+        self._open &= self._changed | {
+            name for queue in self.queued_tasks.values() for name in queue
+        }
         return right(self, *values, **options)
 
-    put(failover.Failovers, "decide", wrong)
+    put(failover.FailoverTracker, "choose_failovers", wrong)
 
 
 def give_every_entry_the_key(put):
-    def wrong(self, usable, *rest, right=failover.Failovers.decide, **options):
+    def wrong(self, usable, *rest, right=failover.FailoverTracker.choose_failovers, **options):
         return right(self, [replace(entry, failover=True) for entry in usable], *rest, **options)
 
-    put(failover.Failovers, "decide", wrong)
+    put(failover.FailoverTracker, "choose_failovers", wrong)
 
 
 def send_a_fourth_task_to_an_unproven_entry(put):
@@ -98,50 +100,55 @@ def await_a_failover_for_ever(put):
 
 def take_a_full_entry_for_free(put):
     def wrong(situation, look):
-        return lists.see_room(situation, replace(look, room=Room.FREE))
+        return lists.record_capacity(situation, replace(look, room=Room.FREE))
 
-    put(driver, "see_room", wrong)
+    put(driver, "record_capacity", wrong)
 
 
 def leave_a_queue_without_a_look(put):
-    def wrong(survey, *values, right=backlog.Survey.__init__, **options):
+    def wrong(survey, *values, right=backlog.ProviderSurvey.__init__, **options):
         right(survey, *values, **options)
         unseen = {entry.provider: Room.UNKNOWN for entry in survey.entries}
         survey.old = replace(survey.old, seen=unseen | survey.old.seen)
 
-    put(backlog.Survey, "__init__", wrong)
+    put(backlog.ProviderSurvey, "__init__", wrong)
 
 
 def forget_a_vain_visit(put):
-    put(backlog.Survey, "was_visited", lambda *_: False)
+    put(backlog.ProviderSurvey, "has_unfulfilled_move", lambda *_: False)
 
 
 def overlook_free_room(put):
     def wrong(situation, look):
-        return lists.see_room(situation, replace(look, room=Room.FULL))
+        return lists.record_capacity(situation, replace(look, room=Room.FULL))
 
-    put(driver, "see_room", wrong)
+    put(driver, "record_capacity", wrong)
 
 
 def forget_the_tries(put):
-    spoil(put, transitions, "_carried_over", lambda life: replace(life, tries=0))
+    spoil(put, transitions, "_life_for_new_machine", lambda life: replace(life, tries=0))
 
 
 def forget_the_code(put):
-    spoil(put, transitions, "_carried_over", lambda life: replace(life, code=""))
+    spoil(put, transitions, "_life_for_new_machine", lambda life: replace(life, code=""))
 
 
 def forget_the_checkpoint(put):
-    spoil(put, transitions, "_carried_over", lambda life: replace(life, resumes="", saved_to=""))
+    spoil(
+        put,
+        transitions,
+        "_life_for_new_machine",
+        lambda life: replace(life, resumes="", saved_to=""),
+    )
 
 
 def move_a_running_task(put):
     put(entries, "lacks_machine", entries.is_live)
-    put(moves, "can_leave", lambda task: task.record.ready and not task.life.leaves)
+    put(moves, "can_withdraw_request", lambda task: task.record.ready and not task.life.leaves)
 
 
 def ignore_the_room_in_one_planner(put):
-    put(incremental, "within_room", lambda slots, *_: slots)
+    put(incremental, "usable_slots", lambda slots, *_: slots)
 
 
 def trace_no_paid_provider(put):
@@ -152,20 +159,20 @@ def trace_no_paid_provider(put):
 
 
 def stop_too_late(put):
-    right = budget._moment_of
-    put(budget, "_moment_of", lambda amount, *rest: right(2 * amount, *rest))
+    right = budget._time_when_spent
+    put(budget, "_time_when_spent", lambda amount, *rest: right(2 * amount, *rest))
 
 
 def quote_only_first_entries(put):
-    def wrong(shape, group, paid, known, right=needs._needs_of_list):
+    def wrong(shape, group, paid, known, right=needs._needs_per_listed_provider):
         return right(shape, group, {group.provider} & {*paid}, known)
 
-    put(needs, "_needs_of_list", wrong)
+    put(needs, "_needs_per_listed_provider", wrong)
 
 
 def close_free_providers_too(put):
     spoil(
-        put, plan, "_without_providers", lambda left: replace(left, unfunded=frozenset(left.lives))
+        put, plan, "_with_budget_spent", lambda left: replace(left, unfunded=frozenset(left.lives))
     )
 
 

@@ -8,9 +8,9 @@ from cluster_reconciler.actors.service import leaving_answer as answer
 from cluster_reconciler.actors.store import tracker
 from cluster_reconciler.decider import checkpoints, tries
 from cluster_reconciler.decider.folding import lives
-from cluster_reconciler.decider.leaving import NodeProgress, if_left
+from cluster_reconciler.decider.leaving import NodeProgress, outlook_if_user_leaves
 from cluster_reconciler.decider.lives import rules
-from cluster_reconciler.executors.providers.remote.machines.listing import QueueListing
+from cluster_reconciler.executors.providers.remote.machines.listing import SchedulerMachineLister
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines, SlurmProvider
 from tests.proofs.simulation.kills import with_kills
 from tests.proofs.simulation.nights.passes import run_night
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.slow]
 
 
 def give_up_a_stopped_machine(put):
-    put(lives, "keeps_disk", lambda _node: False)
+    put(lives, "disk_survives_power_off", lambda _node: False)
 
 
 def trust_a_cut_fetch(put):
@@ -32,11 +32,11 @@ def trust_a_cut_fetch(put):
 
 
 def pass_over_every_doubted_fetch(put):
-    put(checkpoints, "is_passed_over", lambda _node, _life, fetched: fetched.is_cut is True)
+    put(checkpoints, "is_unsafe_to_resume", lambda _node, _life, fetched: fetched.is_cut is True)
 
 
 def excuse_every_wall_time(put):
-    put(checkpoints, "why_in_vain", lambda _node, _life: "")
+    put(checkpoints, "why_work_is_lost", lambda _node, _life: "")
 
 
 def mix_up_two_nodes(put):
@@ -44,34 +44,54 @@ def mix_up_two_nodes(put):
 
 
 def store_no_copy(put):
-    right = tracker._lasting
-    put(tracker, "_lasting", lambda life: replace(right(life), saved_to=""))
+    right = tracker._without_transient_fields
+    put(tracker, "_without_transient_fields", lambda life: replace(right(life), saved_to=""))
 
 
 def share_nothing(put):
-    put(rules.LifeRules, "shared", lambda _self, _group: ())
+    put(rules.LifeRules, "shared_checkpoint_folders", lambda _self, _group: ())
 
 
 def excuse_every_preemption(put):
-    put(tries, "is_excused", lambda _node, life: life.was_preempted)
+    put(tries, "has_free_retry", lambda _node, life: life.was_preempted)
 
 
 def go_back_without_a_failure(put):
-    put(checkpoints, "has_rejected", lambda life: life.end is not None and not life.has_succeeded)
-    right = checkpoints.with_older_copy
-    put(checkpoints, "with_older_copy", lambda life, new: right(replace(life, suspect="copy"), new))
+    put(
+        checkpoints,
+        "has_rejected_checkpoints",
+        lambda life: life.end is not None and not life.has_succeeded,
+    )
+    right = checkpoints.with_older_checkpoint
+    put(
+        checkpoints,
+        "with_older_checkpoint",
+        lambda life, new: right(replace(life, suspect="copy"), new),
+    )
 
 
 def take_a_start_for_a_command(put):
-    put(answer, "if_left", lambda terms, _progress: if_left(terms, NodeProgress.BEGUN))
+    put(
+        answer,
+        "outlook_if_user_leaves",
+        lambda terms, _progress: outlook_if_user_leaves(terms, NodeProgress.BEGUN),
+    )
 
 
 def promise_every_end(put):
-    put(answer, "if_left", lambda terms, now: if_left(replace(terms, stops_after=None), now))
+    put(
+        answer,
+        "outlook_if_user_leaves",
+        lambda terms, now: outlook_if_user_leaves(replace(terms, stops_after=None), now),
+    )
 
 
 def promise_all_outputs(put):
-    put(answer, "if_left", lambda *facts: replace(if_left(*facts), loses_outputs=False))
+    put(
+        answer,
+        "outlook_if_user_leaves",
+        lambda *facts: replace(outlook_if_user_leaves(*facts), loses_outputs=False),
+    )
 
 
 FAULTS = {
@@ -128,7 +148,7 @@ def test_once_slurms_faults_stop_a_run_in_passes_ends_and_down_succeeds(seed):
 
 def settle_anew_in_each_pass(monkeypatch):
     monkeypatch.delattr(SlurmProvider, "expect")
-    monkeypatch.setattr(QueueListing, "refresh_out_of_turn", lambda *_: None)
+    monkeypatch.setattr(SchedulerMachineLister, "force_refresh", lambda *_: None)
 
 
 def sit_out_no_wait(monkeypatch):
@@ -136,7 +156,7 @@ def sit_out_no_wait(monkeypatch):
 
 
 def forget_unanswered_submissions(monkeypatch):
-    monkeypatch.setattr(SlurmMachines, "has_unanswered", lambda *_: False)
+    monkeypatch.setattr(SlurmMachines, "has_unconfirmed_submission", lambda *_: False)
 
 
 @pytest.mark.parametrize(

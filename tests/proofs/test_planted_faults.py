@@ -130,6 +130,7 @@ def test_the_state_space_search_detects_an_injected_bug_and_lists_the_steps_that
     assert told.startswith("   1. 0 s: a cycle: Insert g-0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "case", "said"), DISPATCH_POINTS)
 def test_a_fault_injection_case_passes_on_correct_code_and_fails_once_a_bug_is_injected(
     fault, case, said, monkeypatch
@@ -143,6 +144,7 @@ def test_a_fault_injection_case_passes_on_correct_code_and_fails_once_a_bug_is_i
     assert said in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", MACHINE)
 def test_the_hypothesis_state_machine_detects_an_injected_bug(fault, monkeypatch):
     plant(fault, monkeypatch.setattr)

@@ -25,21 +25,21 @@ def wait_for_no_task(put):
 
 
 def offer_a_taken_machine(put):
-    put(pools, "machine_of", lambda _task, _observed: None)
+    put(pools, "assigned_pool_machine", lambda _task, _observed: None)
 
 
 def trust_a_found_machine(put):
-    right = groups._of_a_pool
+    right = groups._pool_machine_conditions
 
     def wrong(*values, **options):
         return right(*values, **options) | {groups.Condition.UNACCOUNTED: False}
 
-    put(groups, "_of_a_pool", wrong)
+    put(groups, "_pool_machine_conditions", wrong)
 
 
 def forget_results(put):
-    right = tracker.StoredStateTracker.stored
-    put(tracker.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
+    right = tracker.StoredStateTracker.file_content
+    put(tracker.StoredStateTracker, "file_content", lambda self: replace(right(self), resting=()))
 
 
 FAULTS = {

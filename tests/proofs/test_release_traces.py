@@ -6,10 +6,11 @@ import shutil
 import pytest
 
 from tests.kits.releases import released_build
-from tests.proofs.release_traces.__main__ import RELEASE, main
+from tests.proofs.release_traces.__main__ import RELEASES, main
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
+RELEASE = RELEASES[-1]
 LIVES = "--lives", "3"
 
 
@@ -19,14 +20,21 @@ def folder(tmp_path_factory):
     return str(tmp_path_factory.mktemp("traces"))
 
 
-def test_lives_that_a_release_has_recorded_replay_as_equal(folder, capsys):
-    assert main([*LIVES, "--folder", folder]) == 0
+@pytest.mark.parametrize("release", RELEASES)
+def test_lives_that_a_release_has_recorded_replay_as_equal(folder, capsys, release):
+    assert main([*LIVES, "--release", release, "--folder", folder]) == 0
 
     assert "effects: equal" in capsys.readouterr().out
 
 
-def test_a_list_with_the_refunds_and_moves_of_the_release_replays_as_equal(folder, capsys):
-    assert main(["--first", "16", "--lives", "1", "--folder", folder]) == 0
+def test_a_listed_service_and_listed_pools_of_0_8_0_replay_as_equal(folder, capsys):
+    assert main(["--release", "d88da291", "--first", "10", "--lives", "2", "--folder", folder]) == 0
+
+    assert re.search(r"services: 1, .* pools: 1, .* lists: 2", capsys.readouterr().out)
+
+
+def test_a_list_with_the_refunds_and_moves_of_0_7_0_replays_as_equal(folder, capsys):
+    assert main(["--release", "70417f11", "--first", "16", "--lives", "1", "--folder", folder]) == 0
 
     assert "takeovers: 1, moves: 1, refunds: 1" in capsys.readouterr().out
 

@@ -13,7 +13,7 @@ from tests.proofs.search.__main__ import main
 from tests.proofs.search.place import one_node, two_nodes
 from tests.proofs.search.ways import from_ready
 
-pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
+pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 @pytest.mark.proof
@@ -31,6 +31,7 @@ def test_two_nodes_that_are_lost_together_are_repaired_one_after_the_other():
     assert found.ways_home == found.states
 
 
+@pytest.mark.slow
 def test_a_state_space_search_stopped_at_its_limit_still_checks_that_each_visited_state_can_converge():
     _, found = searched(one_node(), states_max=300)
 
@@ -51,6 +52,7 @@ def test_a_failed_state_space_search_prints_its_steps_and_a_command_that_replays
     assert capsys.readouterr().out.splitlines()[:8] == first[2:10]
 
 
+@pytest.mark.slow
 def test_an_incomplete_state_space_search_reports_which_limit_it_reached(capsys):
     assert main(["one", "--states", "200"]) == 0
     assert "NOT closed: --states was reached" in capsys.readouterr().out

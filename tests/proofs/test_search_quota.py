@@ -17,7 +17,7 @@ from cluster_reconciler.decider.folding.results import QUOTE_TIME
 from cluster_reconciler.executors.providers.remote.machines import market
 from cluster_reconciler.executors.providers.vast import VastProvider
 from cluster_reconciler.executors.providers.vast import market as vast_market
-from cluster_reconciler.executors.providers.vast.api import USER_S
+from cluster_reconciler.executors.providers.vast.api import NEEDS_USER_RETRY_S
 from tests.kits.clouds.fake_vast import FakeVast, offer
 from tests.kits.clouds.machines_kit import attempt, spec
 from tests.kits.clouds.vast_kit import environment
@@ -31,8 +31,8 @@ DAY_S = 86400
     ("waits_for", "options", "every"),
     [
         ("per_hour", {}, QUOTE_TIME.total_seconds()),
-        ("a lower price", {"max_price": "0.1"}, USER_S),
-        ("an absent model", {"gpu": "H100"}, USER_S),
+        ("a lower price", {"max_price": "0.1"}, NEEDS_USER_RETRY_S),
+        ("an absent model", {"gpu": "H100"}, NEEDS_USER_RETRY_S),
     ],
 )
 def test_a_day_of_waiting_for_a_vast_offer_uses_less_than_a_tenth_of_the_search_quota(

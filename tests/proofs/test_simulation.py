@@ -18,11 +18,12 @@ from tests.proofs.simulation.running import Mode, run
 from tests.proofs.simulation.schedule import draw
 from tests.proofs.simulation.world import SimulatedWorld
 
-pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
+pytestmark = pytest.mark.usefixtures("quiet_log")
 
 COMMAND = (sys.executable, "-m", "tests.proofs.simulation")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", Mode)
 @pytest.mark.parametrize("seed", range(12))
 def test_a_simulated_run_passes_its_safety_and_liveness_checks(seed, mode):

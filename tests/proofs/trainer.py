@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster_reconciler import connect
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from tests.kits.ssh.hosts import IP, Lab
 from tests.proofs.command_line import parser_of
 from tests.proofs.real_jobs import project_in
@@ -59,7 +59,9 @@ def folder_of(project, rank):
     """The working folder of its training.  None: that does not run."""
     mark = f"CLUSTER_RECONCILER_INDEX={rank}".encode()
     for pid in project.processes():
-        if mark in read(pid, "environ").split(b"\0") and b"train.py" in read(pid, "cmdline"):
+        if mark in read_proc(pid, "environ").split(b"\0") and b"train.py" in read_proc(
+            pid, "cmdline"
+        ):
             with suppress(OSError):
                 return Path(os.readlink(f"/proc/{pid}/cwd"))
     return None

@@ -25,7 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from cluster_reconciler import SshProvider
-from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.node.machine import descendants, read_proc
 from cluster_reconciler.messages import CommandEnded
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.lives_kit import Job
@@ -37,7 +37,9 @@ from tests.proofs.command_line import parser_of
 
 def memory():
     pids = [os.getpid(), *descendants(os.getpid())]
-    found = (re.search(rb"^Pss: +(\d+)", read(pid, "smaps_rollup"), re.MULTILINE) for pid in pids)
+    found = (
+        re.search(rb"^Pss: +(\d+)", read_proc(pid, "smaps_rollup"), re.MULTILINE) for pid in pids
+    )
     return sum(int(one[1]) for one in found if one) / 1000
 
 

@@ -9,7 +9,7 @@ import sys
 
 from loguru import logger
 
-from cluster_reconciler.actors.driver.planning import Planning
+from cluster_reconciler.actors.driver.planning import SelfCheckingPlanner
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
@@ -27,7 +27,7 @@ class Unwatched(SteppingWorld):
         super().__init__(wanted, retry=retry, safety_tick=30.0, first_attempt=first_attempt)
         driver = self.cluster._driver
         driver._guard = None
-        driver.planning = Planning(driver._differs)
+        driver.planning = SelfCheckingPlanner(driver._report_plan_mismatch)
 
     def deliver(self, message):
         if message.node not in self.deaf_to:
@@ -39,7 +39,7 @@ class Unwatched(SteppingWorld):
         own timer is lost, so that only the tick makes a cycle."""
         for number in range(count):
             if number % 2 == 0:
-                self.cluster.lose_wake()
+                self.cluster.drop_wake_timer()
             self.sleep(31)
 
     def want(self, *what):

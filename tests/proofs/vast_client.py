@@ -14,7 +14,7 @@ import tempfile
 
 from cluster_reconciler import DesiredNodeShape
 from cluster_reconciler.executors.machines import Order
-from cluster_reconciler.executors.providers.vast.api import Api
+from cluster_reconciler.executors.providers.vast.api import VastApi
 from cluster_reconciler.executors.providers.vast.machines import VastMachines
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 
@@ -60,7 +60,7 @@ def ours():
     shape = DesiredNodeShape("pytorch/pytorch", gpu_name="RTX 4090")
     with Recording() as fake:
         times = {"rate_factor": fake.speed, "load_timeout": 600, "settle_time": 60}
-        vast = VastMachines(Api(fake.url, KEY), ("key-file", "ssh-ed25519 AAAA"), **times)
+        vast = VastMachines(VastApi(fake.url, KEY), ("key-file", "ssh-ed25519 AAAA"), **times)
         made = vast.rent(Order("a", {}, shape, vast.first_offers(shape, 10)[0]))
         vast.list({})
         vast.stop(made)

@@ -2,4 +2,6 @@
 
 On the laptop, route.py decides whether a subcommand is forwarded, commands.py forwards it, and
 relay.py prints.  On the host, hosted.py runs the subcommand.
+
+Read `route.py` first.
 """

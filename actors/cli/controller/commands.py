@@ -1,6 +1,6 @@
 """Runs the subcommands that `route` sends to a controller.  All of them raise ControlError."""
 
-# ruff: noqa: PLC0415  # `status` needs none of the slow modules
+# ruff: noqa: PLC0415  # imports are lazy, so that `status` starts quickly
 
 import json
 import os
@@ -17,67 +17,75 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes
-from cluster_reconciler.actors.cli.arguments import Options, mode_of
+from cluster_reconciler.actors.cli.arguments import Options, start_mode_from_options
 from cluster_reconciler.actors.cli.controller.forwarded import (
     INTERRUPTED,
     READS_FILE,
     ForwardedCommand,
-    forwarded_command,
+    parse_forwarded_command,
 )
-from cluster_reconciler.actors.cli.controller.relay import forward
+from cluster_reconciler.actors.cli.controller.relay import forward_subcommand
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
-    Controlled,
-    controlled_runs,
-    why_not_at,
+    RemoteRun,
+    controller_conflict_error,
+    runs_on_controllers,
 )
-from cluster_reconciler.actors.control.run_dir.projects import full_name, whereabouts
+from cluster_reconciler.actors.control.run_dir.projects import canonical_path, cwd_and_project_file
 from cluster_reconciler.actors.ssh_controller import requests
-from cluster_reconciler.actors.ssh_controller.dial import connected
+from cluster_reconciler.actors.ssh_controller.dial import connect_to_controller
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.cli.controller.ps_listing import ControllerRuns
     from cluster_reconciler.actors.control.api.reports import RunInfo
-    from cluster_reconciler.actors.ssh_controller.project import Project
+    from cluster_reconciler.actors.ssh_controller.project import ProjectFiles
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 
 
 @contextmanager
-def _link_to(run: Controlled, output: Output) -> Iterator[ControllerLink]:
-    here, project = whereabouts()
-    with connected(run, output.inform_escaped) as link:
-        requests.begin(link, requests.Begin(run.host, str(here or "/"), str(project or "")))
+def _open_controller_link(run: RemoteRun, output: Output) -> Iterator[ControllerLink]:
+    """Connect to the run's controller, and send it the current directory and project file."""
+    here, project = cwd_and_project_file()
+    with connect_to_controller(run, output.inform_escaped) as link:
+        requests.open_request(link, requests.Begin(run.host, str(here or "/"), str(project or "")))
         yield link
 
 
-def of_results(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """Carry out `results` or `logs` for a remote run, on its host or from downloaded job records.
+def of_results(words: list[str], runs: list[RemoteRun], options: Options, output: Output) -> int:
+    """Run `results` or `logs` for a remote run, on its controller or from downloaded records.
 
-    The host is asked first, because it may have a later run, and the logs of services.
+    The controller is asked first, because it may have a newer run, and has the logs of services.
     """
     from cluster_reconciler.actors.cli.running import command
     from cluster_reconciler.actors.control.client.selection import find_run
     from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
 
-    name = options.run or next(filter(runs[0].is_called, options.names[:1]), None)
+    name = options.run or next(filter(runs[0].matches_name, options.names[:1]), None)
     fetched = None
     with suppress(RequestRefused):
         fetched = find_run(name or runs[0].name or None, ended=True)
     if not isinstance(fetched, RecordedSource):
         return of_runs(words, runs, options, output)
     try:
-        with _link_to(runs[0], output) as link:
-            there = requests.ask(link, requests.Ask(name or runs[0].name or None), requests.Chosen)
-    except RequestRefused:  # The controller has forgotten the run, or never had this copy.
+        with _open_controller_link(runs[0], output) as link:
+            there = requests.ask(
+                link, requests.Ask(name or runs[0].name or None), requests.SelectedRun
+            )
+    except RequestRefused:
+        # The controller does not know the run.  Use the downloaded records instead, unless this
+        # machine still lists the run as unfinished.
         is_fetched = not runs[0].is_open
     except ControlError as error:
         is_fetched = True
-        output.inform_escaped(str(error).split("\n")[0], "this is from the records fetched so far")
+        output.inform_escaped(
+            str(error).split("\n")[0], "showing only the records fetched so far from the controller"
+        )
     else:
-        # Only this machine can compare the results with the project as it is now.
+        # Answer `results` from the downloaded records if the run has ended.  Only this machine has
+        # the project's current files, which are needed to detect stale results.
         start = fetched.start.record
         is_fetched = options.verb == "results" and start.id == there.start and bool(start.ended_at)
     if is_fetched:
@@ -85,94 +93,100 @@ def of_results(words: list[str], runs: list[Controlled], options: Options, outpu
     return of_runs(words, runs, options, output)
 
 
-def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """Forward the command line `words` to the remote host that manages `runs`, and return the exit
-    code.
+def of_runs(words: list[str], runs: list[RemoteRun], options: Options, output: Output) -> int:
+    """Forward a subcommand to the controller that manages `runs`, and return the exit code.
+
+    `words` is the original command line.
     """
-    command = forwarded_command(runs, options)
+    command = parse_forwarded_command(runs, options)
     run = command.run
     if command.adds_name:
         options.run = command.name
     if command.verb in {*_SESSIONS, "dashboard"}:
-        return _with_sessions(run, options, output)
-    request = command.request(words)
-    file = command.file_to_load
-    project = None if file is None else _to_change(file, run, options)
-    with _link_to(project.run if project else run, output) as link:
-        records, fetch_error = _prepare_controller(link, command, project, options, output)
+        return _run_through_tunnel(run, options, output)
+    request = command.build_request(words)
+    file = command.shape_file_for_upload
+    project = None if file is None else _load_project_for_upload(file, run, options)
+    with _open_controller_link(project.run if project else run, output) as link:
+        records, fetch_error = _send_files_and_secrets(link, command, project, options, output)
         if command.verb == "fetch":
             return _download_outputs(link, records, options, output, lacks=fetch_error)
         if command.verb in {"status", "events"} and not options.json:
-            output.inform_escaped(_controller_note(run))
+            output.inform_escaped(_run_location_note(run))
         followed = records if command.verb == "wait" else []
-        code = _forward_following(link, request, followed, output)
+        code = _forward_while_downloading(link, request, followed, output)
         if command.ends_with_download(code):
             return _download_outputs(link, records, options, output, code, lacks=fetch_error)
         return code
 
 
-def _prepare_controller(
+def _send_files_and_secrets(
     link: ControllerLink,
     command: ForwardedCommand,
-    project: "Project | None",
+    project: "ProjectFiles | None",
     options: Options,
     output: Output,
-) -> tuple[list[Controlled], str]:
+) -> tuple[list[RemoteRun], str]:
     """Send the controller the files and secrets that `command` needs.
 
-    `project` was loaded from the command's `file_to_load`.  Return (records, problem): the
+    `project` was loaded from the command's `shape_file_for_upload`.  Return (records, problem): the
     command's runs with their present settings, and why their outputs cannot be fetched, or "".
     """
     run = command.run
     records = [*command.runs]
     fetch_error = ""
-    if command.lacks_record:
-        records[0], fetch_error = _without_record(link, run, command.name, options)
-    if command.reads_own_file:
-        file = requests.ask(link, requests.Ask(command.name), requests.Chosen).file
+    if command.needs_settings_recovered:
+        records[0], fetch_error = _recover_run_settings(link, run, command.name, options)
+    if command.rereads_run_shape_file:
+        file = requests.ask(link, requests.Ask(command.name), requests.SelectedRun).file
         if file != run.file:
-            project = _applied_since(file, run, options)
+            project = _load_project_if_applied_here(file, run, options)
     if project is not None:
         from cluster_reconciler.actors.ssh_controller import mirror
 
-        mirror.hold(link, project, output.inform_escaped)
-        mirror.upload(link, project)
+        mirror.lock_mirror(link, project, output.inform_escaped)
+        mirror.upload_project(link, project)
         records[0] = project.run
         if run.is_open:
-            with _recording():
+            with _refuse_on_save_error():
                 project.run.save()
     if command.needs_secrets:
         for record in records:
-            _hand_over(link, record)
+            _send_secrets(link, record)
     return records, fetch_error
 
 
-def _controller_note(run: Controlled) -> str:
-    """Return the line that tells the reader of `status` or `events` where the run is."""
+def _run_location_note(run: RemoteRun) -> str:
+    """Return the line in which `status` and `events` name the run's controller."""
     place = f"on the controller {run.host}"
     if run.is_open and run.outputs:
-        return f"{place}; `fetch` brings home the outputs that are named here"
+        return f"{place}; `fetch` downloads the outputs that are named here"
     return place
 
 
-def _forward_following(
-    link: ControllerLink, verb: requests.Verb, runs: list[Controlled], output: Output
+def _forward_while_downloading(
+    link: ControllerLink, verb: requests.Verb, runs: list[RemoteRun], output: Output
 ) -> int:
-    """Run a subcommand on the controller, and meanwhile download the live files of `runs`."""
+    """Run a subcommand on the controller, while downloading the summary files of running jobs."""
     if not any(run.outputs for run in runs):
-        return forward(link, verb, output)
-    from cluster_reconciler.actors.cli.log import logging_to
-    from cluster_reconciler.actors.ssh_controller.live import LiveDownload
+        return forward_subcommand(link, verb, output)
+    from cluster_reconciler.actors.cli.log import log_to_stderr
+    from cluster_reconciler.actors.ssh_controller.live import SummaryDownloader
 
-    with logging_to(output), ExitStack() as stack:
-        endings = [stack.enter_context(LiveDownload(link, run).following()) for run in runs]
-        code = forward(link, verb, output)
+    with log_to_stderr(output), ExitStack() as stack:
+        endings = [
+            stack.enter_context(SummaryDownloader(link, run).downloading_in_background())
+            for run in runs
+        ]
+        code = forward_subcommand(link, verb, output)
         for finish in endings if code != INTERRUPTED else ():
             finish()
         return code
 
 
-def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
+def _load_project_if_applied_here(
+    file: str, run: RemoteRun, options: Options
+) -> "ProjectFiles | None":
     """Load the local shape file `file`, which the controller host says the run now uses.
 
     A controller must not be able to make this machine upload arbitrary files.  So `file` is loaded
@@ -180,15 +194,21 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
     that `apply` and `restart --reconciler` raise RequestRefused.
     """
     if file not in run.applied and options.reconciler:
-        raise RequestRefused(f"the run now has the file {file!r}; `apply` that or another first")
+        raise RequestRefused(
+            f"cannot restart the reconciler: the run's current shape file {file!r} was not "
+            "applied from this machine; first run `apply FILE` with the file that you want"
+        )
     if file not in run.applied and options.verb == "apply":
-        raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
-    return _to_change(file, run, options) if file in run.applied else None
+        raise RequestRefused(
+            f"`apply` needs a file argument, because the run's current shape file {file!r} was "
+            "not applied from this machine; run `apply FILE` with the file that you want"
+        )
+    return _load_project_for_upload(file, run, options) if file in run.applied else None
 
 
-def _without_record(
-    link: ControllerLink, run: Controlled, name: str | None, options: Options
-) -> tuple[Controlled, str]:
+def _recover_run_settings(
+    link: ControllerLink, run: RemoteRun, name: str | None, options: Options
+) -> tuple[RemoteRun, str]:
     """Work out the settings of a remote run of which this machine has no saved record.
 
     The settings come from the shape file and from the controller host, which is asked for the run
@@ -196,28 +216,35 @@ def _without_record(
     fetched, and is "" if they can.
     """
     try:
-        chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
+        chosen = requests.ask(link, requests.Ask(name), requests.SelectedRun)
     except ControlError:
-        # The subcommand reports the error.  Outputs may still exist after their run is forgotten.
+        # Ignore the error, because the forwarded subcommand will report it.
         with suppress(ControlError):
-            run = _project(run.file, None, "", starts=False).run
+            # The controller might still hold outputs of a run that it has forgotten.  Get the
+            # settings for downloading them from the shape file.
+            run = _load_project(run.file, None, "", starts=False).run
         return run, ""
     if run.name and chosen.name != run.name:
-        cause = f"the run of this path on {run.host} is {chosen.name}, not {run.name}"
-        raise RequestRefused(f"{cause}; if it is yours, put that `name` back into {run.file}")
+        raise RequestRefused(
+            f"this project's run on {run.host} is {chosen.name}, not {run.name}; if that run is "
+            f"yours, restore the `name` that {run.file} had when the run started"
+        )
     kept = f"the outputs are kept on {run.host}"
     if chosen.file != run.file and options.verb != "apply":
-        cause = f"run {chosen.name} was started as {chosen.file}"
+        cause = f"run {chosen.name} was started from {chosen.file}"
         if options.verb in READS_FILE:
-            raise RequestRefused(f"{cause}; repeat the command in that folder")
-        return run, f"{cause}, so {kept}; `fetch` in that folder brings them home"
+            raise RequestRefused(
+                f"run {chosen.name} was started from another shape file, {chosen.file}; "
+                "repeat the command in that file's folder"
+            )
+        return run, f"{cause}, so {kept}; `fetch` in that folder downloads them"
     try:
-        return _project(run.file, None, chosen.default_provider, starts=False).run, ""
+        return _load_project(run.file, None, chosen.default_provider, starts=False).run, ""
     except ControlError as error:
-        return run, f"{error}\n{kept}; correct that, and `fetch` brings them home"
+        return run, f"{error}\n{kept}; fix the error, then run `fetch` to download the outputs"
 
 
-def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
+def _load_project_for_upload(file: str, run: RemoteRun, options: Options) -> "ProjectFiles | None":
     """Load the local shape `file`, so that the project can be uploaded before a subcommand such as
     `scale` changes the remote run.
 
@@ -225,90 +252,109 @@ def _to_change(file: str, run: Controlled, options: Options) -> "Project | None"
     applied.  `apply` and `restart --reconciler` are about the file, so they raise RequestRefused.
     """
     try:
-        return _project(file, run, run.default_provider, starts=False)
+        return _load_project(file, run, run.default_provider, starts=False)
     except RequestRefused:
         if options.verb == "apply" or options.reconciler:
             raise
         return None
 
 
-def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
+def _run_through_tunnel(run: RemoteRun, options: Options, output: Output) -> int:
     """Carry out `exec`, `cp`, `port-forward` or `dashboard` for a run on a controller host, and
     return the exit code.
 
     The subcommand runs in this process, and its connections are tunnelled through that host.
     """
     from cluster_reconciler.actors.cli.exec.common import CONNECT_TO_RUN
-    from cluster_reconciler.actors.ssh_controller.sessions import ControllerChannel, HostedDashboard
+    from cluster_reconciler.actors.ssh_controller.sessions import (
+        ControllerChannel,
+        RemoteDashboardProxy,
+    )
 
     verb = str(options.verb)
     if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
         options.run = options.names.pop(0)
-    with _link_to(run, output) as link:
+    with _open_controller_link(run, output) as link:
         if verb == "dashboard":
-            from cluster_reconciler.actors.cli.dashboard import serve_with
+            from cluster_reconciler.actors.cli.dashboard import serve_dashboard
 
-            return serve_with(partial(HostedDashboard, link), options, output)
+            return serve_dashboard(partial(RemoteDashboardProxy, link), options, output)
         CONNECT_TO_RUN.set(partial(ControllerChannel, link, run.host))
         module = import_module(f"cluster_reconciler.actors.cli.exec.{_SESSIONS[verb]}")
         return int(getattr(module, verb.replace("-", "_"))(options, output))
 
 
 def of_file(
-    words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
+    words: list[str], file: str, runs: list[RemoteRun], options: Options, output: Output
 ) -> int:
-    """Run a subcommand that takes a shape file (`up`, `doctor`, `offers` or `gc`) on the controller
-    host named in `file`.
+    """Forward `up`, `doctor`, `offers` or `gc` to the controller that the shape `file` names.
 
     `words` is the original command line.  Return the exit code.
     """
     starts = options.verb == "up"
     verb = options.verb
     if starts:
-        _refuse_options(options)
-    earlier = next((run for run in runs if run.is_of(full_name(file)) and run.is_open), None)
+        _refuse_unsupported_options(options)
+    earlier = next(
+        (run for run in runs if run.has_shape_file(canonical_path(file)) and run.is_open), None
+    )
     provider = options.provider or (earlier.default_provider if earlier else "")
-    project = _project(file, earlier if starts else None, provider, starts=starts)
+    project = _load_project(file, earlier if starts else None, provider, starts=starts)
     given: dict[str, Any] = {}
-    paths: dict[str, str | list[str]] = {"file": full_name(file)}
+    paths: dict[str, str | list[str]] = {"file": canonical_path(file)}
     if verb == "gc":
-        paths = {"files": [full_name(file)]}
+        paths = {"files": [canonical_path(file)]}
     elif verb == "offers" and options.names[:1] == [file]:
-        given["names"] = [f"./{os.path.relpath(full_name(file))}", *options.names[1:]]
-    return _start(project, requests.Verb(words, given, paths), options, output)
+        given["names"] = [f"./{os.path.relpath(canonical_path(file))}", *options.names[1:]]
+    return _upload_and_run_on_controller(
+        project, requests.Verb(words, given, paths), options, output
+    )
 
 
-def _refuse_options(options: Options) -> None:
+def _refuse_unsupported_options(options: Options) -> None:
+    """Raise RequestRefused for options, such as `--watch`, that do not work with a controller."""
     if options.watch:
-        raise RequestRefused("--watch is not possible with a controller; `apply` each edit")
+        raise RequestRefused(
+            "--watch cannot be used with a controller; run `apply` after each edit"
+        )
     if options.service:
-        raise RequestRefused("--service would keep the reconciler on this machine; use -d")
+        raise RequestRefused(
+            "--service cannot be used with a controller, because it would keep the reconciler on "
+            "this machine; use -d"
+        )
     if options.keep and options.once:
-        raise RequestRefused("--keep with --once: expected one of the two")
+        raise RequestRefused("--keep cannot be combined with --once")
     for flag, path in ("--trace", options.trace), ("--log", options.log_file):
         if path and not os.path.isabs(path):
-            raise RequestRefused(f"{flag} names a file on the controller; give an absolute path")
+            raise RequestRefused(
+                f"{flag} cannot use the relative path {path!r}, because the file is written on "
+                "the controller; give an absolute path on that host"
+            )
 
 
 def run(words: list[str], options: Options, output: Output) -> int:
     """Carry out `run -H HOST`, which starts the user's command as a job that the remote HOST
     manages.
     """
-    from cluster_reconciler.actors.cli.run import declared
-    from cluster_reconciler.actors.ssh_controller.project import project_of
+    from cluster_reconciler.actors.cli.run import generated_shape_file
+    from cluster_reconciler.actors.ssh_controller.project import project_to_upload
 
     if not (options.hosts or options.provider):
-        cause = "-H names where the reconciler runs, and no job runs there unasked"
+        cause = "-H only says where the reconciler runs, not where the jobs run"
         raise RequestRefused(f"{cause}; name the machines with --hosts or --provider")
-    with declared(options, output) as (loading, _):
-        assert loading.loaded is not None, "its faults were raised"
+    with generated_shape_file(options, output) as (loading, _):
+        assert loading.loaded is not None, "an invalid shape must have raised an error"
         shape = json.loads(Path(loading.file).read_bytes())
-        new = Controlled(str(options.controller), directory=os.getcwd())
-        project = project_of(loading.loaded, (), new)
-    return _start(project, requests.Verb(words, command=shape), options, output)
+        new = RemoteRun(str(options.controller), directory=os.getcwd())
+        project = project_to_upload(loading.loaded, (), new)
+    return _upload_and_run_on_controller(
+        project, requests.Verb(words, command=shape), options, output
+    )
 
 
-def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
+def _upload_and_run_on_controller(
+    project: "ProjectFiles", verb: requests.Verb, options: Options, output: Output
+) -> int:
     """Upload the project to the controller host, run the subcommand `verb` there, and return its
     exit code.
 
@@ -316,41 +362,59 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
     continues in the background.
     """
     from cluster_reconciler.actors.ssh_controller import mirror
-    from cluster_reconciler.actors.ssh_controller.outputs import awaits_fetch, look
+    from cluster_reconciler.actors.ssh_controller.outputs import (
+        has_unfetched_results,
+        query_run_outputs,
+    )
 
     starts = options.verb in {"up", "run"}
     run = project.run
-    with _link_to(run, output) as link, ExitStack() as start_lock:
-        mirror.hold(link, project, output.inform_escaped)
+    with _open_controller_link(run, output) as link, ExitStack() as start_lock:
+        mirror.lock_mirror(link, project, output.inform_escaped)
         is_named = starts and getattr(options, "run", None)
-        if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
-            _refuse_unless_own(run)
-        if starts and mode_of(options).resumes:  # An input may be among these results.
+        if (
+            run.file
+            and not is_named
+            and query_run_outputs(link, replace(run, names=(), outputs=())).is_up
+        ):
+            _refuse_unless_started_here(run)
+        # When resuming a run, upload the earlier results before the project.  The order matters
+        # because a group's `inputs` can include one of those results.
+        if starts and start_mode_from_options(options).resumes:
             from cluster_reconciler.actors.ssh_controller.resuming import upload_results
 
             upload_results(link, run, output.inform_escaped)
-        mirror.upload(link, project)
-        if starts and not mode_of(options).resumes and awaits_fetch(link, run):
+        mirror.upload_project(link, project)
+        if (
+            starts
+            and not start_mode_from_options(options).resumes
+            and has_unfetched_results(link, run)
+        ):
             _download_outputs(link, [run], options, output)
             raise RequestRefused(
-                f"run {run.name} had ended on {run.host}, so nothing was started; `wait` shows its "
-                f"results\nonce its outputs are home, a further `{options.verb}` runs all jobs "
-                "again, or with --resume only those that have not succeeded"
+                f"run {run.name} has ended on {run.host} with results that you had not collected, "
+                "so nothing was started; `wait` shows its results\nonce its outputs are "
+                f"downloaded, repeat `{options.verb}` to run all jobs again, or add --resume to "
+                "skip those that succeeded"
             )
-        _hand_over(link, run)
-        with _recording():
+        _send_secrets(link, run)
+        with _refuse_on_save_error():
             if starts:
-                start_lock.enter_context(run.starting(link.host_id))
-        code = _forward_following(
+                start_lock.enter_context(run.record_start(link.host_id))
+        code = _forward_while_downloading(
             link, verb, [run] if starts and not options.detach else [], output
         )
         start_lock.close()
-        if not starts or code == INTERRUPTED or (options.detach and look(link, run).is_up):
+        if (
+            not starts
+            or code == INTERRUPTED
+            or (options.detach and query_run_outputs(link, run).is_up)
+        ):
             return code
         return _download_outputs(link, [run], options, output, code)
 
 
-def _refuse_unless_own(run: Controlled) -> None:
+def _refuse_unless_started_here(run: RemoteRun) -> None:
     """Raise RequestRefused unless this machine has a record of starting the remote `run`.
 
     Two machines may have different projects at the same path.  The controller host stores uploads
@@ -358,16 +422,19 @@ def _refuse_unless_own(run: Controlled) -> None:
     """
     if not any(
         record.is_open and run.file in {record.file, *record.applied}
-        for record in controlled_runs()
+        for record in runs_on_controllers()
     ):
         raise RequestRefused(
             f"{run.host} has a run of {run.file} that was started from another machine or state "
-            f"directory, see `ps -H {run.host}`; if it is yours, `up -d --run NAME` takes it over, "
-            "and otherwise move this project to another path"
+            f"directory (see `ps -H {run.host}`); if that run is yours, take it over with "
+            "`up -d --run NAME`; if not, move your project to another path, because the "
+            "controller identifies projects by path"
         )
 
 
-def _project(file: str, earlier: Controlled | None, provider: str, *, starts: bool) -> "Project":
+def _load_project(
+    file: str, earlier: RemoteRun | None, provider: str, *, starts: bool
+) -> "ProjectFiles":
     """Load a shape file, and work out which files and secrets to send to its controller host.
 
     `earlier` holds the run's saved settings, if any.  With `starts`, raise RequestRefused if the
@@ -377,55 +444,61 @@ def _project(file: str, earlier: Controlled | None, provider: str, *, starts: bo
     ordinary code.
     """
     from cluster_reconciler.actors.control.client.selection import hint
-    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
     from cluster_reconciler.actors.control.run_dir.stored import StoredSource
     from cluster_reconciler.actors.shapes.faults import format_faults
     from cluster_reconciler.actors.shapes.shape_file import load
-    from cluster_reconciler.actors.ssh_controller.project import project_of
+    from cluster_reconciler.actors.ssh_controller.project import project_to_upload
 
     loading = load(file, provider=provider)
     if loading.loaded is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
-    path = full_name(file)
+    path = canonical_path(file)
     if os.path.abspath(file) != path:
         loading = load(path, provider=provider)
     loaded = loading.loaded
-    assert loaded is not None, "it is the same file"
+    assert loaded is not None, "a valid shape file must also load by its full path"
     if earlier and loaded.controller != earlier.host:
         cause = f"{file} does not name the controller {earlier.host}, and a run cannot move"
-        raise RequestRefused(why_not_at(loaded.controller, earlier.file, "") or cause)
-    for folder in run_folders() if starts else ():
+        raise RequestRefused(
+            controller_conflict_error(loaded.controller, earlier.file, "") or cause
+        )
+    for folder in active_run_folders() if starts else ():
         origin = folder.origin()
         if Path(path) in origin.files or (loaded.name and loaded.name == origin.name):
             name = StoredSource(folder).info().name
             raise RequestRefused(
-                f"run {name} is up on this machine, and a run cannot move; end it "
-                f"with {hint(folder, 'down', anywhere=True)}, or remove `controller` from {file}"
+                f"run {name} is up on this machine, and a run cannot move to a controller; "
+                f"end it with {hint(folder, 'down', anywhere=True)}, "
+                f"or remove `controller` from {file}"
             )
-    new = earlier or Controlled(loaded.controller, file=path, directory=os.getcwd())
-    return project_of(loaded, loading.files, replace(new, python=loaded.controller_python))
+    new = earlier or RemoteRun(loaded.controller, file=path, directory=os.getcwd())
+    return project_to_upload(loaded, loading.files, replace(new, python=loaded.controller_python))
 
 
 @contextmanager
-def _recording() -> Iterator[None]:
+def _refuse_on_save_error() -> Iterator[None]:
+    """Turn an OSError from saving a remote run's local record into RequestRefused."""
     try:
         yield
     except OSError as error:
         cause = f"the run cannot be recorded on this machine: {error}"
-        raise RequestRefused(f"{cause}; make room (`gc --disk`), or set XDG_STATE_HOME") from None
+        raise RequestRefused(
+            f"{cause}; free some disk space (`gc --disk`), or set XDG_STATE_HOME"
+        ) from None
 
 
-def _hand_over(link: ControllerLink, run: Controlled) -> None:
+def _send_secrets(link: ControllerLink, run: RemoteRun) -> None:
     """Send any secrets that the run needs to the remote host that manages the run."""
     if run.variables or run.secret_files or run.clouds:
-        from cluster_reconciler.actors.ssh_controller.project import secrets_of
+        from cluster_reconciler.actors.ssh_controller.project import read_secrets
 
-        requests.begin(link, secrets_of(run))
+        requests.open_request(link, read_secrets(run))
 
 
 def _download_outputs(
     link: ControllerLink,
-    runs: list[Controlled],
+    runs: list[RemoteRun],
     options: Options,
     output: Output,
     code: int = 0,
@@ -439,8 +512,8 @@ def _download_outputs(
     fetch succeeded.  If the caller already knows why outputs cannot be fetched, it passes that
     message as `lacks`, which is printed and counts as a failure.
     """
-    from cluster_reconciler.actors.cli.log import logging_to
-    from cluster_reconciler.actors.cli.running.command import print_fetched
+    from cluster_reconciler.actors.cli.log import log_to_stderr
+    from cluster_reconciler.actors.cli.running.command import print_fetch_report
     from cluster_reconciler.actors.ssh_controller.download import download_run
 
     is_asked = options.verb == "fetch"
@@ -448,19 +521,22 @@ def _download_outputs(
     errors = lacks.splitlines()
     inform = (lambda _: None) if options.quiet else output.inform_escaped
     for run in runs:
-        with logging_to(output):
+        with log_to_stderr(output):
             brought, failures = download_run(link, run, inform, again=is_asked)
         folders += brought
         if failures:
             again = shlex.join(["fetch", "-r", run.name])
-            errors += [*failures, f"the outputs are kept on {run.host}; `{again}` goes on"]
+            errors += [
+                *failures,
+                f"the outputs are kept on {run.host}; `{again}` continues the download",
+            ]
     if is_asked:
-        return print_fetched(runs[0].name, folders, errors, options, output)
+        return print_fetch_report(runs[0].name, folders, errors, options, output)
     output.inform_escaped(*errors)
     return code or (exit_codes.LEFT_OR_DIED if errors else exit_codes.DONE)
 
 
-def ps(runs: list[Controlled], options: Options, output: Output) -> int:
+def ps(runs: list[RemoteRun], options: Options, output: Output) -> int:
     """List the local and remote runs started from this machine, or with `-H HOST` all runs that
     HOST manages.
     """
@@ -469,34 +545,39 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     from cluster_reconciler.actors.cli.controller.ps_listing import print_ps_listing
     from cluster_reconciler.actors.control.client.all_runs import list_runs
 
-    notes: list[str] = []  # They are in the order in which the controllers answer.
+    # Collect the messages to print below the table, in the order in which the controllers answer.
+    notes: list[str] = []
 
-    def rows_at(host: str) -> "list[RunInfo]":
-        found = _ask_for_runs(host, runs, options, output)
-        notes.extend(found.notes())
-        return found.all_rows() if options.controller else found.own_rows()
+    def controller_ps_rows(host: str) -> "list[RunInfo]":
+        """Return the `ps` rows of one controller's runs, and add its messages to `notes`."""
+        found = _query_controller_runs(host, runs, options, output)
+        notes.extend(found.footer_messages())
+        return found.all_ps_rows() if options.controller else found.ps_rows_started_here()
 
     hosts = [options.controller] if options.controller else {r.host for r in runs if r.is_open}
     with ThreadPoolExecutor(8) as threads:
-        remote = threads.map(rows_at, hosts)
+        remote = threads.map(controller_ps_rows, hosts)
         local = () if options.controller else list_runs(ended=options.all)
         rows = [*local, *chain.from_iterable(remote)]
     print_ps_listing(rows, notes, options, output)
     return exit_codes.DONE
 
 
-def _ask_for_runs(
-    host: str, runs: list[Controlled], options: Options, output: Output
+def _query_controller_runs(
+    host: str, runs: list[RemoteRun], options: Options, output: Output
 ) -> "ControllerRuns":
-    """Ask the controller `host` for its runs.  A failure is raised only if `-H` names that host."""
+    """Ask the controller `host` for its runs, so that `ps` can list them.
+
+    An error is stored in the result, or is raised if the user gave `--controller`.
+    """
     from cluster_reconciler.actors.cli.controller.ps_listing import ControllerRuns
     from cluster_reconciler.actors.control.api.reports import RunInfo
 
     records = [run for run in runs if run.host == host]
     open_records = [run for run in records if run.is_open]
-    known = (open_records or records or [Controlled(host)])[0]
+    known = (open_records or records or [RemoteRun(host)])[0]
     try:
-        with _link_to(known, output) as link:
+        with _open_controller_link(known, output) as link:
             listed = requests.ask(link, requests.Runs(options.all), list[RunInfo])
     except ControlError as error:
         if options.controller:
@@ -505,7 +586,7 @@ def _ask_for_runs(
     return ControllerRuns(host, open_records, listed)
 
 
-def forget(runs: list[Controlled], options: Options, output: Output) -> int:
+def forget(runs: list[RemoteRun], options: Options, output: Output) -> int:
     """Carry out `gc --forget HOST...`, and return the exit code.
 
     First delete the local record of each run whose controller is one of those hosts.  Then run the
@@ -519,8 +600,10 @@ def forget(runs: list[Controlled], options: Options, output: Output) -> int:
         if run.is_open:
             output.inform_escaped(
                 f"run {run.name} on {run.host} is forgotten; if its reconciler still runs there, "
-                "its machines go on, and another `up` does its work a second time"
+                "its machines keep running, and another `up` does its work a second time"
             )
-    controllers = {run.host for run in runs} - {*abandoned.nodes_by_host(abandoned.given_up())}
+    controllers = {run.host for run in runs} - {
+        *abandoned.abandoned_node_names_by_host(abandoned.abandoned_directories())
+    }
     options.forget = [host for host in options.forget if host not in controllers]
     return gc(options, output)

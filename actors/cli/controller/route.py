@@ -3,7 +3,7 @@
 Most subcommands pass through this module, so it imports little.
 """
 
-# ruff: noqa: PLC0415  # see above
+# ruff: noqa: PLC0415  # imports are lazy, so that local subcommands start quickly
 
 import os
 import shlex
@@ -19,18 +19,21 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
-    Controlled,
-    controlled_runs,
-    why_not_at,
+    RemoteRun,
+    controller_conflict_error,
+    runs_on_controllers,
 )
-from cluster_reconciler.actors.control.run_dir.projects import full_name, whereabouts
+from cluster_reconciler.actors.control.run_dir.projects import (
+    SHAPE_SUFFIXES,
+    canonical_path,
+    cwd_and_project_file,
+    may_be_shape_file,
+)
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
-_SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
-
-def verb_for(words: list[str], options: Options) -> Verb | None:
+def forwarding_handler(words: list[str], options: Options) -> Verb | None:
     """Return a function that forwards the subcommand to the remote host that manages the run.
 
     Return None if the subcommand should be executed locally.
@@ -38,142 +41,184 @@ def verb_for(words: list[str], options: Options) -> Verb | None:
     if is_controller():
         return None
     try:
-        return _remote_handler(words, options, controlled_runs())
+        return _remote_handler(words, options, runs_on_controllers())
     except RequestRefused as refused:
-        return partial(report, refused)
+        return partial(report_startup_error, refused)
 
 
-def report(error: ControlError, options: Options, output: Output) -> int:
-    """Print an error that has kept the subcommand from beginning, and return the exit code."""
+def report_startup_error(error: ControlError, options: Options, output: Output) -> int:
+    """Print an error that prevents the subcommand from starting, and return the exit code."""
     from cluster_reconciler.actors.cli.running.reporting import print_error
 
     return print_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
 
 
-def _later(name: str, *arguments: object) -> Verb:
+def _lazy_handler(name: str, *arguments: object) -> Verb:
     """Return a subcommand handler that calls the function `name` of the `commands` module.
 
     The module is imported only when the handler runs, to keep startup fast.
     """
 
-    def run(options: Options, output: Output) -> int:
+    def import_and_run(options: Options, output: Output) -> int:
+        """Import `commands`, call its function `name`, and return the subcommand's exit code."""
         from cluster_reconciler.actors.cli.controller import commands
 
         try:
             return int(getattr(commands, name)(*arguments, options, output))
         except ControlError as error:
-            return report(error, options, output)
+            return report_startup_error(error, options, output)
 
-    return run
+    return import_and_run
 
 
-def _remote_handler(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
-    """Return the handler that involves a controller, or None if the subcommand needs none.
+def _remote_handler(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
+    """Return the function that carries out the subcommand for remote runs, or None if it is local.
 
     `runs` holds this machine's records of remote runs.  Raises RequestRefused.
     """
     match options.verb:
         case "ps":
             is_remote = options.controller or any(run.is_open for run in runs)
-            return _later("ps", runs) if is_remote else None
-        case "results" if options.all:  # It reads the records that have come home.
+            return _lazy_handler("ps", runs) if is_remote else None
+        case "results" if options.all:
+            # `results --all` runs locally, because it reads only the downloaded records.
             return None
         case "run":
-            return _of_new_job(words, options)
+            return _route_run_subcommand(words, options)
         case "gc":
-            return _of_gc(words, options, runs)
+            return _route_gc(words, options, runs)
         case "up" if options.finish or options.pass_of:
             return None
         case "up" | "doctor" | "offers":
-            return _of_files(words, options, runs)
+            return _route_by_shape_file(words, options, runs)
         case _:
-            return _of_existing_run(words, options, runs)
+            return _route_existing_run(words, options, runs)
 
 
-def _of_new_job(words: list[str], options: Options) -> Verb | None:
-    """Route `run`, which goes to the controller that `-H` names."""
-    if options.name and (why := why_not_at(options.controller or "", "", options.name)):
+def _route_run_subcommand(words: list[str], options: Options) -> Verb | None:
+    """Return a handler that forwards `run` to the controller given with `-H`, or else None."""
+    if options.name and (
+        why := controller_conflict_error(options.controller or "", "", options.name)
+    ):
         raise RequestRefused(why)
-    return _later("run", words) if options.controller else None
+    return _lazy_handler("run", words) if options.controller else None
 
 
-def _of_gc(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
-    """Route `gc` by the hosts that it is to forget, or else by its shape files."""
+def _route_gc(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
+    """Return the function that carries out `gc` if it concerns a controller, or else None.
+
+    The choice depends on the hosts given with `--forget`, or else on the shape files.
+    """
     if any(run.host in options.forget for run in runs):
-        return _later("forget", runs)
-    if not options.files and _lacks_nodes_on(options.forget):
-        # The controller of this folder's run may know those hosts, so it is asked.
+        return _lazy_handler("forget", runs)
+    if not options.files and _has_no_abandoned_nodes(options.forget):
+        # Forward `gc --forget` to the controller of the current project's run.  This machine has no
+        # records of abandoned nodes on the named hosts, but the controller may have some.
         options.run = None
         options.names = []
-        return _of_existing_run(words, options, runs)
-    return _of_files(words, options, runs)
+        return _route_existing_run(words, options, runs)
+    return _route_by_shape_file(words, options, runs)
 
 
-def _of_existing_run(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
-    """Route a subcommand such as `status`, which goes to where its run is."""
-    find = _runs_to_apply_to if options.verb == "apply" else _runs_meant
+def _route_existing_run(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
+    """Return a handler that forwards a subcommand such as `status`, or None for a local run."""
+    words = _replace_file_with_run_name(words, options, runs)
+    find = _candidate_runs_for_apply if options.verb == "apply" else _candidate_runs
     meant = find(options, runs)
     if not meant:
         return None
     handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
-    return _later(handler, words, meant)
+    return _lazy_handler(handler, words, meant)
 
 
-def _runs_to_apply_to(options: Options, runs: list[Controlled]) -> list[Controlled]:
+def _replace_file_with_run_name(
+    words: list[str], options: Options, runs: list[RemoteRun]
+) -> list[str]:
+    """If the user selected a remote run by its shape file, substitute the run's name.
+
+    The controller would not find the file, because its copy has a different path.  This updates
+    `options`, and returns the new command line.
+    """
+    may_begin_with_run = options.verb not in {"apply", "cp", "dashboard"} and options.names
+    file = options.run or (options.names[0] if may_begin_with_run else "")
+    if not may_be_shape_file(file) or any(run.matches_name(file) for run in runs):
+        return words
+    name = next((run.name for run in runs if run.has_shape_file(canonical_path(file))), "")
+    if not name or (not options.run and _names_node_or_group(file, options)):
+        return words
+    if options.run:
+        options.run = name
+    else:
+        options.names[0] = name
+    # Find the argument that ends with the file name.  This matches both `FILE` and `--run=FILE`.
+    at = next(index for index, word in enumerate(words) if word.endswith(file))
+    return [*words[:at], words[at].removesuffix(file) + name, *words[at + 1 :]]
+
+
+def _candidate_runs_for_apply(options: Options, runs: list[RemoteRun]) -> list[RemoteRun]:
     """Return the remote runs that `apply` could be meant for, or an empty list if it is local.
 
     If a shape file is its only argument, that file's own run comes before the current directory's.
     """
-    meant = _runs_meant(options, runs)
-    file = next((word for word in options.names if word.lower().endswith(_SUFFIXES)), None)
+    meant = _candidate_runs(options, runs)
+    file = next((word for word in options.names if word.lower().endswith(SHAPE_SUFFIXES)), None)
     if file is None:
         return meant
     names_only_file = options.names == [file] and not options.run
     if names_only_file:
-        runs_of_file = [run for run in runs if run.file == full_name(file) and run.is_open]
+        runs_of_file = [run for run in runs if run.file == canonical_path(file) and run.is_open]
         if runs_of_file:
             return runs_of_file
-    if not meant and _keys_in(file)[0]:
+    if not meant and _read_controller_keys(file)[0]:
         raise RequestRefused(
-            f"{file} names a controller, where this machine has started no such run; "
-            "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
+            f"{file} sets `controller`, but no run was started there from this machine; stop any "
+            "local run of this file with `down` (a run cannot move between hosts), then run `up -d`"
         )
     return meant
 
 
-def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return whether `gc --forget` was given hosts that have no locally recorded leftover nodes.
+def _has_no_abandoned_nodes(hosts: list[str]) -> bool:
+    """Return whether, by this machine's records, none of the `hosts` has nodes left to clean up.
 
-    Return False if `hosts` is empty.
+    A node is abandoned if it could not be removed because its host was unreachable.  Return False
+    if `hosts` is empty.
     """
-    from cluster_reconciler.executors.providers.common.abandoned import given_up
+    from cluster_reconciler.executors.providers.common.abandoned import abandoned_directories
 
-    return bool(hosts) and not any(node.login.host in hosts for node in given_up())
+    return bool(hosts) and not any(node.login.host in hosts for node in abandoned_directories())
 
 
-def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+def _route_by_shape_file(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
+    """Return a handler that forwards the subcommand to the shape file's `controller`, or None."""
     files = options.files if options.verb == "gc" else [getattr(options, "file", PROJECT_FILE)]
     if options.verb == "offers" and options.names:
         first = options.names[0]
-        files = [first] if first.lower().endswith(_SUFFIXES) or os.sep in first else files
+        files = [first] if first.lower().endswith(SHAPE_SUFFIXES) or os.sep in first else files
     if options.verb in {"doctor", "offers"} and PROJECT_FILE in {*files} - {*words}:
-        from cluster_reconciler.actors.control.run_dir.found import admitted
+        from cluster_reconciler.actors.control.run_dir.found import trusted_opener
 
-        admitted(os.path.abspath(PROJECT_FILE))  # Both create the file's providers.
+        # Refuse a `cluster.toml` from an untrusted owner.  The user has not named this file
+        # explicitly, and `doctor` and `offers` would create the providers that it declares.
+        trusted_opener(os.path.abspath(PROJECT_FILE))
     for file in files:
-        host, _, name = _keys_in(file, reads_all=bool(runs))
-        if options.verb == "up" and (why := why_not_at(host, full_name(file), name)):
+        host, _, name = _read_controller_keys(file, reads_all=bool(runs))
+        if options.verb == "up" and (
+            why := controller_conflict_error(host, canonical_path(file), name)
+        ):
             raise RequestRefused(why)
         if options.verb == "up" and not options.run:
-            _refuse_if_moved(full_name(file), name, runs)
+            _refuse_if_project_moved(canonical_path(file), name, runs)
         if host and files[1:]:
-            raise RequestRefused(f"{file} names a controller, which is asked alone; name only it")
+            raise RequestRefused(
+                f"{file} names a controller, so it cannot be combined with other files; "
+                "run the command for this file alone"
+            )
         if host:
-            return _later("of_file", words, file, runs)
+            return _lazy_handler("of_file", words, file, runs)
     return None
 
 
-def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
+def _refuse_if_project_moved(file: str, name: str, runs: list[RemoteRun]) -> None:
     """Raise RequestRefused if the project's directory has moved since its remote run began.
 
     The remote host identifies a project by its path, so it would see a different project.
@@ -181,13 +226,13 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
     for run in (run for run in runs if run.is_open and run.file and name in run.names):
         if file not in run.applied and not any(map(os.path.exists, (run.file, *run.applied))):
             raise RequestRefused(
-                f"run {name} was started on {run.host} as {run.file}, which is gone; move the "
-                f"project back, or use `wait` or `down` with `-r {shlex.quote(name)}`, which "
-                "bring the outputs to the old place"
+                f"run {name} on {run.host} was started from {run.file}, which no longer exists on "
+                "this machine; move the project back, or use `wait` or `down` with "
+                f"`-r {shlex.quote(name)}`, which download the outputs to the old path"
             )
 
 
-def _keys_in(
+def _read_controller_keys(
     file: str, *, reads_all: bool = False, opener: Callable[[str, int], int] | None = None
 ) -> tuple[str, str, str]:
     """Read the settings (`controller`, `controller_python`, `name`) from a shape file, without
@@ -207,8 +252,8 @@ def _keys_in(
     return "", "", ""
 
 
-class _RunClues(NamedTuple):
-    """What the command line and the current directory say about the run that is meant."""
+class _RunSelectionHints(NamedTuple):
+    """The arguments and directories from which to work out which run the user means."""
 
     verb: str | None
     name: str | None
@@ -220,85 +265,103 @@ class _RunClues(NamedTuple):
     """The nearest project file, such as `cluster.toml`."""
 
 
-def _runs_meant(options: Options, runs: list[Controlled]) -> list[Controlled]:
+def _candidate_runs(options: Options, runs: list[RemoteRun]) -> list[RemoteRun]:
     """Return the remote runs that the user's subcommand could be meant for, or an empty list if it
     should run locally.
 
     `runs` holds this machine's records of remote runs.  If several match, they must be on the same
     controller host, which then picks one.
     """
-    clues = _clues_of(options, runs)
-    recorded = _recorded_runs(clues, runs)
-    declared = _declared_run(clues, recorded, runs)
+    clues = _run_selection_hints(options, runs)
+    if not clues.name and clues.verb != "apply" and may_be_shape_file(clues.first_word):
+        file = canonical_path(clues.first_word)
+        if file != str(clues.project) or not _read_controller_keys(file)[0]:
+            # Run the subcommand locally.  If this shape file belonged to a known remote run, its
+            # name in the arguments would already have been replaced by the run's name.
+            return []
+    recorded = _matching_recorded_runs(clues, runs)
+    declared = _remote_run_from_shape_file(clues, recorded, runs)
     matches = [declared] if declared else recorded
     if not matches:
         return []
     if len({run.host for run in matches}) > 1:
-        raise _several(matches)
-    if _is_local(clues.name or clues.first_word, clues.name, matches, clues.project):
+        raise _ambiguous_run_error(matches)
+    if _user_means_local_run(clues.name or clues.first_word, clues.name, matches, clues.project):
         return []
     if declared:
-        _require_trusted(declared)
+        _require_trusted_shape_file(declared)
     return matches
 
 
-def _clues_of(options: Options, runs: list[Controlled]) -> _RunClues:
+def _run_selection_hints(options: Options, runs: list[RemoteRun]) -> _RunSelectionHints:
+    """Collect the arguments and directories that show which run the user means."""
     may_begin_with_name = options.verb not in {"cp", "dashboard"}
     word = options.names[0] if may_begin_with_name and options.names else ""
-    return _RunClues(options.verb, _run_name(word, options, runs), word, *whereabouts())
+    return _RunSelectionHints(
+        options.verb, _run_name_from_arguments(word, options, runs), word, *cwd_and_project_file()
+    )
 
 
-def _run_name(first_word: str, options: Options, runs: list[Controlled]) -> str | None:
+def _run_name_from_arguments(
+    first_word: str, options: Options, runs: list[RemoteRun]
+) -> str | None:
+    """Return the run name given with `--run` or as the first argument, or None."""
     if options.run:
         return options.run
-    if not (first_word and any(run.is_called(first_word) for run in runs)):
+    if not (first_word and any(run.matches_name(first_word) for run in runs)):
         return None
-    return None if _is_of_local_group(first_word, options) else first_word
+    return None if _names_node_or_group(first_word, options) else first_word
 
 
-def _recorded_runs(clues: _RunClues, runs: list[Controlled]) -> list[Controlled]:
-    """Return the open records that fit the clues, or else the latest closed one that does."""
+def _matching_recorded_runs(clues: _RunSelectionHints, runs: list[RemoteRun]) -> list[RemoteRun]:
+    """Return the remote runs with the name that the user gave, or else of the current folder.
+
+    Runs that are over are left out.  If all matches are over, the latest one is returned.
+    """
     if clues.name:
-        matches = [run for run in runs if run.is_called(clues.name)]
+        matches = [run for run in runs if run.matches_name(clues.name)]
     else:
-        matches = _of_folder(runs, clues.here, clues.project)
+        matches = _default_remote_runs(runs, clues.here, clues.project)
     return [run for run in matches if run.is_open] or matches[:1]
 
 
-def _declared_run(
-    clues: _RunClues, recorded: list[Controlled], runs: list[Controlled]
-) -> Controlled | None:
-    """Return the remote run that the project file declares, if it fits better than `recorded`.
+def _remote_run_from_shape_file(
+    clues: _RunSelectionHints, recorded: list[RemoteRun], runs: list[RemoteRun]
+) -> RemoteRun | None:
+    """Return the remote run that the current project's shape file describes, or None.
 
-    `recorded` holds those of `runs` that fit the clues.  Raises RequestRefused if the project has
-    moved since its run began.
+    `recorded` holds the saved `runs` that match the command line.  Return None if one of those is
+    the better match.  Raises RequestRefused if the project has moved since its run began.
     """
     is_settled = bool(recorded) and (recorded[0].is_open or bool(clues.name))
     if is_settled or not clues.project:
         return None
     file = str(clues.project)
-    host, python, name = _keys_in(file)
+    host, python, name = _read_controller_keys(file)
     if not host:
         return None
     if not clues.name and clues.verb != "apply":
-        _refuse_if_moved(file, name, runs)
+        _refuse_if_project_moved(file, name, runs)
     if clues.name not in {None, name}:
         return None
     if recorded and recorded[0].host == host:
         return None
-    return Controlled(host, python, file, names=(name,) if name else ())
+    return RemoteRun(host, python, file, names=(name,) if name else ())
 
 
-def _require_trusted(run: Controlled) -> None:
-    """Raise RequestRefused unless a trusted shape file names this controller and its Python."""
-    from cluster_reconciler.actors.control.run_dir.found import admitted
+def _require_trusted_shape_file(run: RemoteRun) -> None:
+    """Raise RequestRefused unless the run's shape file has a trusted owner.
 
-    host, python, _ = _keys_in(run.file, opener=admitted(run.file))
+    The file must also still name the controller and the Python interpreter that `run` has.
+    """
+    from cluster_reconciler.actors.control.run_dir.found import trusted_opener
+
+    host, python, _ = _read_controller_keys(run.file, opener=trusted_opener(run.file))
     if (host, python) != (run.host, run.python):
-        raise RequestRefused(f"{run.file} has changed while it was read; try again")
+        raise RequestRefused(f"{run.file} changed while it was being read; try again")
 
 
-def _is_of_local_group(word: str, options: Options) -> bool:
+def _names_node_or_group(word: str, options: Options) -> bool:
     """Return whether the argument `word` should be read as a node or group name, even though a
     remote run has that name.
 
@@ -307,33 +370,36 @@ def _is_of_local_group(word: str, options: Options) -> bool:
     """
     if options.verb in {"exec", "port-forward"} and not options.names[1:]:
         return True
-    if options.verb in {"wait", "down", "fetch"} or not _has_local("runs"):
+    if options.verb in {"wait", "down", "fetch"} or not _has_local_runs("runs"):
         return False
-    from cluster_reconciler.actors.control.client.selection import candidates
-    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.control.client.selection import matching_runs
+    from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
     from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 
     nodes = (
         node
-        for folder in candidates(run_folders(), None)
+        for folder in matching_runs(active_run_folders(), None)
         for node in StoredSource(folder).last_status().nodes
     )
     return any(word in {node.node, node.group} for node in nodes)
 
 
-def _has_local(*kinds: str) -> bool:
+def _has_local_runs(*kinds: str) -> bool:
+    """Return whether any of these folders in the state directory, such as "runs", holds a run."""
     return any(any((default_state_dir() / kind).glob("[0-9]*")) for kind in kinds)
 
 
-def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) -> list[Controlled]:
+def _default_remote_runs(
+    runs: list[RemoteRun], here: Path | None, project: Path | None
+) -> list[RemoteRun]:
     """Return the remote runs that a subcommand applies to when the user names no run.
 
     As for local runs, the choice depends on the current directory `here`, and on `project`, the
     nearest project file such as `cluster.toml`.
     """
     folders = {here, project and project.parent}
-    rules: list[Callable[[Controlled], bool]] = [
-        lambda run: run.is_of(str(project)) and run.is_open,
+    rules: list[Callable[[RemoteRun], bool]] = [
+        lambda run: run.has_shape_file(str(project)) and run.is_open,
         lambda run: bool(run.file) and bool({Path(run.file).parent, Path(run.directory)} & folders),
         lambda run: not project and Path(run.directory) == here,
         lambda run: bool(here and not project and run.file) and run.is_open,
@@ -344,9 +410,10 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
     return []
 
 
-def _is_local(first: str, name: str | None, remote: list[Controlled], project: Path | None) -> bool:
-    """Decide whether the user means a local run, given that the `remote` runs match the command
-    line.
+def _user_means_local_run(
+    first: str, name: str | None, remote: list[RemoteRun], project: Path | None
+) -> bool:
+    """Return whether the user means a local run, although the `remote` runs also match.
 
     `name` is the run name that the user gave, if any.  `first` is that name or, failing that, the
     first positional argument, which might name a local run.  `project` is the current project's
@@ -359,30 +426,32 @@ def _is_local(first: str, name: str | None, remote: list[Controlled], project: P
     is_stray = not (name or project) and os.getcwd() not in folders
     is_exact = name is not None and name not in run.names
     may_have_ended = is_exact or is_stray or not run.is_open
-    if not _has_local("runs", *["ended-runs"] * may_have_ended):
+    if not _has_local_runs("runs", *["ended-runs"] * may_have_ended):
         return False
     from cluster_reconciler.actors.control.client import selection
     from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
-    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 
     if is_exact:
-        return bool(selection.candidates(ended_runs(), name))
-    live = run_folders()
-    if first and any(selection.is_called(folder, first) for folder in live):
+        return bool(selection.matching_runs(ended_runs(), name))
+    live = active_run_folders()
+    if first and any(selection.matches_run_name_or_id(folder, first) for folder in live):
         return True
-    local = [] if name else selection.candidates(live, None)
-    if is_stray:  # Only a directory that has never had a run gets the only one.
-        return bool(local or selection.candidates(ended_runs(), None))
+    local = [] if name else selection.matching_runs(live, None)
+    # `is_stray` means that the remote run belongs to another directory.  In that case, prefer any
+    # matching local run, even one that has ended.
+    if is_stray:
+        return bool(local or selection.matching_runs(ended_runs(), None))
     if not run.is_open:
-        ended = selection.candidates(ended_runs(), name) if run.saved_at else []
+        ended = selection.matching_runs(ended_runs(), name) if run.saved_at else []
         return bool(local) or any(ended_at(folder) > run.saved_at for folder in ended)
     if not local or run.file == str(project):
         return False
     if project and any(project in folder.origin().files for folder in local):
         return True
-    raise _several(remote, *map(selection.unique_name, local))
+    raise _ambiguous_run_error(remote, *map(selection.unique_name_or_id, local))
 
 
-def _several(remote: list[Controlled], *local: str) -> RequestRefused:
+def _ambiguous_run_error(remote: list[RemoteRun], *local: str) -> RequestRefused:
     names = ", ".join([*(run.name for run in remote), *local])
     return RequestRefused(f"there are several runs; name one with `-r`: {names}")

@@ -1,1 +1,4 @@
-"""The subcommands that reach into a node: `exec`, `cp` and `port-forward`."""
+"""The subcommands that reach into a node: `exec`, `cp` and `port-forward`.
+
+Read `commands.py` first.
+"""

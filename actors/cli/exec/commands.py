@@ -10,18 +10,26 @@ from contextlib import closing, contextmanager, nullcontext
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exec import terminal
-from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, print_skipped_nodes, tidy
+from cluster_reconciler.actors.cli.exec.common import (
+    exec_client_for_run,
+    print_skipped_nodes,
+    with_cleanup_on_signals,
+)
 from cluster_reconciler.actors.cli.exec.terminal import STDERR, STDIN, STDOUT
 from cluster_reconciler.actors.cli.exit_codes import NOT_RUN, READER_GONE
-from cluster_reconciler.actors.cli.output import Output, as_json, is_in_background
-from cluster_reconciler.actors.cli.signals import handling
+from cluster_reconciler.actors.cli.output import Output, as_json, is_terminal_background_job
+from cluster_reconciler.actors.cli.signals import temporary_signal_handler
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api.protocol import Members
 from cluster_reconciler.actors.control.api.reports import ErrorReport, ExecReport, ExecResult
-from cluster_reconciler.actors.control.client.exec import ClientSessions, command_of, why_failed
-from cluster_reconciler.actors.control.client.selection import is_called
+from cluster_reconciler.actors.control.client.exec import (
+    ClientSessions,
+    command_request,
+    error_with_node_name,
+)
+from cluster_reconciler.actors.control.client.selection import matching_runs
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.system.descriptors import write_bytes
 from cluster_reconciler.actors.system.text import counted, printable
 
@@ -31,7 +39,7 @@ lines are split.
 """
 NAMED_MAX = 20
 NOT_FOUND = 127
-_OF_A_SHELL = re.compile(r"[\s|&;<>$*`]")
+_SHELL_SYNTAX = re.compile(r"[\s|&;<>$*`]")
 
 
 class _NotWritten(Exception):
@@ -41,70 +49,76 @@ class _NotWritten(Exception):
     """
 
 
-@tidy
+@with_cleanup_on_signals
 def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of the subcommand
     """Run a command or a shell in nodes.  Return its exit code, or 125 if that is unknown."""
     try:
-        run, name = _run_and_node(options)
-        sessions = exec_sessions_of(run, options.timeout)
-        members = sessions.members(name)
-        if not options.json and _is_for_one(name, members, options):
-            results = [_on_one(sessions, members.nodes[0], options)]
+        run, name = _parse_run_and_node(options)
+        sessions = exec_client_for_run(run, options.timeout)
+        members = sessions.resolve_nodes(name)
+        if not options.json and _targets_one_node(name, members, options):
+            results = [_exec_in_node(sessions, members.nodes[0], options)]
             if error := results[0].error:
-                output.inform_lines(error)
+                output.inform_multiline(error)
         else:
             print_skipped_nodes(members.idle, options, output)
-            results = _on_all(sessions, members.nodes, options)
+            results = _exec_in_group(sessions, members.nodes, options)
             _print_failures(results, output)
     except ControlError as error:
         is_escape = isinstance(error.__cause__, terminal.HungUp)
-        output.inform_lines("\ndisconnected" if is_escape else str(error))
+        output.inform_multiline("\ndisconnected" if is_escape else str(error))
         if options.json:
             output.data(as_json(ErrorReport(str(error), NOT_RUN)))
         return NOT_RUN
     except _NotWritten as error:
         if isinstance(error.__cause__, BrokenPipeError):
             return READER_GONE
-        output.inform(f"stdout takes no more data: {error}")
+        output.inform(f"cannot write to stdout: {error}")
         return NOT_RUN
     codes = [result.exit_code for result in results]
     code = NOT_RUN if None in codes else max(filter(None, codes), default=0)
     words = options.command
-    if NOT_FOUND in codes and _is_a_line(words):
+    if NOT_FOUND in codes and _is_shell_line(words):
         line = f"{sessions.run.hint('exec', name)[:-1]} -- {shlex.join(['sh', '-c', *words])}`"
-        output.inform_lines(f"no shell reads the command, so it was taken as one name; try {line}")
+        output.inform_multiline(
+            f"`exec` uses no shell, so the whole command was taken as a program name; try {line}"
+        )
     if options.json:
         output.data(as_json(ExecReport(tuple(results), code, members.idle)))
     output.passes_code_on = code != 128 + signal.SIGINT or not sessions.is_interrupted
     return code
 
 
-def _is_a_line(command: Sequence[str]) -> bool:
+def _is_shell_line(command: Sequence[str]) -> bool:
     """Return whether the command is a single string with spaces or shell syntax, such as `"ls |
     wc"`.
     """
-    return len(command) == 1 and bool(_OF_A_SHELL.search(command[0]))
+    return len(command) == 1 and bool(_SHELL_SYNTAX.search(command[0]))
 
 
-def _run_and_node(options: Options) -> tuple[str | None, str]:
+def _parse_run_and_node(options: Options) -> tuple[str | None, str]:
+    """Return (run name or None, node or group name) from the arguments of `exec`.
+
+    Raises RequestRefused if the arguments are invalid.
+    """
     run = options.run
     words = list(options.names)
-    if run is None and words[1:] and any(is_called(folder, words[0]) for folder in run_folders()):
+    if run is None and words[1:] and matching_runs(active_run_folders(), words[0]):
         run = words.pop(0)
     if not words:
-        raise RequestRefused("a node or group is missing; `exec --help` has an example")
+        raise RequestRefused("missing node or group name; example: `exec train-0 -- nvidia-smi`")
     if words[1:] and not options.command:
-        shell = ["sh", "-c"] if _is_a_line(words[1:]) else []
+        shell = ["sh", "-c"] if _is_shell_line(words[1:]) else []
         meant = ["exec", *(["-r", run] if run else ()), words[0], "--", *shell, *words[1:]]
         raise RequestRefused(f"put `--` before the command: `{shlex.join(meant)}`")
     if words[2:] or (words[1:] and run):
-        raise RequestRefused(f"{words[-1]} is one word too many; name one node or group")
+        raise RequestRefused(f"unexpected argument {words[-1]}; name one node or group")
     if options.json and (options.tty or not options.command):
-        raise RequestRefused("--json takes a command after `--`, and no terminal")
+        raise RequestRefused("--json needs a command after `--`, and cannot be combined with --tty")
     return (words[0], words[1]) if words[1:] else (run, words[0])
 
 
-def _is_for_one(name: str, members: Members, options: Options) -> bool:
+def _targets_one_node(name: str, members: Members, options: Options) -> bool:
     """Return whether `exec` should connect to one node directly, rather than label each output line
     with a node's name.
 
@@ -120,45 +134,58 @@ def _is_for_one(name: str, members: Members, options: Options) -> bool:
     return needs_one or first == name
 
 
-def _on_one(sessions: ClientSessions, node: str, options: Options) -> ExecResult:
-    reads = options.stdin and not is_in_background(STDIN)
-    has_terminal = reads and terminal.is_interactive() if options.tty is None else options.tty
+def _exec_in_node(sessions: ClientSessions, node: str, options: Options) -> ExecResult:
+    """Run the user's command or shell on one node, connected to this process's stdin and output."""
+    reads = options.stdin and not is_terminal_background_job(STDIN)
+    has_terminal = (
+        reads and terminal.is_foreground_terminal() if options.tty is None else options.tty
+    )
     is_raw = has_terminal and reads and os.isatty(STDIN)
-    request = command_of(options.command, terminal.description() if has_terminal else None)
-    source: Iterable[bytes] = iter(terminal.read_input, b"") if reads else ()
-    with _passing_interrupts(sessions):
+    request = command_request(
+        options.command, terminal.terminal_size_and_type() if has_terminal else None
+    )
+    source: Iterable[bytes] = iter(terminal.read_stdin_chunk, b"") if reads else ()
+    with _forward_interrupts(sessions):
         return sessions.execute(
             node,
             request,
-            terminal.with_escape(source) if is_raw else source,
-            _write,
+            terminal.handle_escape_keys(source) if is_raw else source,
+            _write_node_output,
             lambda session: (
-                terminal.attached(session, raw=is_raw) if has_terminal else nullcontext()
+                terminal.forward_terminal_resizes(session, raw=is_raw)
+                if has_terminal
+                else nullcontext()
             ),
         )
 
 
-def _on_all(sessions: ClientSessions, nodes: Sequence[str], options: Options) -> list[ExecResult]:
-    request = command_of(options.command)
-    shared = terminal.SharedInput()
+def _exec_in_group(
+    sessions: ClientSessions, nodes: Sequence[str], options: Options
+) -> list[ExecResult]:
+    """Run the user's `exec` command on several nodes in parallel, and return their results."""
+    request = command_request(options.command)
+    shared = terminal.SharedStdin()
     source = shared if options.stdin and not os.isatty(STDIN) else ()
     width = max(map(len, nodes))
     writing = threading.Lock()
 
-    def work(node: str) -> ExecResult:
+    def exec_in_member(node: str) -> ExecResult:
+        """Run the command on one node, and print its output, or capture that for `--json`."""
         try:
             if options.json:
-                return sessions.capture(node, request, source)
-            with closing(_Lines(f"{printable(node):<{width}} | ".encode(), writing)) as lines:
+                return sessions.execute_and_capture(node, request, source)
+            with closing(
+                _PrefixedLineWriter(f"{printable(node):<{width}} | ".encode(), writing)
+            ) as lines:
                 return sessions.execute(node, request, source, lines.write)
         except ControlError as error:
-            return ExecResult(node, None, error=why_failed(node, error))
+            return ExecResult(node, None, error=error_with_node_name(node, error))
 
-    with closing(shared), _passing_interrupts(sessions):
-        return sessions.each(nodes, work, options.parallel or PARALLEL)
+    with closing(shared), _forward_interrupts(sessions):
+        return sessions.map_nodes(nodes, exec_in_member, options.parallel or PARALLEL)
 
 
-class _Lines:
+class _PrefixedLineWriter:
     """Writes one node's output in whole lines, each prefixed with the node's name."""
 
     def __init__(self, prefix: bytes, writing: threading.Lock) -> None:
@@ -172,15 +199,20 @@ class _Lines:
                 self.write(is_error, b"\n")
 
     def write(self, is_error: bool, data: bytes) -> None:
+        """Print the complete lines of a node's output with its name, and buffer the remainder.
+
+        `is_error` selects stderr instead of stdout.
+        """
         *lines, rest = (self._begun[is_error] + data).split(b"\n")
         if len(rest) >= LINE_BYTES_MAX:
             lines, rest = [*lines, rest], b""
         self._begun[is_error] = rest
         with self._writing:
-            _write(is_error, b"".join(self._prefix + line + b"\n" for line in lines))
+            _write_node_output(is_error, b"".join(self._prefix + line + b"\n" for line in lines))
 
 
-def _write(is_error: bool, data: bytes) -> None:
+def _write_node_output(is_error: bool, data: bytes) -> None:
+    """Write bytes from a node to this process's stdout, or to its stderr if `is_error` is set."""
     try:
         write_bytes(STDERR if is_error else STDOUT, data)
     except OSError as error:
@@ -189,16 +221,17 @@ def _write(is_error: bool, data: bytes) -> None:
 
 
 @contextmanager
-def _passing_interrupts(sessions: ClientSessions) -> Iterator[None]:
+def _forward_interrupts(sessions: ClientSessions) -> Iterator[None]:
     """During the block, forward the first Ctrl-C to the commands that run in the nodes, and
     disconnect from them on the second.
     """
 
-    def handle(_: int) -> None:
+    def on_interrupt(_: int) -> None:
+        """Forward the first Ctrl-C to the running commands, or else raise KeyboardInterrupt."""
         if sessions.is_interrupted or not sessions.interrupt():
             raise KeyboardInterrupt
 
-    with handling(signal.SIGINT, handle):
+    with temporary_signal_handler(signal.SIGINT, on_interrupt):
         yield
 
 
@@ -215,6 +248,6 @@ def _print_failures(results: Sequence[ExecResult], output: Output) -> None:
     lines += (f"exit code {code}: {', '.join(nodes)}" for code, nodes in sorted(by_code.items()))
     if lines:
         failed = sum(not result.ok for result in results)
-        output.inform_lines(
+        output.inform_multiline(
             "\n".join([*lines, f"failed on {failed} of {counted(len(results), 'node')}"])
         )

@@ -8,9 +8,9 @@ from datetime import timedelta
 from functools import wraps
 
 from cluster_reconciler.actors.cli.arguments import Options, Verb
-from cluster_reconciler.actors.cli.exit_codes import after_signal
+from cluster_reconciler.actors.cli.exit_codes import signal_exit_code
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.signals import handling
+from cluster_reconciler.actors.cli.signals import temporary_signal_handler
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import ClientSessions, RequestChannel
 from cluster_reconciler.actors.control.client.selection import find_run
@@ -26,27 +26,30 @@ class _Signalled(BaseException):
     """Raised on SIGTERM or SIGHUP, with the signal's number as its argument."""
 
 
-def tidy(verb: Verb) -> Verb:
+def with_cleanup_on_signals(verb: Verb) -> Verb:
     """Decorate a subcommand so that its cleanup also runs on SIGTERM and SIGHUP.
 
     That restores the terminal, and removes partly copied files.
     """
 
-    def unwind(number: int) -> None:
+    def raise_on_signal(number: int) -> None:
         raise _Signalled(number)
 
     @wraps(verb)
-    def run(options: Options, output: Output) -> int:
+    def run_with_signal_handlers(options: Options, output: Output) -> int:
         try:
-            with handling(signal.SIGTERM, unwind), handling(signal.SIGHUP, unwind):
+            with (
+                temporary_signal_handler(signal.SIGTERM, raise_on_signal),
+                temporary_signal_handler(signal.SIGHUP, raise_on_signal),
+            ):
                 return verb(options, output)
         except _Signalled as signalled:
-            return after_signal(signalled.args[0])
+            return signal_exit_code(signalled.args[0])
 
-    return run
+    return run_with_signal_handlers
 
 
-def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ClientSessions:
+def exec_client_for_run(run: str | None, timeout: timedelta | None = None) -> ClientSessions:
     """Return a client for running commands in the nodes of the named run.
 
     If `run` is None, use the current directory's run.  Raises RequestRefused.

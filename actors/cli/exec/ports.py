@@ -5,31 +5,31 @@ import time
 from contextlib import ExitStack
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, tidy
+from cluster_reconciler.actors.cli.exec.common import exec_client_for_run, with_cleanup_on_signals
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.running.reporting import reported
+from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
 from cluster_reconciler.actors.control.api.reports import ForwardReport
 from cluster_reconciler.actors.control.client.port_forward import Forward, PortRefused
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.system.text import printable
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 _PORTS = re.compile(r"(?:([0-9]{0,9}):)?([0-9]{1,9})")
 
 
-@tidy
-@reported
+@with_cleanup_on_signals
+@with_error_reporting
 def port_forward(options: Options, output: Output) -> int:
     """Forward local ports to a node until Ctrl-C, or until the run has ended."""
-    run, name, ports = _parsed(options)
-    sessions = exec_sessions_of(run)
-    node = sessions.only_node(name)
+    run, name, ports = _parse_run_node_and_ports(options)
+    sessions = exec_client_for_run(run)
+    node = sessions.resolve_single_node(name)
     with ExitStack() as stack:
         forwards = []
         for local, port in ports:
             try:
-                forward = Forward(sessions.run, node, port, local, output.inform_lines)
+                forward = Forward(sessions.run, node, port, local, output.inform_multiline)
             except PortRefused as refused:
                 words = (f"{0 if wanted == local else wanted}:{remote}" for wanted, remote in ports)
                 again = sessions.run.hint("port-forward", node, *words)
@@ -42,23 +42,25 @@ def port_forward(options: Options, output: Output) -> int:
         if not options.quiet:
             output.inform("forwarding until Ctrl-C")
         while not sessions.run.has_ended():
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
     output.inform_escaped(f"run {sessions.run.name} has ended")
     return DONE
 
 
-def _parsed(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
+def _parse_run_node_and_ports(options: Options) -> tuple[str | None, str, list[tuple[int, int]]]:
     """Parse the arguments into the run's name, the node, and (local port, node port) pairs."""
     run = options.run
     words = list(options.names)
     if run is None and words[2:] and not _PORTS.fullmatch(words[1]) and ":" not in words[1]:
         run = words.pop(0)
     if not words[1:]:
-        raise RequestRefused("a node or a port is missing; `port-forward --help` has an example")
+        raise RequestRefused("missing node or port; example: `port-forward train-0 8888`")
     ports = []
     for word in words[1:]:
         if (match := _PORTS.fullmatch(word)) is None:
-            raise RequestRefused(f"expected [LOCAL:]PORT, such as 8888 or 9999:8888, found {word}")
+            raise RequestRefused(
+                f"invalid port: expected [LOCAL:]PORT, such as 8888 or 9999:8888, found {word}"
+            )
         local, remote = match.groups()
         if local is None:
             local = remote

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO
 
-from cluster_reconciler.actors.cli.output import is_in_background
-from cluster_reconciler.actors.cli.signals import handling
-from cluster_reconciler.actors.control.client.exec import PIECE_BYTES, in_background
+from cluster_reconciler.actors.cli.output import is_terminal_background_job
+from cluster_reconciler.actors.cli.signals import temporary_signal_handler
+from cluster_reconciler.actors.control.client.exec import PIECE_BYTES, start_daemon_thread
 from cluster_reconciler.actors.system.descriptors import write_bytes
 from cluster_reconciler.executors.inside import Terminal, Visit
 
@@ -23,14 +23,14 @@ class HungUp(Exception):
     """The user has asked to disconnect, by typing `~.` at the start of a line."""
 
 
-def is_interactive() -> bool:
+def is_foreground_terminal() -> bool:
     """Return whether stdin, stdout and stderr are terminals and this process is in the
     foreground.
     """
-    return all(map(os.isatty, (STDIN, STDOUT, STDERR))) and not is_in_background(STDIN)
+    return all(map(os.isatty, (STDIN, STDOUT, STDERR))) and not is_terminal_background_job(STDIN)
 
 
-def description() -> Terminal:
+def terminal_size_and_type() -> Terminal:
     """Return the size and type of the user's terminal, with defaults if there is none."""
     name = os.environ.get("TERM", "")
     name = name if name and name.isprintable() else Terminal().name
@@ -42,33 +42,38 @@ def description() -> Terminal:
 
 
 @contextmanager
-def attached(session: Visit, *, raw: bool) -> Iterator[None]:
-    """Forward terminal resizes to the session during the block.
+def forward_terminal_resizes(session: Visit, *, raw: bool) -> Iterator[None]:
+    """During the block, report each resize of the user's terminal to the command on the node.
 
     With `raw`, the terminal is put in raw mode, so keys such as Ctrl-C become plain input.
     """
 
     def resize() -> None:
+        """Send the current size of the user's terminal to the node."""
         with latest:
-            now = description()
+            now = terminal_size_and_type()
             session.resize(now.rows, now.columns)
 
     latest = threading.Lock()
     with ExitStack() as stack:
-        # On a thread, because it waits behind input that the node has not read.
-        stack.enter_context(handling(signal.SIGWINCH, lambda _: in_background(resize)))
+        # Resize on a thread, because the request can block behind input that the node has not read.
+        stack.enter_context(
+            temporary_signal_handler(signal.SIGWINCH, lambda _: start_daemon_thread(resize))
+        )
         if raw:
-            stack.callback(_restore, termios.tcgetattr(STDIN))
-            tty.setraw(STDIN, termios.TCSANOW)  # What was typed ahead stays.
+            stack.callback(_restore_terminal_mode, termios.tcgetattr(STDIN))
+            # TCSANOW keeps the input that the user has typed ahead.
+            tty.setraw(STDIN, termios.TCSANOW)
         yield
 
 
-def _restore(mode: list[object]) -> None:
-    with suppress(termios.error):  # The terminal is gone.
+def _restore_terminal_mode(mode: list[object]) -> None:
+    # Ignore the error of a terminal that has been closed.
+    with suppress(termios.error):
         termios.tcsetattr(STDIN, termios.TCSANOW, mode)  # type: ignore[arg-type]
 
 
-def read_input() -> bytes:
+def read_stdin_chunk() -> bytes:
     """Read the next chunk of stdin, waiting even if another program has made it non-blocking."""
     while True:
         try:
@@ -77,7 +82,7 @@ def read_input() -> bytes:
             select.select([STDIN], [], [])
 
 
-def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
+def handle_escape_keys(keys: Iterable[bytes]) -> Iterator[bytes]:
     """Pass keystrokes through, handling ssh's escape sequence for leaving a hung node.
 
     At the start of a line, `~.` raises HungUp, and `~~` sends one tilde.
@@ -98,7 +103,7 @@ def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
             yield bytes(passed)
 
 
-class SharedInput:
+class SharedStdin:
     """Lets several nodes each receive the whole of this process's standard input.
 
     Every iterator starts at the first byte, using a copy in a temporary file.  Data is passed on as
@@ -111,23 +116,22 @@ class SharedInput:
 
     def __iter__(self) -> Iterator[bytes]:
         at = 0
-        while at < self._size or self._grow(at):
-            assert self._spool is not None, "there is input without a file"
+        while at < self._size or self._wait_for_data_after(at):
+            assert self._spool is not None, "buffered input must have a spool file"
             piece = os.pread(self._spool.fileno(), min(PIECE_BYTES, self._size - at), at)
             at += len(piece)
             yield piece
 
-    def _grow(self, at: int) -> bool:
-        """Return whether stdin has more than `at` bytes in total.
+    def _wait_for_data_after(self, at: int) -> bool:
+        """Wait until stdin has data beyond the byte offset `at`, and return False if it ends first.
 
-        If exactly `at` bytes have been read so far, first wait for the next chunk and save it in a
-        temporary file.
+        New data is saved in a temporary file.
         """
-        from tempfile import TemporaryFile  # noqa: PLC0415 - one node needs none
+        from tempfile import TemporaryFile  # noqa: PLC0415 - only groups need it
 
         with self._reading:
             if at == self._size and not self._has_ended:
-                if piece := read_input():
+                if piece := read_stdin_chunk():
                     self._spool = self._spool or TemporaryFile(buffering=0)  # noqa: SIM115
                     write_bytes(self._spool.fileno(), piece)
                 self._size, self._has_ended = self._size + len(piece), not piece

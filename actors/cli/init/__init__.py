@@ -1,1 +1,4 @@
-"""The subcommand `init`, which writes a first shape file for the project that it finds."""
+"""The subcommand `init`, which writes a first shape file for the project that it finds.
+
+Read `command.py` first.
+"""

@@ -1,9 +1,10 @@
 """Makes the text of a first shape file."""
 
 import json
+import re
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.init.discovery import Discovery
+from cluster_reconciler.actors.cli.init.discovery import DiscoveredDependencies
 
 _HEAD = """\
 #:schema ./cluster.schema.json
@@ -18,7 +19,7 @@ _SERVICE = """
 count = {count}
 command = {command}
 restart_on = "same-machine"  # a command that ends starts again where its files are
-{place}{software}{outputs}
+{place}{software}{inputs}{outputs}
 env = {{ GREETING = "hello" }}
 # Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
@@ -37,61 +38,89 @@ unattended = "finish"  # a job that has started runs to its end, also without a 
 [groups.worker]
 command = {command}
 restart = "on-failure"       # done when the command exits with 0; tried up to four times
-{place}{software}{outputs}
+{place}{software}{inputs}{outputs}
 # max_failures = 3           # once so many tasks of a sweep have failed, the rest are skipped
-# inputs = {{ data = "data" }}   # what it reads: after an edit there, `up --stale` runs it again
 # time_limit = "12h"         # of one try
 # Beside PATH, HOME and the like, a node gets only the variables that are named here:
 # env = {{ BATCH = "32", API_KEY = "env:MY_API_KEY" }}
 """
 _WORKDIR = """\
 workdir = "."                # runs in this folder, so its files stay here
-
+{parallel}
 # For a sweep, another machine or `install`, use copy in place of workdir.
 """
+_ONE_AT_A_TIME = """\
+parallel = 1                 # a sweep's tasks share this folder; to run several at once, use copy
+"""
 
+KEEP_CACHE_DAYS = 7
 _Line = tuple[str, str]
 """A line of TOML, and its comment."""
 
 
-def text_for(name: str, command: str, options: Options, found: Discovery) -> str:
-    """Return the shape file.  Without a host, the lines for one are comments."""
+def shape_file_text(
+    name: str, command: str, inputs: dict[str, str], options: Options, found: DiscoveredDependencies
+) -> str:
+    """Return the shape file's text.  Without `--host`, the SSH settings are commented out."""
     is_remote = bool(options.hosts)
-    hosts = _toml(options.hosts or ["gpu1"])
+    hosts = _toml_value(options.hosts or ["gpu1"])
     provider = [
         ("[providers.ssh]", "`ssh HOST true` must work without a prompt"),
         (f"hosts = {hosts}", "each runs one node at a time, or as many as `slots` says"),
+        (
+            f'keep_cache = "{KEEP_CACHE_DAYS}d"',
+            "uploads stay on the hosts, so `up` sends only changed files",
+        ),
     ]
     place = [
         ('provider = "ssh"', "runs on the hosts above"),
         ('copy = "."', "each node gets a copy of this folder, without what Git ignores"),
     ]
+    workdir = _WORKDIR.format(parallel=_ONE_AT_A_TIME if options.job and options.outputs else "")
     return (_HEAD + (_JOB if options.job else _SERVICE)).format(
         name=name,
-        command=_toml(command),
+        command=_toml_value(command),
         count=len(options.hosts) or 2,
-        provider=_block(provider, is_active=is_remote),
-        place=("" if is_remote else _WORKDIR) + _block(place, is_active=is_remote),
-        # A local command may rely on the environment that is active now.
-        software=_block(_software(found), is_active=is_remote),
-        outputs=_block(_outputs(options), is_active=bool(options.outputs)),
+        provider=_format_toml_lines(provider, is_active=is_remote),
+        place=("" if is_remote else workdir) + _format_toml_lines(place, is_active=is_remote),
+        # For a local run, write `requirements` and `install` as comments, because the command may
+        # rely on the Python environment that the user has activated.
+        software=_format_toml_lines(_requirements_and_install_lines(found), is_active=is_remote),
+        inputs=_format_toml_lines(_inputs_toml_lines(inputs, options), is_active=bool(inputs)),
+        outputs=_format_toml_lines(_outputs_toml_lines(options), is_active=bool(options.outputs)),
     )
 
 
-def _software(found: Discovery) -> list[_Line]:
+def _requirements_and_install_lines(found: DiscoveredDependencies) -> list[_Line]:
+    """Return the new shape file's lines about packages to install, as (TOML, comment) pairs."""
     lines = []
     if found.requirements:
         about = "a Python environment, built once on each host"
-        lines.append((f"requirements = {_toml(found.requirements)}", about))
-    if found.needs_install:
-        lines.append(
-            ('install = "."', "the node's copy and its dependencies, as by pip install -e")
-        )
+        lines.append((f"requirements = {_toml_value(found.requirements)}", about))
+    about = "the node's copy and its dependencies, as by pip install -e"
+    if found.forks:
+        folders = [".", *found.forks] if found.needs_install else [*found.forks]
+        lines.append((f"install = {_toml_value(folders)}", about))
+    elif found.needs_install:
+        lines.append(('install = "."', about))
     return lines
 
 
-def _outputs(options: Options) -> list[_Line]:
-    paths = _toml(options.outputs or ["model.pt"])
+def _inputs_toml_lines(inputs: dict[str, str], options: Options) -> list[_Line]:
+    """Return the `inputs` line for the new shape file, as (TOML, comment), if it needs one."""
+    pairs = (
+        f"{_toml_key(name)} = {_toml_value(path)}"
+        for name, path in (inputs or {"data": "data"}).items()
+    )
+    line = f"inputs = {{ {', '.join(pairs)} }}"
+    if options.job:
+        return [(line, "what it reads: after an edit there, `up --stale` runs it again")]
+    return [(line, "the data that each node gets")] if inputs else []
+
+
+def _outputs_toml_lines(options: Options) -> list[_Line]:
+    """Return the new shape file's lines about outputs, as (TOML, comment) pairs."""
+    paths = _toml_value(options.outputs or ["model.pt"])
     lines = [(f"outputs = {paths}", "fetched to outputs/worker-0/ at the end")]
     if options.job:
         about = "a job that exits with 0 without writing its outputs has failed"
@@ -99,10 +128,15 @@ def _outputs(options: Options) -> list[_Line]:
     return lines
 
 
-def _block(lines: list[_Line], *, is_active: bool) -> str:
+def _format_toml_lines(lines: list[_Line], *, is_active: bool) -> str:
+    """Format (TOML, comment) pairs as lines, which are commented out unless `is_active` is set."""
     prefix = "" if is_active else "# "
     return "".join(f"{prefix + line:27}  # {comment}\n" for line, comment in lines)
 
 
-def _toml(value: str | list[str]) -> str:
+def _toml_key(name: str) -> str:
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _toml_value(name)
+
+
+def _toml_value(value: str | list[str]) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

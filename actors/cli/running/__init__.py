@@ -1,1 +1,4 @@
-"""The subcommands for a run that another process manages."""
+"""The subcommands for a run that another process manages.
+
+Examples are `status`, `logs`, `apply` and `down`.  Read `command.py` first.
+"""

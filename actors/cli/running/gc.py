@@ -2,28 +2,29 @@
 
 import shlex
 
-from cluster_reconciler.actors.checks.orphans import find_orphans, forget_hosts
+from cluster_reconciler.actors.checks.orphans import find_orphans, forget_abandoned_nodes
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
-from cluster_reconciler.actors.cli.log import logging_to
+from cluster_reconciler.actors.cli.log import log_to_stderr
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.running.reporting import reported
-from cluster_reconciler.actors.cli.running.tables import table
+from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
+from cluster_reconciler.actors.cli.running.tables import format_table
 from cluster_reconciler.actors.control.api.reports import Orphan
 
 _FOREIGN = ", another owner"
 
 
-@reported
+@with_error_reporting
 def gc(options: Options, output: Output) -> int:
     """List or remove orphaned machines.  Return 1 if any could not be listed or removed."""
     if options.disk:
-        from cluster_reconciler.actors.cli.running.disk import gc_disk  # noqa: PLC0415  # slow
+        # Import `gc_disk` only when needed, because its module is slow to load.
+        from cluster_reconciler.actors.cli.running.disk import gc_disk  # noqa: PLC0415
 
         return gc_disk(options, output)
     if options.forget:
-        output.inform_escaped(*forget_hosts(options.forget))
-    with logging_to(output):
+        output.inform_escaped(*forget_abandoned_nodes(options.forget))
+    with log_to_stderr(output):
         report = find_orphans(
             options.files, removes=options.yes, named=options.machines, provider=options.provider
         )
@@ -31,11 +32,14 @@ def gc(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
     elif report.machines or report.of_other_owners:
-        rows = [*map(_row, report.machines), *(_row(m, _FOREIGN) for m in report.of_other_owners)]
-        output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
+        rows = [
+            *map(_orphaned_machine_row, report.machines),
+            *(_orphaned_machine_row(m, _FOREIGN) for m in report.of_other_owners),
+        ]
+        output.data(format_table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
         if report.machines and not options.yes:
-            which = "those without another owner" if report.of_other_owners else "these"
-            output.inform(f"no run knows {which}; add --yes to remove them")
+            which = "your machines in this list" if report.of_other_owners else "these machines"
+            output.inform(f"{which} belong to no known run; add --yes to remove them")
         if left := [orphan.machine for orphan in report.of_other_owners if not orphan.removed]:
             words = shlex.join(["gc", *options.files, "--machine", *left])
             cause = "a machine of another owner is a colleague's, or from a lost state directory"
@@ -46,7 +50,8 @@ def gc(options: Options, output: Output) -> int:
     return LEFT_OR_DIED if report.errors else DONE
 
 
-def _row(orphan: Orphan, more: str = "") -> tuple[object, ...]:
+def _orphaned_machine_row(orphan: Orphan, more: str = "") -> tuple[object, ...]:
+    """Return the `gc` table row of a machine left behind, with `more` appended to its state."""
     state = "alive" if orphan.alive else "ended"
     if orphan.removed:
         state = "removed"

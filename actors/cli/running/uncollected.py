@@ -7,39 +7,43 @@ from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.messages import WaitKind
 
 
-def with_uncollected(run: Connection, status: RunStatus, details: bool) -> RunStatus:
-    """Add what the jobs have done since the last reconciler exited.
+def with_uncollected_results(run: Connection, status: RunStatus, details: bool) -> RunStatus:
+    """Return `status`, updated with the progress that jobs made while no reconciler was running.
 
-    Only subcommands ask for this, because it may have to log in to other hosts.
+    Only the command line uses this function, because it may have to log in to other hosts.
     """
     if status.run.next_pass and details:
-        from cluster_reconciler.actors.service.changes import file_edits  # noqa: PLC0415  # slow
+        # Import `file_edits` only when needed, because it is slow to load.
+        from cluster_reconciler.actors.service.changes import file_edits  # noqa: PLC0415
 
-        status = file_edits.with_stored_edits(status, run.folder)
-    if status.run.next_pass and uncollected(status):
-        return _with_ends(run, status)
+        status = file_edits.with_unapplied_edit_notes(status, run.folder)
+    if status.run.next_pass and uncollected_jobs(status):
+        return _with_results_left_on_machines(run, status)
     has_open_jobs = any(node.is_job and not node.result for node in status.nodes)
     if status.run.state == "unattended" and (status.run.finishes_jobs or has_open_jobs):
-        return _with_advice(run, _with_ends(run, replace(status, warnings=())))
+        return _with_collect_hint(
+            run, _with_results_left_on_machines(run, replace(status, warnings=()))
+        )
     return status
 
 
-def _with_ends(run: Connection, status: RunStatus) -> RunStatus:
-    from cluster_reconciler.actors.start import waiting_results  # noqa: PLC0415  # slow
+def _with_results_left_on_machines(run: Connection, status: RunStatus) -> RunStatus:
+    """Add to the status the jobs that have ended, but whose results are still on their machines."""
+    from cluster_reconciler.actors.start import waiting_results  # noqa: PLC0415  # slow import
 
-    return waiting_results.with_waiting_results(run.folder, status)
+    return waiting_results.with_unattended_job_updates(run.folder, status)
 
 
-def _with_advice(run: Connection, status: RunStatus) -> RunStatus:
-    """Say of each uncollected job, and of the run, which command collects the results."""
+def _with_collect_hint(run: Connection, status: RunStatus) -> RunStatus:
+    """Add advice to `status` on getting the results of jobs that ended without a reconciler."""
     command = run.hint("down" if run.folder.is_ending() else "wait")
     reason = f"{command if status.run.file else 'a reconciler'} to collect its result"
-    # Outputs that are here already are those of an earlier try.
+    # Hide the outputs of uncollected jobs, because any downloaded ones are from an earlier try.
     ended = {
         node.node: replace(
             node, waits_for=reason, wait_kind=WaitKind.OTHER, outputs=None, origin=None
         )
-        for node in uncollected(status)
+        for node in uncollected_jobs(status)
     }
     running = (node.node for node in status.nodes if node.state == "running")
     return replace(
@@ -49,7 +53,7 @@ def _with_advice(run: Connection, status: RunStatus) -> RunStatus:
     )
 
 
-def uncollected(status: RunStatus) -> list[NodeView]:
+def uncollected_jobs(status: RunStatus) -> list[NodeView]:
     """Return the jobs that ended while no reconciler was running, and therefore have no recorded
     result yet.
     """

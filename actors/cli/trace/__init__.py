@@ -1,1 +1,4 @@
-"""Shows what a trace holds, and replays it."""
+"""The subcommands `trace` and `replay`, which print and replay a recorded trace.
+
+Read `command.py` first.
+"""

@@ -19,15 +19,20 @@ from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
-from cluster_reconciler.actors.cli.formatting import node_lines
+from cluster_reconciler.actors.cli.formatting import node_table_lines
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.trace import document
-from cluster_reconciler.actors.cli.trace.document import Change, Entry, entry_of
+from cluster_reconciler.actors.cli.trace.document import Change, Entry, build_trace_entry
 from cluster_reconciler.actors.cli.trace.summary import TraceStatistics
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.system.text import joined_lines
 from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
-from cluster_reconciler.actors.trace.reader import TraceItem, next_line, read_lines, read_trace
+from cluster_reconciler.actors.trace.reader import (
+    TraceItem,
+    parse_trace_lines,
+    read_trace,
+    read_trace_line,
+)
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import is_lost
@@ -39,7 +44,7 @@ BEFORE, REMEMBERED = 10, 10_000
 """The limits on the context that `replay` prints when it diverges from the trace: how many
 preceding messages to show, and how many to search for the affected node's history.
 """
-ADVICE = "replay the file as it was written, with version {}; if it differs then, please report it"
+ADVICE = "replay the unedited trace, with version {}; if it still differs, please report it"
 
 
 def trace(options: Options, output: Output) -> int:
@@ -50,9 +55,9 @@ def trace(options: Options, output: Output) -> int:
     replays = options.verb == "replay"
     try:
         if replays:
-            return _replay(options, output)
+            return _replay_and_compare(options, output)
         with ExitStack() as cleanup:
-            return _trace(options, output, cleanup)
+            return _print_trace(options, output, cleanup)
     except (OSError, ShapeRefused) as error:
         text = joined_lines(f"{options.log} cannot be read: {getattr(error, 'strerror', error)}")
     except TraceError as error:
@@ -68,13 +73,14 @@ def trace(options: Options, output: Output) -> int:
 replay = trace
 
 
-def _show(item: Struct, options: Options, output: Output) -> None:
+def _print_item(item: Struct, options: Options, output: Output) -> None:
+    """Print a trace entry or a report on stdout, as text or, with `--json`, as JSON."""
     text = as_json(item) if options.json else str(item)
     if text:
-        output.data(text if output.colours_data else re.sub(r"\x1b\[\d*m", "", text))
+        output.data(text if output.stdout_has_colour else re.sub(r"\x1b\[\d*m", "", text))
 
 
-def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
+def _print_trace(options: Options, output: Output, cleanup: ExitStack) -> int:
     """Print the entries of a trace file that match the filter options, and return the exit code.
 
     With `--summary`, print statistics about those entries instead.  They are collected in a
@@ -88,30 +94,39 @@ def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
     with suppress(KeyboardInterrupt) if options.follow else nullcontext():
         while goes_on:
             items = (
-                read_lines(log, _follow_lines(log, output)) if options.follow else read_trace(log)
+                parse_trace_lines(log, _follow_lines(log, output))
+                if options.follow
+                else read_trace(log)
             )
             header, replay = _start_replay(items, quick=True)
             if options.summary:
-                cleanup.close()  # With --follow, a new run replaces the previous summary.
+                # Discard any earlier statistics.  With `--follow`, this loop repeats for each new
+                # run, and the summary covers only the latest run.
+                cleanup.close()
                 summary = cleanup.enter_context(closing(TraceStatistics(header, replay)))
             if not (summary and options.json):
-                _show(header, options, output)
+                _print_item(header, options, output)
             for replayed in replay.run(takewhile(lambda _: output.failure is None, items)):
-                entry = _filter_entry(entry_of(replayed), wanted)
+                entry = _filter_entry(build_trace_entry(replayed), wanted)
                 found = found or entry is not None
                 if entry and summary:
                     summary.add(entry, replayed.changes)
                 elif entry:
-                    _show(entry, options, output)
+                    _print_item(entry, options, output)
             if output.failure is not None:
                 return DONE
             if replay.torn:
                 output.inform(joined_lines(replay.torn))
             if replay.difference:
-                output.inform(joined_lines(f"what is told may be wrong from {replay.difference}"))
+                output.inform(
+                    joined_lines(
+                        "the replay differs from the trace, "
+                        f"so this output may be wrong from {replay.difference}"
+                    )
+                )
             goes_on = options.follow and log.exists()
     if summary:
-        _show(summary.report(str(log)), options, output)
+        _print_item(summary.report(str(log)), options, output)
     if not found:
         output.inform("nothing matches")
     return DONE
@@ -125,10 +140,10 @@ def _follow_lines(log: Path, output: Output) -> Iterator[bytes]:
             with suppress(FileNotFoundError):
                 is_there = False
                 is_there = os.path.samefile(log, file.fileno())
-            while (line := next_line(log, file, line)).endswith(b"\n"):
+            while (line := read_trace_line(log, file, line)).endswith(b"\n"):
                 yield line
                 line = b""
-            output.look_for_reader()
+            output.check_stdout_closed()
             time.sleep(POLL_S)
 
 
@@ -140,7 +155,7 @@ def _start_replay(
     """
     first = next(items)
     if not isinstance(first, TraceHeader):
-        raise TraceError(getattr(first, "reason", "its first line is no header"))
+        raise TraceError(getattr(first, "reason", "the file's first line is not a trace header"))
     shape = first.shape
     sizes = {"groups": len(shape.groups), "nodes": sum(group.count for group in shape.groups)}
     known = asdict(shape) | asdict(first) | sizes | {"format": first.version}
@@ -158,6 +173,7 @@ def _filter_entry(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
     """
 
     def matches(change: Change) -> bool:
+        """Return whether a trace item has the node, attempt or operation that the filter wants."""
         return all(value in (None, getattr(change, name)) for name, value in wanted.items())
 
     if matches(entry):
@@ -166,17 +182,18 @@ def _filter_entry(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
     return replace(entry, changes=changes) if changes else None
 
 
-def _replay(options: Options, output: Output) -> int:
+def _replay_and_compare(options: Options, output: Output) -> int:
+    """Replay a trace file, print whether its decisions are repeated, and return the exit code."""
     items = read_trace(options.log)
     header, replay = _start_replay(items, quick=False)
-    entries = map(entry_of, replay.run(items, options.until))
+    entries = map(build_trace_entry, replay.run(items, options.until))
     matching = filter(None, (_filter_entry(entry, {"node": options.node}) for entry in entries))
     latest = deque(matching, REMEMBERED)
     status, difference = replay.status, replay.difference
     known = replay.state.nodes
     nodes = [n for n in status.nodes if n.node in known and options.node in (None, n.node)]
     state = asdict(status) | {
-        "nodes": [_node(node, known[node.node]) for node in nodes],
+        "nodes": [_node_state_row(node, known[node.node]) for node in nodes],
         "sequence": replay.sequence,
         "next_attempt": replay.state.next_attempt_id,
     }
@@ -197,22 +214,23 @@ def _replay(options: Options, output: Output) -> int:
             entry for entry in latest if about and _filter_entry(entry, {"node": about})
         ),
     }
-    # The other fields have the same names in the header and in the replay.
+    # Fill the report's remaining fields from the attributes of the same name in `header` and
+    # `replay`.
     report = convert(asdict(header) | vars(replay) | fields, document.ReplayReport)
     if not options.json:
         shown = {entry.sequence: entry for entry in (*report.story, *report.before)}
         for _, entry in sorted(shown.items()):
-            _show(entry, options, output)
+            _print_item(entry, options, output)
         if options.state:
-            table = (line for line, _ in node_lines(nodes, status.at))
+            table = (line for line, _ in node_table_lines(nodes, status.at))
             output.data("\n".join([f"after message {replay.sequence}:", *table]))
-    _show(report, options, output)
+    _print_item(report, options, output)
     if options.node is not None and not latest:
         output.inform("nothing matches")
     return report.exit_code
 
 
-def _node(status: NodeStatus, node: ManagedNode) -> document.Row:
+def _node_state_row(status: NodeStatus, node: ManagedNode) -> document.Row:
     """Return the status of a node as a JSON object, with the driver's internal fields added."""
     record, pending, retry, progress = node.record, node.pending, node.retry, node.progress
     return asdict(status) | {

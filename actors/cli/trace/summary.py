@@ -14,7 +14,8 @@ from cluster_reconciler.actors.cli.trace.document import Entry, HeaderEntry, Tra
 from cluster_reconciler.actors.trace.replay import NodeChange, Replay
 from cluster_reconciler.messages import NodeIntent, NodeStage
 
-# In SQLite, a query with one max() takes its other columns from the row with the maximum.
+# The queries on this table rely on an SQLite feature: `SELECT node, max(seconds)` returns the
+# `node` of the row with the largest `seconds`.
 _TABLE = """CREATE TABLE facts (
     id INTEGER PRIMARY KEY,
     at, node, team, provider, attempt, phase, -- of the node, after the message
@@ -63,7 +64,7 @@ class TraceStatistics:
     """
 
     def __init__(self, header: HeaderEntry, replay: Replay) -> None:
-        import sqlite3  # noqa: PLC0415  # not every Python has it
+        import sqlite3  # noqa: PLC0415  # some Python builds lack sqlite3
 
         self._header, self._replay = header, replay
         self._messages: Counter[str] = Counter()
@@ -74,7 +75,7 @@ class TraceStatistics:
         self._facts.create_function("alike", 1, lambda text: re.sub(r"\w*\d\w*", "0", text)[:100])
 
     def close(self) -> None:
-        """Close the database that holds the messages."""
+        """Close the SQLite database from which the trace's statistics are computed."""
         self._facts.close()
 
     def add(self, entry: Entry, changes: Iterable[NodeChange]) -> None:
@@ -87,7 +88,7 @@ class TraceStatistics:
         for change in (entry, *entry.changes):
             if change.node in nodes:
                 fact = change.what, change.reason, change.operation, change.kind, change.seconds
-                row = entry.at.timestamp(), *_node(nodes[change.node]), *fact
+                row = entry.at.timestamp(), *_node_columns(nodes[change.node]), *fact
                 self._facts.execute(_INSERT, row)
 
     def report(self, file: str) -> TraceSummary:
@@ -107,7 +108,7 @@ class TraceStatistics:
         return convert(asdict(self._header) | totals | tables, TraceSummary)
 
 
-def _node(change: NodeChange) -> tuple[object, ...]:
+def _node_columns(change: NodeChange) -> tuple[object, ...]:
     """Return the node's name, group, provider, attempt and phase, for a row of the summary
     database.
 

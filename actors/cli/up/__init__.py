@@ -1,1 +1,4 @@
-"""Runs a cluster from a shape file and shows it live."""
+"""The subcommand `up`, which runs a cluster from a shape file and shows it live.
+
+Read `command.py` first.  `detached.py` implements `up -d`.
+"""

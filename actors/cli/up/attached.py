@@ -13,14 +13,14 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.running.reporting import code_of
+from cluster_reconciler.actors.cli.running.reporting import exit_code_for_error
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up import detached
-from cluster_reconciler.actors.cli.up.consent import agree
+from cluster_reconciler.actors.cli.up.consent import confirm_price
 from cluster_reconciler.actors.cli.up.follower import RunFollower
 from cluster_reconciler.actors.cli.up.screen import UpScreen, print_results
 from cluster_reconciler.actors.control.api import protocol
-from cluster_reconciler.actors.control.api.costs import warm_text
+from cluster_reconciler.actors.control.api.costs import idle_machines_text
 from cluster_reconciler.actors.control.api.reports import LogLine, Quote, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.control.client.connection import Connection
@@ -49,60 +49,72 @@ class AttachedSession:
         screen, reporter = self._screen, self._reporter
         screen.loaded(loading)
         screen.flush()
-        reporter.note(run_id=loaded.shape.run_id, generation=loaded.shape.generation)
+        reporter.update_report(run_id=loaded.shape.run_id, generation=loaded.shape.generation)
         try:
-            # Before the start, so that no signal leaves a run that the user takes for stopped.
-            with on_signals(self._signal_came):
-                run = detached.launch(
-                    loaded, self._options, self._output, self._agree, self._is_over
+            # Install the handlers before the launch.  Otherwise a signal could end this process,
+            # and leave behind a run that the user believes has stopped.
+            with on_signals(self._on_signal):
+                run = detached.launch_background_run(
+                    loaded, self._options, self._output, self._confirm_price, self._is_interrupted
                 )
-                status = run if isinstance(run, RunStatus) else self._follow(run)
+                status = run if isinstance(run, RunStatus) else self._show_until_jobs_end(run)
         except KeyboardInterrupt:
-            reporter.failed("ends at once, without waiting for the machines; `ps` shows the run")
+            reporter.report_error(
+                "exiting at once, without waiting for the machines to be removed; "
+                "`ps` shows the run"
+            )
             code = exit_codes.LEFT_OR_DIED
         except ControlError as error:
-            reporter.failed(str(error))
+            reporter.report_error(str(error))
             is_declined = self._signals and isinstance(error, RequestRefused)
-            code = exit_codes.after_signal(self._signals[0]) if is_declined else code_of(error)
+            code = (
+                exit_codes.signal_exit_code(self._signals[0])
+                if is_declined
+                else exit_code_for_error(error)
+            )
         else:
             print_results(status, reporter, screen, self._rerun)
-            for text in waiting.remains_of(status):
-                screen.warn(printable(text))
-            reporter.note(drained=status.run.state == "ended")
-            if isinstance(run, Connection) and (text := warm_text(status, run.hint("down"))):
-                screen.warn(printable(text))
-            code = self._code or results.exit_code_of(status)
+            for text in waiting.leftover_messages(status):
+                screen.alert(printable(text))
+            reporter.update_report(drained=status.run.state == "ended")
+            if isinstance(run, Connection) and (
+                text := idle_machines_text(status, run.hint("down"))
+            ):
+                screen.alert(printable(text))
+            code = self._code or results.exit_code_for_run(status)
         is_read = screen.end(replace(reporter.report, exit_code=code))
         return code if is_read or code else exit_codes.READER_GONE
 
-    def _signal_came(self, number: signal.Signals, count: int) -> None:
+    def _on_signal(self, number: signal.Signals, count: int) -> None:
+        """Record a signal, so that the run can be stopped.  The second raises KeyboardInterrupt."""
         self._signals.append(number)
         if count == 2:
             raise KeyboardInterrupt
 
-    def _is_over(self) -> bool:
+    def _is_interrupted(self) -> bool:
         return bool(self._signals)
 
-    def _agree(self, quote: Quote) -> None:
-        self._reporter.note(quote=quote)
-        self._screen.line(quote)
-        agree(quote, self._options, self._output, self._is_over)
+    def _confirm_price(self, quote: Quote) -> None:
+        """Add the quote to the report, show it, and ask the user to accept it if required."""
+        self._reporter.update_report(quote=quote)
+        self._screen.report_shape_edit_result(quote)
+        confirm_price(quote, self._options, self._output, self._is_interrupted)
 
-    def _follow(self, run: Connection) -> RunStatus:
+    def _show_until_jobs_end(self, run: Connection) -> RunStatus:
         """Show events until the jobs have ended, and return the final status.
 
         Raises ControlError.
         """
         has_output = self._screen.shows(EventKind.OUTPUT)
         follower = RunFollower(Run(run.folder), has_output=has_output, since=self._began)
-        for item in follower.news(lambda: self._stop_if_due(run)):
-            self._screen.event(_as_event(item))
+        for item in follower.events_and_output(lambda: self._stop_run_if_needed(run)):
+            self._screen.event(_to_cluster_event(item))
         try:
             return follower.outcome.result()
         except NotReady as unsuccessful:
             return unsuccessful.status
 
-    def _stop_if_due(self, run: Connection) -> None:
+    def _stop_run_if_needed(self, run: Connection) -> None:
         """Ask the run to shut down after a signal, a closed stdout pipe, or an expired `--timeout`.
 
         If the run is set to finish its jobs unattended, a closed pipe or a signal other than Ctrl-C
@@ -113,25 +125,33 @@ class AttachedSession:
         limit = self._options.timeout
         if self._signals:
             first = self._signals[0]
-            self._code, why = exit_codes.after_signal(first), first.name.replace("SIGINT", "Ctrl-C")
-            self._reporter.note(signal=first.name)
+            self._code, why = (
+                exit_codes.signal_exit_code(first),
+                first.name.replace("SIGINT", "Ctrl-C"),
+            )
+            self._reporter.update_report(signal=first.name)
         elif self._lost.done():
-            self._code, why = exit_codes.READER_GONE, "the reader of stdout is gone"
+            self._code, why = exit_codes.READER_GONE, "stdout can no longer be written"
         elif limit is not None and datetime.now(UTC) > self._began + limit:
             self._code, why = exit_codes.NOT_CONVERGED, "not all jobs have ended in time"
         else:
             return
-        is_asked = self._code in {exit_codes.after_signal(signal.SIGINT), exit_codes.NOT_CONVERGED}
+        is_asked = self._code in {
+            exit_codes.signal_exit_code(signal.SIGINT),
+            exit_codes.NOT_CONVERGED,
+        }
         if not is_asked and StoredSource(run.folder).info().finishes_jobs:
             raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
-        self._screen.warn(f"{why}: stopping, and fetching the outputs")
-        # The wait reports any error, and the marker survives a dead reconciler.
+        self._screen.warn(f"{why}: stopping the run, and fetching the outputs")
+        # Request the shutdown twice: by a marker file, which works even if the reconciler is dead,
+        # and by a message.  Ignore errors here, because `RunFollower` reports them.
         with suppress(ControlError):
             run.folder.mark_ending()
             run.ask(protocol.Down(), protocol.Done)
 
 
-def _as_event(item: RunEvent | LogLine) -> ClusterEvent:
+def _to_cluster_event(item: RunEvent | LogLine) -> ClusterEvent:
+    """Convert a background run's event or log line into the event type that `up` prints."""
     if isinstance(item, RunEvent):
         return convert({**asdict(item), "text": item.text + item.details}, ClusterEvent)
     fields = {"kind": EventKind.OUTPUT, "line": item.text, "line_number": item.number}

@@ -12,25 +12,36 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, log, results
-from cluster_reconciler.actors.cli.arguments import Options, lasting_options, mode_of
+from cluster_reconciler.actors.cli.arguments import (
+    Options,
+    background_reconciler_flags,
+    start_mode_from_options,
+)
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import on_signals
-from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
+from cluster_reconciler.actors.cli.up.consent import DECLINED, confirm_price
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, serve_metrics
 from cluster_reconciler.actors.cli.up.screen import UpScreen, print_results
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import Quote
-from cluster_reconciler.actors.control.client.launch import STARTED, StartReport, take_secrets
+from cluster_reconciler.actors.control.client.launch import (
+    STARTED,
+    StartupReporter,
+    read_secrets_from_stdin,
+)
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
+from cluster_reconciler.actors.service.chosen_provider import (
+    load_shape_with_provider,
+    provider_option_of_active_run,
+)
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
-from cluster_reconciler.actors.start.endings import mark_reported
-from cluster_reconciler.actors.start.reconciler import open_run
+from cluster_reconciler.actors.start.endings import mark_results_seen
+from cluster_reconciler.actors.start.reconciler import start_run_in_process
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages.start_mode import Mode
@@ -54,39 +65,45 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     `rerun` is the command to suggest for failed jobs, in place of `up --resume`.
     """
     if options.handed_over:
-        take_secrets()
-    provider = options.provider or remembered_provider(options.file, options.run)
-    mode = Mode.STALE if options.stale else Mode.RESUME  # `--resume` would keep stale results.
+        read_secrets_from_stdin()
+    provider = options.provider or provider_option_of_active_run(options.file, options.run)
+    # If the user passed `--stale`, suggest that option for a rerun too.  The usual suggestion,
+    # `--resume`, would skip jobs with stale results.
+    mode = Mode.STALE if options.stale else Mode.RESUME
     rerun = rerun or rerun_command(options.file, mode=mode, provider=provider)
-    started_files.note_own_log()
-    loading = _with_idle_timeout(options)
+    started_files.exclude_own_log_from_code()
+    loading = _load_if_sets_idle_timeout(options)
     if loading and loading.loaded:
         from cluster_reconciler.actors.cli.up import attached  # noqa: PLC0415 - rarely needed
 
         return attached.AttachedSession(options, output, rerun).run(loading, loading.loaded)
     session = UpSession(options, output, rerun)
-    with on_signals(session.signal_came):
+    with on_signals(session.handle_signal):
         try:
             return session.run()
         finally:
-            log.restore_log()
+            log.reset_log_to_stderr()
 
 
-def _with_idle_timeout(options: Options) -> Loading | None:
+def _load_if_sets_idle_timeout(options: Options) -> Loading | None:
     """Load and return the shape file if it uses `idle_timeout` to keep machines after the jobs end.
 
     Such machines outlive a foreground `up`, so the caller must start a background reconciler for
     them.  Return None for other files, and for options such as `--service` that make this process
     the reconciler.
     """
-    # `run` sets `once` only to get its style of output.
+    # Detect a real `up --once`.  The `run` subcommand also sets `options.once`, but only to get the
+    # same style of output.
     is_once = options.once and options.verb == "up"
     if options.service or is_once or options.watch or options.keep or options.finish:
         return None
-    with suppress(OSError, ValueError, RequestRefused):  # The session reports these.
-        _check_options(options)
+    # Ignore errors in the options or the file here, because `UpSession` reports them.
+    with suppress(OSError, ValueError, RequestRefused):
+        _validate_up_options(options)
         if _sets_idle_timeout(options.file):
-            loading = load_for_run(options.file, options.provider, run=options.run, starts=True)
+            loading = load_shape_with_provider(
+                options.file, options.provider, run=options.run, starts=True
+            )
             loaded = loading.loaded
             groups = loaded.shape.groups if loaded else ()
             return loading if any(group.idle_timeout and group.count for group in groups) else None
@@ -94,7 +111,10 @@ def _with_idle_timeout(options: Options) -> Loading | None:
 
 
 def _sets_idle_timeout(file: str) -> bool:
-    """Return whether a group has that key.  This only parses the file, since loading it is slow."""
+    """Return whether any group in the shape file sets `idle_timeout`.
+
+    The file is only parsed, because loading it fully is slow.
+    """
     tree = read_document(file).tree
     groups = tree.get("groups") if isinstance(tree, dict) else None
     if isinstance(groups, dict):
@@ -104,7 +124,8 @@ def _sets_idle_timeout(file: str) -> bool:
     return any(isinstance(group, dict) and "idle_timeout" in group for group in groups)
 
 
-def _settings(options: Options) -> RunSettings:
+def _run_settings(options: Options) -> RunSettings:
+    """Convert the command-line options of `up` into the settings for managing the run."""
     return RunSettings(
         file=options.file,
         provider=options.provider,
@@ -123,22 +144,22 @@ def _settings(options: Options) -> RunSettings:
         only_takes_over=options.only_takes_over,
         reports_nodes=options.json or options.once,
         keep=options.keep,
-        mode=mode_of(options),
+        mode=start_mode_from_options(options),
         rerun=tuple(options.rerun),
-        lasting_options=tuple(lasting_options(options, options.provider)),
+        lasting_options=tuple(background_reconciler_flags(options, options.provider)),
     )
 
 
-def _check_options(options: Options) -> None:
+def _validate_up_options(options: Options) -> None:
     files = [Path(f).resolve() for f in (options.file, options.trace, options.log_file) if f]
     if len(files) != len({*files}):
-        raise RequestRefused("FILE, --trace and --log: expected different files")
+        raise RequestRefused("the shape file, --trace and --log must be different files")
     if options.watch and options.once:
-        raise RequestRefused("--watch with --once: expected one of the two")
+        raise RequestRefused("--watch cannot be combined with --once")
     if options.keep and options.once:
-        raise RequestRefused("--keep with --once: expected one of the two")
+        raise RequestRefused("--keep cannot be combined with --once")
     if options.service and options.timeout is not None:
-        raise RequestRefused("--timeout with --service: use `wait --timeout`")
+        raise RequestRefused("--timeout cannot be combined with --service; use `wait --timeout`")
     metrics_address(options)
 
 
@@ -150,45 +171,48 @@ class UpSession:
     def __init__(self, options: Options, output: Output, rerun: str | None = None) -> None:
         self._options, self._output = options, output
         self._rerun = rerun or rerun_command(options.file)
-        lost: Future[OSError] = Future()  # It may come before there is a supervisor.
+        # The screen reports a failed write to stdout through this future.
+        lost: Future[OSError] = Future()
         self._screen = UpScreen(options, output, lost.set_result)
-        self._supervisor = Supervisor(_settings(options), self._screen)
+        self._supervisor = Supervisor(_run_settings(options), self._screen)
         self._service, self._reporter = self._supervisor.service, self._supervisor.reporter
         self._metrics: MetricsCollector | None = None
         self._port = ExitStack()
-        self._start_report = StartReport(options.report_to)
+        self._start_report = StartupReporter(options.report_to)
         self._signal: signal.Signals | None = None
         """The first signal that was received, if any."""
-        lost.add_done_callback(lambda done: self._reader_gone(done.result()))
+        # Attach the handler only now, because it uses `self._supervisor`.
+        lost.add_done_callback(lambda done: self._on_stdout_error(done.result()))
 
     def run(self) -> int:
         """Supervise the run until it ends, print the report, and return the exit code."""
         try:
-            _check_options(self._options)
+            _validate_up_options(self._options)
             log.configure_log(self._options, self._output, self._screen.warn)
         except Exception as error:  # noqa: BLE001 - `--json` gets its report after any error
-            self._reporter.crashed(error, option="--log")
+            self._reporter.record_exception(error, option="--log")
             code = exit_codes.INVALID
         else:
-            code = self._code_of(self._supervisor.run(self, open_run))
+            code = self._exit_code(self._supervisor.run(self, start_run_in_process))
         if (status := self._supervisor.results) is not None:
             print_results(status, self._reporter, self._screen, self._rerun)
-            code = code or results.exit_code_of(status)
+            code = code or results.exit_code_for_run(status)
         self._start_report.send(self._reporter.report.error or "")
         is_read = self._print_report(code)
         self._supervisor.release()
         if status is not None and status.finished and not self._options.finish:
             # Mark the results as reported last of all.  If this process is killed earlier, the next
-            # start shows them instead of rerunning the jobs.
-            self._output.last_step = partial(mark_reported, status)
-        # A report that was not read is not a success.
+            # `up` shows them instead of rerunning the jobs.
+            self._output.last_step = partial(mark_results_seen, status)
+        # Do not exit with success if part of stdout was lost.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
 
-    def _code_of(self, ending: RunEnd) -> int:
-        # A closed terminal causes both a write error and SIGHUP.
+    def _exit_code(self, ending: RunEnd) -> int:
+        """Return the exit code of `up` for the way in which the run has ended."""
+        # A closed terminal causes both a write error and SIGHUP.  Exit with the signal's code.
         is_hangup = ending is RunEnd.UNREAD and self._signal is signal.SIGHUP
         if self._signal is not None and (ending is RunEnd.INTERRUPTED or is_hangup):
-            return exit_codes.after_signal(self._signal)
+            return exit_codes.signal_exit_code(self._signal)
         return _CODES[ending]
 
     def _print_report(self, code: int) -> bool:
@@ -197,42 +221,42 @@ class UpSession:
         Return False if some of stdout was lost, because a write failed or the reader was too slow.
         """
         report = replace(self._supervisor.report(), exit_code=code)
-        return self._screen.end(report, self._supervisor.way_out())
+        return self._screen.end(report, self._supervisor.cleanup_advice())
 
     # -- the steps of the run ---------------------------------------------------------------------
 
-    def starting(self, folder: RunFolder | None) -> None:
+    def before_start(self, folder: RunFolder | None) -> None:
         """Open the run's log file, and start the metrics server."""
         if folder is not None and self._options.service:
-            log.keep_log(folder.log, self._options, self._service.note_warning)
+            log.add_rotating_log(folder.log, self._options, self._service.record_warning_event)
         if address := metrics_address(self._options):
             is_ending = self._service.is_ending
             self._metrics = serve_metrics(address, self._screen, self._port, is_ending=is_ending)
 
-    def agree(self, quote: Quote, is_over: Callable[[], bool]) -> None:
+    def confirm_quote(self, quote: Quote, is_over: Callable[[], bool]) -> None:
         """Show the price quote and ask for confirmation.  Raises RequestRefused if it is declined.
 
         A background reconciler passes the question to the `up -d` command that launched it.
         """
         if not self._options.once:
-            self._screen.line(quote)
+            self._screen.report_shape_edit_result(quote)
         self._screen.flush()
         if self._options.report_to is None:
-            agree(quote, self._options, self._output, is_over)
-        elif not self._start_report.is_agreed(quote, is_over):
+            confirm_price(quote, self._options, self._output, is_over)
+        elif not self._start_report.ask_to_confirm(quote, is_over):
             raise RequestRefused(DECLINED)
 
-    def started(self, desired: DesiredShape) -> None:
+    def after_start(self, desired: ShapeFileApplier) -> None:
         """Announce that the cluster has started, and begin to show its status on the terminal and
         in the metrics.
         """
         if self._metrics is not None:
             name = printable(desired.file.name) or None
-            self._metrics._add(desired.cluster, name, desired.provisioning.why_stalled)
+            self._metrics._add_cluster(desired.cluster, name, desired.provisioning.why_stalled)
         self._start_report.send(STARTED)
-        self._screen.follow(desired.cluster, self._service.folder, self._service.hint)
+        self._screen.start_live_table(desired.cluster, self._service.folder, self._service.hint)
 
-    def stopped(self) -> None:
+    def after_stop(self) -> None:
         """Close the metrics server once the cluster has stopped, so that a later `up` can use the
         port.
         """
@@ -240,40 +264,44 @@ class UpSession:
 
     # -- interruptions ----------------------------------------------------------------------------
 
-    def _reader_gone(self, error: OSError) -> None:
+    def _on_stdout_error(self, error: OSError) -> None:
         """Stop the run because stdout can no longer be written, unless `--service` was given."""
         if self._options.service:
             return
         if not isinstance(error, BrokenPipeError):
-            self._supervisor.lose_terminal()
+            self._supervisor.note_involuntary_exit()
         self._supervisor.stop(RunEnd.UNREAD)
         if isinstance(error, BrokenPipeError):
-            self._screen.warn("stopping, because the reader of stdout is gone")
+            self._screen.warn("stopping the run, because the pipe on stdout was closed")
 
-    def signal_came(self, number: signal.Signals, count: int) -> None:
+    def handle_signal(self, number: signal.Signals, count: int) -> None:
         """Begin a graceful shutdown on the first signal, and exit immediately on the second."""
         name = "Ctrl-C" if number is signal.SIGINT else number.name
         if count == 1:
             self._signal = number
             if number is not signal.SIGINT:
-                self._supervisor.lose_terminal()
+                self._supervisor.note_involuntary_exit()
             self._supervisor.interrupt(number.name)
             is_asked = self._service.desired is None and self._reporter.report.quote is not None
-            if self._supervisor.drains and not is_asked:
-                fetching = " and fetching the outputs" if self._supervisor.fetches() else ""
+            if self._supervisor.drains_on_exit and not is_asked:
+                fetching = (
+                    " and fetching the outputs" if self._supervisor.has_outputs_to_fetch() else ""
+                )
                 second = f"a second {name} ends at once and may leave machines"
                 self._screen.warn(f"{name}: stopping{fetching}; {second}")
         elif count == 2:
-            self._exit_now(name, exit_codes.after_signal(self._signal or number))
+            self._exit_now(name, exit_codes.signal_exit_code(self._signal or number))
 
     def _exit_now(self, name: str, code: int) -> None:
         """Report which machines may be left behind, and exit the process within two seconds even if
         a thread is blocked.
         """
-        code = code if self._supervisor.left() == () else exit_codes.LEFT_OR_DIED
+        code = code if self._supervisor.leftover_machines() == () else exit_codes.LEFT_OR_DIED
         signal.signal(signal.SIGALRM, lambda *_: os._exit(code))
         signal.setitimer(signal.ITIMER_REAL, 1.5)
-        self._reporter.failed(f"{name} again: ends at once, without waiting for the machines")
+        self._reporter.report_error(
+            f"{name} again: exiting at once, without waiting for the machines to be removed"
+        )
         self._screen.timeout_s = 0.5
         self._print_report(code)
         self._supervisor.abort()

@@ -5,9 +5,9 @@ import sys
 from collections.abc import Callable
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.output import Output, is_in_background
+from cluster_reconciler.actors.cli.output import Output, is_terminal_background_job
 from cluster_reconciler.actors.control.api.reports import Quote
-from cluster_reconciler.actors.control.client.launch import has_input
+from cluster_reconciler.actors.control.client.launch import wait_for_input
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 
 DECLINED = "nothing was rented, and nothing has changed"
@@ -18,7 +18,7 @@ def quote_lines(quote: Quote) -> list[str]:
     return [*quote.lines, *(f"warning: {text}" for text in quote.warnings)]
 
 
-def agree(
+def confirm_price(
     quote: Quote, options: Options, output: Output, is_over: Callable[[], bool] = lambda: False
 ) -> None:
     """Show the price quote, and ask for confirmation on a terminal unless `--yes` was given.
@@ -28,28 +28,30 @@ def agree(
     is_managed = getattr(options, "service", False)
     has_agreed = getattr(options, "yes", False)
     asks = not (has_agreed or is_managed) and bool(quote.machines or quote.repeats)
-    # A question that nobody sees, or that stops a job of the shell's background, would hang.
+    # Prompt only in the foreground of a terminal.  Elsewhere the prompt would hang unseen, or the
+    # shell would suspend this process.
     asks = asks and sys.stdin.isatty() and sys.stderr.isatty()
-    asks = asks and not is_in_background(sys.stdin.fileno())
+    asks = asks and not is_terminal_background_job(sys.stdin.fileno())
     if quote.repeats and not asks and (is_managed or not has_agreed):
         by_hand = "start it once with `up -d --yes`" if is_managed else "add --yes"
-        raise BudgetUsedUp(f"{quote.repeats}; change budget.total, or {by_hand}")
-    lines = quote_lines(quote)
-    if not asks and options.quiet:
-        lines = lines[len(quote.lines) :]  # Keep only the warnings.
-    if quote.repeats:
-        lines.append(f"warning: {quote.repeats}")
-    for line in lines:
-        output.inform(line)
+        raise BudgetUsedUp(
+            f"{quote.repeats}; to start the run anyway, change budget.total, or {by_hand}"
+        )
+    if asks or not options.quiet:
+        for line in quote.lines:
+            output.inform(line)
+    output.alert(*(f"warning: {text}" for text in (*quote.warnings, quote.repeats) if text))
     if asks:
         output.inform(f"rent {'it' if quote.machines == 1 else 'them'}? [y/N] ", end="", fit=False)
-        if not _says_yes(is_over):
+        if not _read_confirmation(is_over):
             raise RequestRefused(DECLINED)
 
 
-def _says_yes(is_over: Callable[[], bool]) -> bool:
+def _read_confirmation(is_over: Callable[[], bool]) -> bool:
+    """Wait for the user's answer, and return whether it is yes.  Give up once `is_over()`."""
     try:
-        has_line = has_input(sys.stdin.fileno(), is_over)
+        has_line = wait_for_input(sys.stdin.fileno(), is_over)
         return has_line and os.read(sys.stdin.fileno(), 1024).strip().lower() in {b"y", b"yes"}
-    except OSError:  # The terminal was closed.
+    except OSError:
+        # Treat a closed terminal as "no".
         return False

@@ -2,7 +2,7 @@
 run has shut down.
 """
 
-# ruff: noqa: PLC0415  # most runs serve no metrics
+# ruff: noqa: PLC0415  # import the metrics server lazily, because most runs do not use it
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,38 +19,41 @@ if TYPE_CHECKING:
 
 
 def metrics_address(options: Options) -> MetricsAddress | None:
-    """Parse and check `--metrics`.  Return None if it was not given.  Raises RequestRefused."""
+    """Return the address on which to serve Prometheus metrics, or None without `--metrics`.
+
+    Raises RequestRefused.
+    """
     if options.metrics is None:
         return None
-    from cluster_reconciler.actors.metrics.collector import refuse_without_library
+    from cluster_reconciler.actors.metrics.collector import require_prometheus_client
 
     try:
         address = MetricsAddress.parse(options.metrics)
-        refuse_without_library()
+        require_prometheus_client()
     except (ValueError, ClusterError) as error:
         raise RequestRefused(f"--metrics: {error}") from None
     if options.detach and not address.port:
-        raise RequestRefused("--metrics with -d: expected a port other than 0")
+        raise RequestRefused("with -d, --metrics needs a fixed port other than 0")
     return address
 
 
-def print_address(
+def print_metrics_url(
     address: MetricsAddress, inform: Callable[[str], None] | None, warn: Callable[[str], None]
 ) -> None:
-    """Tell the user the URL of the metrics, by calling `inform` if it is given.
+    """Tell the user the URL of the Prometheus metrics, by calling `inform` if it is given.
 
     If other machines may be able to reach the address, also call `warn` with a warning.
     """
     if inform is not None:
         inform(f"metrics are at {address.url}")
-    if address.caution:
-        warn(f"warning: {address.caution}")
+    if address.exposure_warning:
+        warn(f"warning: {address.exposure_warning}")
 
 
 def serve_metrics(
     address: MetricsAddress, screen: "RunListener", cleanup: ExitStack, *, is_ending: bool
 ) -> "MetricsCollector | None":
-    """Start the metrics server, and return its collector.  Raises ClusterError if it cannot start.
+    """Start serving Prometheus metrics and return their collector, or raise ClusterError.
 
     Set `is_ending` if the run is being shut down.  A failure then only prints a warning and returns
     None, so that the machines are still removed.
@@ -70,5 +73,5 @@ def serve_metrics(
         screen.warn(str(error))
         return None
     cleanup.callback(server.close)
-    print_address(MetricsAddress(address.host, server.port), screen.inform, screen.warn)
+    print_metrics_url(MetricsAddress(address.host, server.port), screen.inform, screen.warn)
     return collector

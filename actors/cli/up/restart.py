@@ -4,54 +4,59 @@ import sys
 from functools import partial
 
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.log import logging_to
+from cluster_reconciler.actors.cli.log import log_to_stderr
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.running.reporting import print_summary, progress
-from cluster_reconciler.actors.cli.up.consent import agree
+from cluster_reconciler.actors.cli.running.reporting import print_summary, progress_printer
+from cluster_reconciler.actors.cli.suggestions import CommandSuggestions
+from cluster_reconciler.actors.cli.up.consent import confirm_price
 from cluster_reconciler.actors.cli.up.metrics import metrics_address
 from cluster_reconciler.actors.control.client.run import Run, connection_of
-from cluster_reconciler.actors.control.client.selection import find_run, is_called
+from cluster_reconciler.actors.control.client.selection import find_run, matching_runs
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.shapes.faults import format_faults
+from cluster_reconciler.actors.shapes.faults import format_faults, without_advice
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
-from cluster_reconciler.actors.start.replacement import Replacement
+from cluster_reconciler.actors.start.replacement import ReconcilerReplacement
 from cluster_reconciler.executors.providers import started_files
 
 
 def restart_reconciler(options: Options, output: Output) -> int:
-    """Check and quote a takeover, replace the reconciler, and wait as `up -d` does.
+    """Run `restart --reconciler`, which replaces the reconciler process and keeps the nodes.
 
-    Raises ControlError.  Until the user has agreed, the old reconciler is left alone.
+    The old reconciler keeps running until the shape file is checked and the user has accepted any
+    price quote.  Afterwards, wait for the nodes as `up -d` does.  Raises ControlError.
     """
-    run = Run(find_run(_run_name(options)), progress(options, output))
+    run = Run(find_run(_parse_run_name(options)), progress_printer(options, output))
     folder = connection_of(run).folder
-    replacement = Replacement(connection_of(run))
+    output.complete_commands = CommandSuggestions(folder).add_run_to_commands
+    replacement = ReconcilerReplacement(connection_of(run))
     successor = replacement.successor
     of_up = make_parser(only="up").parse_args(["up", *successor.options], Options())
     metrics_address(of_up)
-    started_files.note_own_log()
+    started_files.exclude_own_log_from_code()
 
     provider = folder.origin().default_provider
-    loaded = _load(successor.file, provider)
-    for caution in loaded.warnings:
-        output.inform(str(caution))
-    with logging_to(output):
-        quote = replacement.check(loaded, of_up.unattended)
-    ask = partial(agree, options=options, output=output)
+    loaded = _load_valid_shape(successor.file, provider)
+    output.alert(*map(str, without_advice(loaded.warnings)))
+    with log_to_stderr(output):
+        quote = replacement.check_takeover(loaded, of_up.unattended)
+    ask = partial(confirm_price, options=options, output=output)
     if quote is not None:
         ask(quote)
-    if not run_identity.is_same(run_identity.settled(loaded), _load(loaded.file, provider)):
+    if not run_identity.has_same_content(
+        run_identity.normalize_for_storage(loaded), _load_valid_shape(loaded.file, provider)
+    ):
         raise RequestRefused(f"{loaded.file} has changed since it was checked; repeat the command")
 
     news = run.news()
     try:
-        replacement.carry_out(quote, ask)
+        replacement.swap_reconciler(quote, ask)
     except KeyboardInterrupt:
         output.inform_escaped(
             f"Ctrl-C came during the restart; if {run.hint('status')} shows no reconciler, "
-            f"machines go on and may bill: take over with {replacement.start_command()}"
+            "machines keep running and may be billed: take over with "
+            f"{replacement.start_command_hint()}"
         )
         raise
     if not options.quiet and (pid := folder.pid()):
@@ -67,23 +72,27 @@ def restart_reconciler(options: Options, output: Output) -> int:
     return print_summary(status, options, output)
 
 
-def _run_name(options: Options) -> str | None:
-    """Return the name of the run, if one is given.  Raises RequestRefused for any other word."""
+def _parse_run_name(options: Options) -> str | None:
+    """Return the run name given to `restart --reconciler`, or None if there is none.
+
+    Raises RequestRefused for `--failed`, and for any other positional argument.
+    """
     if options.failed:
-        raise RequestRefused("--reconciler with --failed: expected one of the two")
+        raise RequestRefused("--reconciler cannot be combined with --failed")
     name = options.run
     words = list(options.names)
-    if name is None and words and any(is_called(folder, words[0]) for folder in run_folders()):
+    if name is None and words and matching_runs(active_run_folders(), words[0]):
         name = words.pop(0)
     if words:
         raise RequestRefused(
-            f"--reconciler restarts no node, and takes only the name of a run that is up; "
-            f"leave out {words[0]}, or the option"
+            f"unexpected argument {words[0]}: --reconciler accepts only the name of a run that is "
+            f"up; leave out {words[0]} to restart the reconciler, "
+            "or leave out --reconciler to restart nodes"
         )
     return name
 
 
-def _load(file: str, provider: str) -> LoadedShape:
+def _load_valid_shape(file: str, provider: str) -> LoadedShape:
     loading = load(file, starts=True, provider=provider)
     if loading.loaded is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))

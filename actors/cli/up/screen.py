@@ -11,59 +11,78 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 from msgspec import Struct
 from msgspec.structs import replace
 from rich.cells import cell_len
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, node_lines
-from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless, terminal_width
-from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
-from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
+from cluster_reconciler.actors.cli.formatting import (
+    describe_drain_waits,
+    event_line,
+    node_table_lines,
+)
+from cluster_reconciler.actors.cli.job_events import JobEventCondenser
+from cluster_reconciler.actors.cli.output import (
+    Output,
+    as_json,
+    highlight,
+    sanitize_line,
+    terminal_width,
+    wrap_to_terminal,
+)
+from cluster_reconciler.actors.cli.repeated_causes import RepeatedErrorTracker
+from cluster_reconciler.actors.cli.results import (
+    comparison_hints,
+    fresh_start_hints,
+    rerun_hint,
+    result_text,
+)
+from cluster_reconciler.actors.cli.suggestions import CommandSuggestions
 from cluster_reconciler.actors.control.api.costs import (
     budget_advice,
     cost_line,
-    is_priced,
+    has_cost_or_budget,
     why_out_of_budget,
 )
 from cluster_reconciler.actors.control.api.jobs import (
-    FetchProgress,
-    jobs_of,
-    lists_providers,
+    FetchProgressThrottle,
+    job_nodes,
+    uses_provider_lists,
     why_unsuccessful,
 )
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.client.waiting import kept_lines
+from cluster_reconciler.actors.control.client.waiting import unfetched_output_lines
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
-from cluster_reconciler.actors.runtime.event_log import Echoes
+from cluster_reconciler.actors.runtime.event_log import RepeatedWarningDetector
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.report import RunListener, RunReporter, UpReport
-from cluster_reconciler.actors.service.status_view import summary
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults
+from cluster_reconciler.actors.service.status_view import describe_node_counts
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults, without_advice
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.system.text import counted, joined_lines, printable
-from cluster_reconciler.actors.system.writer import Writer, missing
+from cluster_reconciler.actors.system.writer import BackgroundLineWriter, dropped_lines_notice
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.uncoded import is_own_note, last_frame
+from cluster_reconciler.messages.uncoded import is_note_from_this_tool, last_traceback_frame
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.cli.up.live_view import LiveView
 
-TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
-TROUBLE |= {EventKind.GIVEN_UP, EventKind.BUDGET_SPENT}
+PROBLEM_KINDS = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
+PROBLEM_KINDS |= {EventKind.GIVEN_UP, EventKind.BUDGET_SPENT}
 """Events that are printed even with --quiet."""
-NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
-NEWS |= {EventKind.SUCCEEDED, EventKind.FETCHED, EventKind.FINISHED}
+DEFAULT_KINDS = {*PROBLEM_KINDS, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
+DEFAULT_KINDS |= {EventKind.SUCCEEDED, EventKind.FETCHED, EventKind.FINISHED}
 DETAILS = {EventKind.OUTPUT, EventKind.REFUSED}
+_HIGHLIGHTED = {EventKind.WARNING, EventKind.BUDGET_SPENT}
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 """The ANSI colours for node names.  Red is left out, because it stands for failures."""
 
@@ -74,7 +93,7 @@ class EventLine(Struct, frozen=True, tag_field="type", tag="event"):
     event: ClusterEvent
 
 
-class NodeOutput:
+class NodeOutputFormatter:
     """Prefixes each line of output with its node's name, for `up --logs`.  Not thread-safe."""
 
     def __init__(self, *, is_coloured: bool) -> None:
@@ -82,27 +101,26 @@ class NodeOutput:
         self._colours: dict[str, int] = {}
         self._width = 0
 
-    def meet(self, node: str) -> None:
+    def register_node(self, node: str) -> None:
         """Register a node: assign it a colour, and widen the name column to fit it."""
         if node not in self._colours:
             self._colours[node] = _COLOURS[len(self._colours) % len(_COLOURS)]
             self._width = max(self._width, cell_len(printable(node)))
 
-    def line(self, event: ClusterEvent) -> str:
-        """Format a line that a node printed with the node's name in front, as in `web-0
-        | text`.
-        """
+    def format_line(self, event: ClusterEvent) -> str:
+        """Prefix a line of a node's output with the node's name, as in `web-0 | text`."""
         node = str(event.node)
-        self.meet(node)
+        self.register_node(node)
         name = printable(node)
         head = f"{name}{' ' * (self._width - cell_len(name))} |"
         if self._is_coloured:
             head = f"\x1b[{self._colours[node]}m{head}\x1b[0m"
-        return f"{head} {harmless(event.text if event.line is None else event.line)}"
+        return f"{head} {sanitize_line(event.text if event.line is None else event.line)}"
 
 
 class UpScreen(RunListener):
-    """Prints the output of `up`.  It is thread-safe, and only `flush`, `follow` and `end` block."""
+    """Prints the output of `up`.  It is thread-safe, and only `flush`, `start_live_table` and `end`
+    block."""
 
     timeout_s = 10.0
     """The seconds that `end` waits for the remaining output to be written if stdout is blocked."""
@@ -111,36 +129,43 @@ class UpScreen(RunListener):
         """Start the writers for both streams.  `lost` is called when stdout becomes unwritable."""
         self._options = options
         self.repeats_stale = options.stale
-        kinds = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
+        kinds = (DEFAULT_KINDS, {*DEFAULT_KINDS, EventKind.OUTPUT}, set(EventKind))[
+            min(options.verbose, 2)
+        ]
         if options.json:
             kinds = set(EventKind) - (set() if options.verbose else DETAILS)
         if options.verb == "run" and not options.verbose:
-            kinds = {*TROUBLE, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
-        self._shown_kinds = TROUBLE if options.quiet else kinds
-        self._logs: NodeOutput | None = None
+            kinds = {*PROBLEM_KINDS, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
+        self._shown_kinds = PROBLEM_KINDS if options.quiet else kinds
+        self._logs: NodeOutputFormatter | None = None
         self._shows_output = not options.once or (options.verb == "run" and not options.json)
         """Whether the output of the nodes goes to stdout."""
         if options.logs:
             self._shown_kinds = {*self._shown_kinds, EventKind.OUTPUT}
-            is_coloured = output.colours_data if self._shows_output else output.colours_messages
-            self._logs = NodeOutput(is_coloured=is_coloured)
+            is_coloured = (
+                output.stdout_has_colour if self._shows_output else output.stderr_has_colour
+            )
+            self._logs = NodeOutputFormatter(is_coloured=is_coloured)
         self._output = output
         self._is_command = options.verb == "run"
-        self._progress, self._echoes = FetchProgress(), Echoes()
-        self._causes = RepeatedCauses()
+        self._progress, self._echoes = FetchProgressThrottle(), RepeatedWarningDetector()
+        self._causes = RepeatedErrorTracker()
+        self._job_groups: set[str] = set()
+        self._job_events = JobEventCondenser(self._job_groups.__contains__)
         self._unlimited: set[str] = set()
         """The sweeps without `max_failures`, until a line has named that key."""
         self._view: LiveView | None = None
         self._status: Callable[..., ClusterStatus] | None = None
-        self._hint: Callable[..., str] = _plain_hint
+        self._hint: Callable[..., str] = _format_command
         self._has_logs = True
         """Whether the run has a folder, which the `logs` subcommand reads."""
-        self._has_shown_log_hint = self._is_command  # `run` shows the output anyway.
+        # The `run` subcommand (`_is_command`) prints the nodes' output, so it needs no `logs` hint.
+        self._has_shown_log_hint = self._is_command
         self._has_shown_abandon_hint = False
         self._has_provider_list = False
-        self._data = Writer(self._write_data, lost, self._note_dropped_lines)
+        self._data = BackgroundLineWriter(self._write_to_stdout, lost, self._note_dropped_lines)
         self._new_prose = partial(
-            Writer, lambda text, _: output.inform(text, end="", fit=False), lost
+            BackgroundLineWriter, lambda text, _: output.inform(text, end="", fit=False), lost
         )
         self._prose = self._new_prose()
 
@@ -148,33 +173,36 @@ class UpScreen(RunListener):
         """Wait up to a second for queued messages to be printed, so that they appear before a
         prompt.
 
-        This must not be called once `follow` has started the live table of nodes.
+        This must not be called once `start_live_table` has started the live table of nodes.
         """
         before, self._prose = self._prose, self._new_prose()
         before.end(1.0)
 
-    def follow(
+    def start_live_table(
         self, cluster: RunningCluster, folder: RunFolder | None, hint: Callable[..., str]
     ) -> None:
         """Begin to show a continuously updated table of the nodes, if stdout is a terminal and the
         options allow it.
 
-        Without the run's `folder`, it has no numbers.  `hint(subcommand)` returns the command line
+        Without the run's `folder`, it has no metrics.  `hint(subcommand)` returns the command line
         to suggest in messages.  Call this once, on the main thread, before the first cluster event.
         """
         self._status, self._hint = cluster.status, hint
         self._has_logs = folder is not None
         options, output = self._options, self._output
+        if folder is not None:
+            output.complete_commands = CommandSuggestions(folder).add_run_to_commands
         if options.json or options.quiet or self._is_command or not output.stdout_is_terminal:
             return
         if sys.stderr.isatty():
-            # It is the same terminal, so the same thread must write to it.
+            # Stderr shares the terminal with the live table.  Send its messages (`_prose`) through
+            # the table's writer thread (`_data`), so that they do not garble the table.
             before, self._prose = self._prose, self._data
             before.end(1.0)
-        from cluster_reconciler.actors.cli.up.live_numbers import LiveNumbers  # noqa: PLC0415
-        from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
+        from cluster_reconciler.actors.cli.up.live_numbers import LiveMetricsReader  # noqa: PLC0415
+        from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415
 
-        numbers = LiveNumbers(cluster, folder) if folder else None
+        numbers = LiveMetricsReader(cluster, folder) if folder else None
         self._view = LiveView(
             output, partial(cluster.internals.short_status, details=False), numbers
         )
@@ -192,31 +220,38 @@ class UpScreen(RunListener):
         self._print_event(event)
         if event.kind is EventKind.FAILED and not self._has_shown_log_hint:
             self._has_shown_log_hint = True
-            self._point_to_output(event)
+            self._print_log_hints(event)
         if event.step is Step.FETCH_FAILED and not self._has_shown_abandon_hint:
             self._has_shown_abandon_hint = True
             abandon = self._hint("down --abandon-outputs")
-            self.warn(f"it is tried again while its machine lasts; {abandon} gives the outputs up")
+            self.warn(
+                "the download is retried while the node's machine exists; to stop trying and "
+                f"discard the outputs, run {abandon}"
+            )
 
-    def _point_to_output(self, event: ClusterEvent) -> None:
+    def _print_log_hints(self, event: ClusterEvent) -> None:
+        """Tell the user how to see the output of the event's node, and where its logs are."""
         if event.details and self._has_logs:
             self.inform(self._logs_hint(event))
         if self._status:
-            with suppress(ClusterError):  # The remaining events must still be printed.
-                self._print_kept_logs(str(event.node), self._status())
+            # Ignore a failed status query, so that the remaining events are still printed.
+            with suppress(ClusterError):
+                self._print_log_location(str(event.node), self._status())
 
     def _logs_hint(self, event: ClusterEvent) -> str:
+        """Return a hint that names the `logs` command for the node that the event is about."""
         logs = self._hint("logs", str(event.node))
         return printable(f"{logs} shows its output, and with --all that of each try")
 
-    def _traceback_end(self, event: ClusterEvent) -> list[str]:
+    def _error_location_lines(self, event: ClusterEvent) -> list[str]:
         """Return the lines that show where a failure was raised, the first time for each place."""
         if event.kind is not EventKind.FAILED or self._options.verbose:
             return []
-        if self._is_command or self.shows(EventKind.OUTPUT):  # The whole traceback is on screen.
+        # If the nodes' output is shown, the whole traceback is on screen already.
+        if self._is_command or self.shows(EventKind.OUTPUT):
             return []
-        frame = last_frame(event.details, event.cause)
-        if frame is None or not self._causes.is_new(frame):
+        frame = last_traceback_frame(event.details, event.cause)
+        if frame is None or not self._causes.is_new_error_location(frame):
             return []
         lines = [f'File "{frame.file}", {frame.position}']
         if frame.source:
@@ -226,8 +261,10 @@ class UpScreen(RunListener):
             lines.append(self._logs_hint(event))
         return [printable(f"    {line}") for line in lines]
 
-    def _print_kept_logs(self, name: str, status: ClusterStatus) -> None:
-        # In a folder's name, other characters are replaced and long names are cut.
+    def _print_log_location(self, name: str, status: ClusterStatus) -> None:
+        """Print a glob pattern for the folders that keep the logs of the node `name`."""
+        # Put the node's name into the glob only if the name is short and has no special characters.
+        # Other names are truncated or altered in the log folder's name, so they would not match.
         is_plain = len(name) <= SLUG_MAX and re.fullmatch(r"\w[\w.-]*", name, re.ASCII)
         pattern = f"run-{status.run_id}-{f'{name}-' if is_plain else ''}*"
         for node in status.nodes:
@@ -235,42 +272,62 @@ class UpScreen(RunListener):
                 self.inform(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
 
     def _print_event(self, event: ClusterEvent) -> None:
+        """Print an event or a node's output, unless the options hide it or it is a repeat."""
         options = self._options
         logs = self._logs
         is_bulk = is_about_output(event)
         if logs is not None and event.node is not None:
-            logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
+            # Register the node before it prints anything, so that the column of node names in the
+            # log output is wide enough from the start.
+            logs.register_node(event.node)
         if (EventKind.OUTPUT if is_bulk else event.kind) not in self._shown_kinds:
             return
-        if not (options.json or options.verbose) and self._echoes.is_echo(event):
+        if not (options.json or options.verbose) and self._echoes.repeats_warning(event):
             return
-        if not is_bulk and self._progress.is_too_soon(event.node, event.step, event.at):
+        if not is_bulk and self._progress.should_suppress_event(event.node, event.step, event.at):
             return
         is_data = self._shows_output if event.kind is EventKind.OUTPUT else not options.once
         writer, stream = (self._data, sys.stdout) if is_data else (self._prose, sys.stderr)
         if options.json and not options.once:
             text = as_json(EventLine(event))
         elif logs is not None and event.kind is EventKind.OUTPUT:
-            text = logs.line(event)  # Not broken between words: people copy it.
-            if is_own_note(event.line or "", event.stream):
+            # Print a node's output without wrapping long lines, so that users can copy them intact.
+            text = logs.format_line(event)
+            if is_note_from_this_tool(event.line or "", event.stream):
                 writer = self._prose
         else:
-            text = event_line(event, verbose=options.verbose > 0)
-            if event.kind in {EventKind.FAILED, EventKind.GIVEN_UP} and not options.verbose:
-                when = f" at {event.at.astimezone():%H:%M:%S}"
-                advice = self._advice_on_repeat(event)
-                text = self._causes.shortened(text, printable(str(event.node)), when) + advice
-            text = "\n".join([fitted(text, stream), *self._traceback_end(event)])
+            place = self._error_location_lines(event)
+            if line := self._event_text(event, stream, is_news=bool(place)):
+                writer.write(line, is_bulk=is_bulk)
+            if place:
+                # If stdout is a pipe, print the traceback on stderr, to keep one line per event.
+                (writer if terminal_width(stream) else self._prose).write("\n".join(place))
+            self._suggest_max_failures(event)
+            return
         writer.write(text, is_bulk=is_bulk)
 
-    def _advice_on_repeat(self, event: ClusterEvent) -> str:
-        """Return the words that name `max_failures` when a sweep first repeats a cause."""
-        if event.node is None or (group := group_of(event.node)) not in self._unlimited:
-            return ""
-        if not self._causes.is_shared(event.text, event.node, group):
-            return ""
-        self._unlimited.remove(group)
-        return "; `max_failures` skips the rest of a sweep that keeps failing"
+    def _event_text(self, event: ClusterEvent, stream: TextIO, *, is_news: bool) -> str | None:
+        """Return the event's text for this stream, or None if a terminal omits it as a repeat."""
+        line = event_line(event, verbose=self._options.verbose > 0)
+        if not is_about_output(event):
+            line = self._output.complete_commands(line)
+        if self._options.verbose or not terminal_width(stream):
+            return wrap_to_terminal(line, stream)
+        if event.kind in _HIGHLIGHTED and self._output.colour:
+            return highlight(wrap_to_terminal(line, stream))
+        short = self._job_events.condense(event, event.kind.value, line)
+        return wrap_to_terminal(short or line, stream) if short or is_news else None
+
+    def _suggest_max_failures(self, event: ClusterEvent) -> None:
+        """Suggest `max_failures` when a second task of a sweep has failed with the same cause."""
+        if event.kind is not EventKind.GIVEN_UP or event.node is None:
+            return
+        group = group_of(event.node)
+        if group in self._unlimited and self._causes.is_error_shared_in_group(
+            event.text, event.node, group
+        ):
+            self._unlimited.remove(group)
+            self.inform("`max_failures` skips the rest of a sweep that keeps failing")
 
     def converged(self, event: ClusterEvent) -> None:
         """Print "generation N is converged", which scripts wait for.
@@ -284,57 +341,65 @@ class UpScreen(RunListener):
             writer.write(event_line(replace(event, text=text)))
 
     def running(self, status: ClusterStatus) -> None:
-        """Print that all nodes are running, and how to stop them."""
-        self.inform(f"converged: {summary(status)}; {self._how_to_end()} stops them")
+        """Handle the news that all nodes are running: tell the user, and say how to stop them."""
+        self.inform(
+            f"converged: {describe_node_counts(status)}; {self._how_to_stop_run()} stops them"
+        )
 
-    def kept(self, status: RunStatus) -> None:
-        """Print the jobs' results for a run that stays up afterwards, and how to retry jobs or end
-        the run.
+    def report_jobs_ended_run_kept(self, status: RunStatus) -> None:
+        """Print the results when all jobs have ended but the run stays up, as with `--keep`.
+
+        Also say how to retry failed jobs, and how to end the run.
         """
-        self.results(status)
+        self.print_job_table(status)
         if why := why_unsuccessful(status):
-            self.warn(printable(f"{why}; {rerun_hint(status, self._hint('restart --failed'))}"))
-        self.inform(f"the run is kept; {self._how_to_end()} ends it")
+            advice = rerun_hint(status, self._hint("restart --failed"), is_up=True)
+            self.warn(printable(f"{why}; {advice}"))
+        self.inform(f"the run is kept; {self._how_to_stop_run()} ends it")
 
-    def _how_to_end(self) -> str:
+    def _how_to_stop_run(self) -> str:
+        """Return what to suggest for stopping the run: `down` with `--service`, or "Ctrl-C"."""
         return self._hint("down") if self._options.service else "Ctrl-C"
 
     def draining(self, status: ClusterStatus, left: timedelta) -> None:
         """Print what each node is still waiting for while the run shuts down."""
-        self.inform(drain_waits(status, left))
+        self.inform(describe_drain_waits(status, left))
 
-    def line(self, report: Struct) -> None:
-        """Print the report as one line of JSON if `--json` was given, and otherwise do nothing."""
+    def report_shape_edit_result(self, report: Struct) -> None:
+        """With `--json`, print a quote or the outcome of a shape file edit as one JSON line."""
         if self._options.json:
             self._data.write(as_json(report))
 
-    def nodes(self, status: ClusterStatus) -> None:
+    def report_final_node_states(self, status: ClusterStatus) -> None:
         """Print the table of nodes if `--once` was given.
 
         `--json` always hides the table.  `--quiet` hides it if the cluster has converged.
         """
         options = self._options
         if options.once and not options.json and not (options.quiet and status.converged):
-            table = "\n".join(line for line, _ in node_lines(status.nodes, status.at))
-            self._data.write(fitted(table, sys.stdout))
+            table = "\n".join(line for line, _ in node_table_lines(status.nodes, status.at))
+            self._data.write(wrap_to_terminal(table, sys.stdout))
 
-    def results(self, status: RunStatus) -> None:
-        """Print the table of the jobs.  --quiet hides it if all have succeeded."""
-        self._has_provider_list = lists_providers(status)
+    def print_job_table(self, status: RunStatus) -> None:
+        """Print the table of job results.  With `--quiet`, skip it if all jobs have succeeded."""
+        self._has_provider_list = uses_provider_lists(status)
         options = self._options
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             width = terminal_width(sys.stderr if self._is_command else sys.stdout)
-            (self._prose if self._is_command else self._data).write(result_text(status, width))
+            table = self._output.complete_commands(result_text(status, width))
+            (self._prose if self._is_command else self._data).write(table)
             for line in comparison_hints(status):
                 self.inform(line)
 
     def loaded(self, loading: Loading) -> None:
-        """Print the shape file's errors and warnings, and for a valid file, the run's name and node
-        count.
+        """Report on a shape file that has just been loaded.
+
+        Print its errors and warnings.  If it is valid, also print the run's name and node count.
         """
         self.faults(loading.faults, () if self._is_command else loading.cautions)
         if (loaded := loading.loaded) is not None:
             for group in () if self._is_command else loaded.shape.job_groups():
+                self._job_groups.add(group.group_id)
                 lifecycle = lifecycle_of(group)
                 if not (lifecycle.max_failures or lifecycle.together):
                     self._unlimited.add(group.group_id)
@@ -343,9 +408,11 @@ class UpScreen(RunListener):
             self.inform(f"{file}run {printable(loaded.name) or loaded.shape.run_id}, {nodes}")
 
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
-        """Print the faults and warnings of the shape file."""
-        for line in (*format_faults(faults, sources=sys.stderr.isatty()), *cautions):
-            self.warn(str(line))
+        """Print the errors (`faults`) and warnings (`cautions`) found in the shape file."""
+        for line in format_faults(faults, sources=sys.stderr.isatty()):
+            self.warn(line)
+        for caution in without_advice(cautions):
+            self.alert(str(caution))
 
     def inform(self, text: str) -> None:
         """Print a message, except with --quiet."""
@@ -354,7 +421,11 @@ class UpScreen(RunListener):
 
     def warn(self, text: str) -> None:
         """Print a message, also with --quiet."""
-        self._prose.write(fitted(text, sys.stderr))
+        self._prose.write(wrap_to_terminal(self._output.complete_commands(text), sys.stderr))
+
+    def alert(self, text: str) -> None:
+        """Print a highlighted message about a wrong or lost result, spending or a secret."""
+        self._prose.write(self._output.format_alert(text))
 
     def end(self, report: UpReport, way_out: str | None = None) -> bool:
         """Print the final report of `up`, and stop the threads that write to the terminal.
@@ -365,20 +436,25 @@ class UpScreen(RunListener):
         if report.left:
             lines = (f"  {joined_lines(str(lease))}" for lease in report.left)
             head = f"{counted(len(report.left), 'machine')} left, or perhaps left:"
-            hint = way_out or "the next `up` of this run names them and takes back what it can"
-            self.warn("\n".join([head, *lines, hint]))
+            hint = (
+                way_out
+                or "the next `up` of this run lists these machines and reclaims those that it can"
+            )
+            self.alert("\n".join([head, *lines, hint]))
         elif report.drained and not report.results and not report.unchecked:
             self.inform(f"drained: {'no machine' if report.kept_outputs else 'nothing'} is left")
-        for text in kept_lines(report.kept_outputs):
+        for text in unfetched_output_lines(report.kept_outputs):
             self.warn(joined_lines(text))
         for text in report.unchecked:
-            self.warn(f"not checked: {joined_lines(text)}")
-        if report.spend is not None and is_priced(report.spend):
+            self.alert(f"not checked: {joined_lines(text)}")
+        if report.spend is not None and has_cost_or_budget(report.spend):
             self.inform(cost_line(report.spend, has_list=self._has_provider_list))
         last = [as_json(report)] if self._options.json else []
         timeout = self.timeout_s
         if not self._data.end(timeout / 5, *last):
-            self.warn(f"stdout's reader does not read; what is left is lost in {timeout:g} s")
+            self.warn(
+                f"nothing is reading stdout; lines still unread in {timeout:g} s will be dropped"
+            )
         is_read = self._data.end(timeout) and self._output.failure is None
         self._prose.end(timeout / 5)
         return is_read
@@ -391,13 +467,13 @@ class UpScreen(RunListener):
         notice is then printed on stderr here, and the result is None.
         """
         if self._options.json:
-            return _missing_event(count)
+            return _dropped_lines_event(count)
         if self._is_command:
-            self.warn(missing(count))
+            self.warn(dropped_lines_notice(count))
             return None
-        return missing(count)
+        return dropped_lines_notice(count)
 
-    def _write_data(self, text: str, is_last: bool) -> None:
+    def _write_to_stdout(self, text: str, is_last: bool) -> None:
         """Write text to stdout, through the live view if there is one.
 
         Runs on the writer thread.
@@ -408,7 +484,7 @@ class UpScreen(RunListener):
         elif text:
             output.data(text, end="")
         else:
-            output.look_for_reader()
+            output.check_stdout_closed()
         if output.failure is not None:
             raise output.failure
 
@@ -419,27 +495,35 @@ def print_results(status: RunStatus, reporter: RunReporter, screen: UpScreen, re
     If the run was unsuccessful, also print why, and suggest the command line `rerun` for trying
     again.
     """
-    jobs = tuple(jobs_of(status))
-    reporter.note(finished=status.finished, failure=status.failure, results=jobs)
-    reporter.note(unfetched=status.unfetched, spend=status.run.spend)
+    jobs = tuple(job_nodes(status))
+    reporter.update_report(finished=status.finished, failure=status.failure, results=jobs)
+    reporter.update_report(unfetched=status.unfetched, spend=status.run.spend)
     if jobs and status.refusal is None:
-        screen.results(status)
+        screen.print_job_table(status)
     for text in status.unfetched:
-        reporter.failed(printable(text))
+        reporter.report_error(printable(text))
     if status.refusal is not None:
-        return  # The refusal was reported before the drain.
+        # The run ended because a provider refused to supply machines.  Print no further reason,
+        # because that error was printed when the shutdown began.
+        return
     if why := why_out_of_budget(status):
-        reporter.failed(printable(why))
+        reporter.report_error(printable(why))
         screen.warn(printable(budget_advice(rerun if jobs else None)))
     elif why := why_unsuccessful(status):
-        reporter.failed(printable(why))
+        reporter.report_error(printable(why))
         screen.warn(printable(rerun_hint(status, rerun, with_stale=screen.repeats_stale)))
+        for text in fresh_start_hints(status, with_stale=screen.repeats_stale):
+            screen.warn(printable(text))
 
 
-def _plain_hint(verb: str, *words: str) -> str:
+def _format_command(verb: str, *words: str) -> str:
+    """Format a subcommand and its arguments for a message, shell-quoted and in backticks."""
     return f"`{shlex.join([*verb.split(), *words])}`"
 
 
-def _missing_event(lines: int) -> str:
-    event = ClusterEvent(datetime.now(UTC), EventKind.DROPPED, None, None, missing(lines))
+def _dropped_lines_event(lines: int) -> str:
+    """Return a JSON event which says that this many lines of output were dropped."""
+    event = ClusterEvent(
+        datetime.now(UTC), EventKind.DROPPED, None, None, dropped_lines_notice(lines)
+    )
     return as_json(EventLine(event))

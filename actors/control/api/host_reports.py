@@ -31,7 +31,7 @@ class HostView(Struct, frozen=True):
     """
     staying: tuple[str, ...] = ()
     """The service nodes that remain on this host although it is being drained, because no other
-    host has capacity for them.
+    host or listed provider has capacity for them.
     """
 
 
@@ -42,7 +42,7 @@ class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
     marked: tuple[str, ...] = ()
     """The hosts that the request drained, resumed or declared gone."""
 
-    def of_marked(self) -> list[HostView]:
+    def changed_hosts(self) -> list[HostView]:
         """Return only the hosts whose state the user has just asked to change, as with `hosts
         drain` or `hosts resume`.
         """

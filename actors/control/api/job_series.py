@@ -6,7 +6,7 @@ from cluster_reconciler.actors.numbers.series import Series
 
 
 class JobSeries(Struct, frozen=True, gc=False):
-    """The numbers that one job has reported over time."""
+    """The metrics that one job has reported over time."""
 
     node: str
     group: str
@@ -15,6 +15,6 @@ class JobSeries(Struct, frozen=True, gc=False):
     state: str
     series: dict[str, Series]
     age: float | None = None
-    """The seconds since the job reported its latest numbers, or None if they are final."""
+    """The seconds since the job reported its latest metrics, or None if they are final."""
     note: str = ""
-    """Why numbers are missing, inexact or stale."""
+    """Why metrics are missing, inexact or stale."""

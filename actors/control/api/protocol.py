@@ -1,7 +1,8 @@
-"""The protocol on a run's socket, as JSON lines: a `Hello`, one request, and one answer.
+"""The protocol on a run's socket, as JSON lines: a `ServerHello`, one request, and one answer.
 
-The server sends its `Hello` first.  A client that times out on a paused reconciler has therefore
-sent no request that could be carried out later.  The answer to `Open` carries a file descriptor.
+The server sends its `ServerHello` first.  A client that times out on a paused reconciler has
+therefore sent no request that could be carried out later.  The answer to `Open` carries a file
+descriptor.
 """
 
 import os
@@ -34,7 +35,7 @@ NOT_UNDERSTOOD = "the reconciler does not understand the request"
 """The prefix of the error message for an unknown request.  It is the same in every release."""
 
 
-class Hello(Struct, frozen=True):
+class ServerHello(Struct, frozen=True):
     """The reconciler's first message to a client, which announces its protocol version."""
 
     version: int
@@ -55,7 +56,7 @@ class Status(_Message, frozen=True):
 
 
 class Plan(_Message, frozen=True):
-    """Asks what applying the shape file at this absolute path would change."""
+    """A request for a dry run of `apply`.  `file` is the shape file's absolute path."""
 
     file: str
     variables: Variables | None = None
@@ -66,7 +67,7 @@ class Apply(_Message, frozen=True):
     """Asks to change the run to match a shape file.
 
     `token`, if given, comes from the answer to an earlier `Plan` request.  This request is refused
-    if the file or the run has changed since that plan.
+    if that plan does not cover what would happen now.
     """
 
     file: str
@@ -78,11 +79,11 @@ class Apply(_Message, frozen=True):
 
 
 class PlanNoRestart(Plan, frozen=True):
-    """Asks what `ApplyNoRestart` would change."""
+    """A request for a dry run of `apply --no-restart`."""
 
 
 class ApplyNoRestart(Apply, frozen=True):
-    """Asks to apply a shape file, but to let the jobs that have begun finish as they began.
+    """Asks to apply a shape file, but to let started jobs finish with their old code and settings.
 
     This is not a flag on `Apply`, because an older reconciler would ignore it and restart them.
     """
@@ -120,6 +121,28 @@ class Restart(_Message, frozen=True):
     names: tuple[str, ...]
 
 
+class Replace(_Message, frozen=True):
+    """Asks to restart these services on new machines, a few nodes at a time.
+
+    This is not a flag on `Restart`, because an older reconciler would ignore the flag.
+    """
+
+    names: tuple[str, ...]
+
+
+class PriceReplace(_Message, frozen=True):
+    """Asks what it would cost to restart the named services on new machines.
+
+    The answer is a `Quote`, or `Done` if there is no cost to show.
+    """
+
+    names: tuple[str, ...]
+
+
+class CheckInputs(_Message, frozen=True):
+    """Asks which services use input files that have since changed.  The answer has the warnings."""
+
+
 class Rerun(_Message, frozen=True):
     """Asks to rerun the failed jobs among the named nodes or groups.  If `names` is empty, all
     failed jobs are rerun.
@@ -145,6 +168,8 @@ class Again(_Message, frozen=True):
     """
     afresh: tuple[str, ...] = ()
     """The jobs that run from scratch in spite of `only_failed`, such as those that are stale."""
+    edited: tuple[str, ...] = ()
+    """The jobs in `afresh` that the user has not selected with `--rerun`."""
 
 
 class Stop(_Message, frozen=True):
@@ -154,7 +179,7 @@ class Stop(_Message, frozen=True):
 
 
 class Cancel(_Message, frozen=True):
-    """Asks to give up the jobs with these names, groups or settings."""
+    """Asks to cancel the jobs with these names, groups or settings."""
 
     names: tuple[str, ...]
 
@@ -179,25 +204,25 @@ class CloseMatrix(_Message, frozen=True):
 
 
 class CancelWaiting(_Message, frozen=True):
-    """Asks to cancel each named job that has not begun.  The answer is their `Names`."""
+    """Asks to cancel each named job that has not begun.  The answer lists the cancelled jobs."""
 
     names: tuple[str, ...]
 
 
 class Jobs(_Message, frozen=True):
-    """Asks for the status of these jobs alone.  The answer is `JobViews`."""
+    """A request for the status of the named jobs.  The answer is `JobViews`."""
 
     names: tuple[str, ...]
 
 
 class JobViews(_Message, frozen=True):
-    """The answer to `Jobs`."""
+    """The reply to a `Jobs` request, with the status of each requested job."""
 
     nodes: tuple[NodeView, ...]
 
 
 class Names(_Message, frozen=True):
-    """The nodes that a request has added or cancelled."""
+    """A reply that lists the names of the nodes that the request added or cancelled."""
 
     nodes: list[str]
 
@@ -215,14 +240,18 @@ class Down(_Message, frozen=True):
 
 
 class PlanExit(_Message, frozen=True):
-    """Asks how to start the next reconciler.  The answer is a `Successor`.
+    """Asks the reconciler for the arguments with which to start its replacement.
 
-    It is refused unless a takeover with the run's file, as that is now, would keep all nodes.
+    The answer is a `Successor`.  The request is refused unless a takeover with the current shape
+    file would keep all nodes.
     """
 
 
 class Successor(_Message, frozen=True):
-    """The answer to `PlanExit`: the file and the options of `up` for the next reconciler."""
+    """The shape file and `up` options with which to start a replacement reconciler.
+
+    This is the answer to `PlanExit`.
+    """
 
     pid: int
     """The process that has answered."""
@@ -231,7 +260,7 @@ class Successor(_Message, frozen=True):
 
 
 class Exit(_Message, frozen=True):
-    """Asks the reconciler with this pid to exit, and to leave the nodes to the client's new one."""
+    """Asks the reconciler to exit without stopping its nodes, so that a new one can take over."""
 
     pid: int
 
@@ -243,9 +272,9 @@ class Resolve(_Message, frozen=True):
 
 
 class Open(_Message, frozen=True):
-    """Asks for an exec session on a node.
+    """Asks for a connection into a node, to run a command, copy files or forward a port.
 
-    The answer carries a socket for the session's streams.
+    The answer carries the socket of that connection.
     """
 
     node: str
@@ -298,11 +327,14 @@ class Failed(_Message, frozen=True):
     refused: bool = True
 
 
-_Look = Status | Plan | PlanNoRestart | Price | Resolve | Open | Hosts
-_Change = Apply | ApplyNoRestart | Again | Scale | Remove | Restart | Rerun | Stop | Cancel | Start
-OfRows = AddRows | CloseMatrix | CancelWaiting
-OfExit = PlanExit | Exit
-Request = _Look | Jobs | OfRows | _Change | Down | MarkHosts | HandOver | OfExit
+_ReadRequest = (
+    Status | Plan | PlanNoRestart | Price | PriceReplace | CheckInputs | Resolve | Open | Hosts
+)
+Order = Scale | Remove | Restart | Replace | Rerun | Stop | Cancel | Start
+_Change = Apply | ApplyNoRestart | Again | Order
+MatrixRequest = AddRows | CloseMatrix | CancelWaiting
+ExitRequest = PlanExit | Exit
+Request = _ReadRequest | Jobs | MatrixRequest | _Change | Down | MarkHosts | HandOver | ExitRequest
 _Report = RunStatus | ShortStatus | RunPlan | Quote
 Answer = _Report | Members | Names | JobViews | HostList | Successor | Done | Failed
 
@@ -321,15 +353,17 @@ def socket_path(folder: Path) -> Iterator[str]:
             yield path
         elif sys.platform == "linux":
             yield f"/proc/self/fd/{descriptor}/socket"
-        else:  # A link in a private folder.  TMPDIR may be too long itself.
-            from tempfile import TemporaryDirectory  # noqa: PLC0415  # slow
+        else:
+            # The path is too long for a Unix socket, so reach the folder through a short symlink.
+            # Put the symlink under /tmp, because the path in TMPDIR might be too long as well.
+            from tempfile import TemporaryDirectory  # noqa: PLC0415  # slow import
 
             short = cleanup.enter_context(TemporaryDirectory(dir="/tmp"))
             os.symlink(folder.absolute(), f"{short}/run")
             yield f"{short}/run/socket"
 
 
-def is_own(peer: socket.socket) -> bool:
+def is_same_user(peer: socket.socket) -> bool:
     """Return whether the process at the other end of this Unix socket runs as the same user.
 
     On systems other than Linux, this always returns True.  There, only the permissions of the
@@ -356,7 +390,10 @@ def receive(peer: socket.socket, seconds: float, size_max: int = 2**31) -> bytea
         part = peer.recv(65536)
         line += part
         if not part or len(line) > size_max:
-            raise ConnectionError("the line is cut off or too long")
+            raise ConnectionError(
+                "communication with the reconciler failed: a message on its control socket is "
+                "cut off or too long"
+            )
     return line
 
 

@@ -9,7 +9,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
-from cluster_reconciler.actors.logs.entries import LogLine as LogLine  # noqa: PLC0414 - a report too
+from cluster_reconciler.actors.logs.entries import LogLine as LogLine  # noqa: PLC0414 - re-export
 from cluster_reconciler.actors.logs.entries import RunEvent as RunEvent  # noqa: PLC0414
 from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.provider_lists import FailoverStatus
@@ -140,17 +140,20 @@ class RunInfo(Struct, frozen=True):
 
 
 class EntryView(Struct, frozen=True):
-    """One entry of a job's list of providers.  Without a reconciler, only `provider` is set."""
+    """The status of one provider in a group's list of providers.
+
+    If no reconciler is running, only `provider` is set.
+    """
 
     provider: str
     state: str | None = None
-    """Whether it gets the next task, or else why not: a value of `Availability`."""
+    """Whether the provider gets the next task, or else why not: a value of `Availability`."""
     text: str = ""
-    """The state for people, with its cause and the way out."""
+    """The state as readable text, with its cause and remedy."""
     opens_in: float | None = None
     """The seconds until a closed, resting or failing entry gets a task, if tasks go on waiting."""
     waits_for: str | None = None
-    """What a task that it holds but does not run waits for, in the provider's own words."""
+    """What a task that is pending on this provider waits for, in the provider's own words."""
     last_error: str | None = None
 
 
@@ -179,7 +182,7 @@ class GroupView(Struct, frozen=True):
     """The path of the JSON file in which each job writes its metrics, for the `results` subcommand.
     """
     scalars: dict[str, str] = {}
-    """The patterns for the numbers that each job prints, by name."""
+    """The patterns for the metrics that each job prints, by name."""
     open_until: datetime | None = None
     """Until when the group's open matrix waits for rows, or None if it expects none."""
     row_files: tuple[str, ...] = ()
@@ -188,14 +191,16 @@ class GroupView(Struct, frozen=True):
     """The entries of the job's list of providers, if it has one.  `provider` is then the first."""
     has_had_list: bool = False
     """Whether the job lists providers or has done so, so that its tasks may be on several."""
+    after: tuple[str, ...] | None = None
+    """The groups that this one waits for, or None if that is unknown."""
 
-    def at_rest(self) -> "GroupView":
-        """Return a copy without the states of its entries, which only hold while the run is up."""
+    def without_live_state(self) -> "GroupView":
+        """Return a copy that keeps only the names of its providers, for a run that is not up."""
         return replace(self, providers=tuple(EntryView(entry.provider) for entry in self.providers))
 
     @property
-    def has_numbers(self) -> bool:
-        """Return whether the group's jobs report numbers, in a `summary` or by `scalars`."""
+    def has_metrics(self) -> bool:
+        """Return whether the group's jobs report metrics, in a `summary` or by `scalars`."""
         return bool(self.summary or self.scalars)
 
 
@@ -314,7 +319,7 @@ class NodeView(Struct, frozen=True, gc=False):
     remarks: tuple[str, ...] = ()
     """These notes say what could not be checked for a current result, and which files are new."""
     needs_user: bool = False
-    """Whether the provider refuses the node a machine for a cause that the user should mend, as
+    """Whether the provider refuses the node a machine for a cause that the user should fix, as
     `error` says, or `waits_for` in a queue.  The run keeps asking.
     """
     unwritten_outputs: tuple[str, ...] = ()
@@ -326,7 +331,7 @@ class NodeView(Struct, frozen=True, gc=False):
 
     @property
     def shown_state(self) -> str:
-        """Return the state for people, which for a pruned trial is "pruned"."""
+        """Return the state to display: "pruned" for a pruned trial, and otherwise `state`."""
         return "pruned" if self.pruned else self.state
 
     @property
@@ -335,10 +340,11 @@ class NodeView(Struct, frozen=True, gc=False):
         return not (self.is_job or self.is_pool)
 
     def __post_init__(self) -> None:
-        if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.
+        # An older reconciler sends no `wait_kind`, so derive it from the text in `waits_for`.
+        if self.wait_kind is None and self.waits_for:
             force_setattr(self, "wait_kind", wait_kind_of(self.waits_for))
 
-    def at_rest(self, state: str) -> "NodeView":
+    def without_live_state(self, state: str) -> "NodeView":
         """Return a copy with the given `state`, and without the fields that apply only to an active
         node: what it is waiting for, and its resource usage.
         """
@@ -356,7 +362,7 @@ class NodeView(Struct, frozen=True, gc=False):
 
 
 class Leaving(Struct, frozen=True):
-    """What happens to a run if the user's computer is switched off now, for a long time."""
+    """A forecast of what happens to a run if the user turns their computer off for a long time."""
 
     safe: str
     """From when on leaving does no harm: "now", "soon", "later", "at_end" or "never"."""
@@ -436,6 +442,10 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """What happens if the user leaves now.  It is None unless the run's state is "running"."""
     on_trial: tuple[str, ...] = ()
     """The service nodes that run, but have not yet been ready for their `min_healthy_time`."""
+    outdated_inputs: tuple[str, ...] = ()
+    """Messages that name the service nodes with an old copy of their `inputs`, and the remedy.
+    Only a status with details has them.
+    """
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
@@ -471,6 +481,10 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     """Messages that name the variables which the run has with another value than the caller, and
     say how to pass the caller's.
     """
+    outdated_inputs: tuple[str, ...] = ()
+    """Messages that name the service nodes which would keep an old copy of their `inputs`."""
+    advice: tuple[str, ...] = ()
+    """The entries of `warnings` that put no result, money or secret at risk."""
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):

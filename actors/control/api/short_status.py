@@ -8,8 +8,11 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 
 
-class AlikeTasks(Struct, frozen=True):
-    """Names unlisted tasks of one group that have not begun, or that have all succeeded."""
+class CollapsedTasks(Struct, frozen=True):
+    """Similar tasks that a shortened status shows as a count instead of listing each one.
+
+    They have the same group and state.
+    """
 
     like: NodeView
     """A task with their group, state, wait and verdict.  Its other fields are its own."""
@@ -17,26 +20,33 @@ class AlikeTasks(Struct, frozen=True):
 
 
 class ShortStatus(RunStatus, frozen=True, tag="short_status"):
-    """Reports a run without the `unlisted` tasks among its `nodes`.  Its counts include them."""
+    """A run's status in which many similar tasks are summarized, to keep it small.
 
-    unlisted: tuple[AlikeTasks, ...] = ()
+    Those tasks are in `unlisted` instead of `nodes`.  The run's totals still include them.
+    """
+
+    unlisted: tuple[CollapsedTasks, ...] = ()
 
 
-def unlisted_in(status: RunStatus) -> tuple[AlikeTasks, ...]:
-    """Return the tasks that the status only counts."""
+def unlisted_tasks(status: RunStatus) -> tuple[CollapsedTasks, ...]:
+    """Return the tasks that a shortened status only counts instead of listing, if there are any."""
     return status.unlisted if isinstance(status, ShortStatus) else ()
 
 
-def all_nodes(status: RunStatus) -> Iterator[tuple[NodeView, Sequence[str]]]:
-    """Yield each listed node and each kind of unlisted task, with the names that it stands for."""
+def node_views_with_names(status: RunStatus) -> Iterator[tuple[NodeView, Sequence[str]]]:
+    """Yield pairs of a node status and the names of all nodes that it represents.
+
+    A node normally represents only itself.  But the status of a large sweep may be shortened, so
+    that one example stands for many similar tasks.
+    """
     yield from ((node, (node.node,)) for node in status.nodes)
-    yield from ((tasks.like, tasks.names) for tasks in unlisted_in(status))
+    yield from ((tasks.like, tasks.names) for tasks in unlisted_tasks(status))
 
 
-def job_states(status: RunStatus) -> Counter[str]:
-    """Count the run's jobs by the state that people are shown."""
+def count_jobs_by_state(status: RunStatus) -> Counter[str]:
+    """Count the run's jobs by state, with "pruned" as a separate state."""
     states = Counter[str]()
-    for node, names in all_nodes(status):
+    for node, names in node_views_with_names(status):
         if node.is_job:
             states[node.shown_state] += len(names)
     return states

@@ -1,4 +1,4 @@
-"""Names each mode of a start as its user writes it: on the command line, or in Python."""
+"""Names each start mode, such as `--resume`, as written on the command line or in Python."""
 
 import shlex
 from collections.abc import Mapping, Sequence
@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from cluster_reconciler.messages.start_mode import Mode
 
 Wording = Mapping[Mode, str]
-"""The words for each mode that resumes.  Advice takes one of these, and decisions never do."""
+"""How the user writes each resuming mode.  It is used only in messages, never for decisions."""
 
 FLAGS: Wording = {Mode.RESUME: "--resume", Mode.STALE: "--stale", Mode.FAILED: "--failed"}
 ARGUMENTS: Wording = {**FLAGS, Mode.RESUME: "resume=True", Mode.STALE: 'resume="stale"'}
 
 
-def start_flags(mode: Mode, rerun: Sequence[str] = ()) -> list[str]:
-    """Return the options of `up` that select this mode, and these jobs to run again."""
+def up_flags_for_mode(mode: Mode, rerun: Sequence[str] = ()) -> list[str]:
+    """Return the `up` options that select which jobs run, such as `--stale --rerun train`."""
     is_implied = mode is Mode.PLAIN or (mode is Mode.RESUME and bool(rerun))
     flags = [] if is_implied else [FLAGS[mode]]
     for word in rerun:
@@ -21,15 +21,21 @@ def start_flags(mode: Mode, rerun: Sequence[str] = ()) -> list[str]:
     return flags
 
 
-def flags_with(mode: Mode, rerun: Sequence[str]) -> Wording:
-    """Return `FLAGS`, in which the start's own mode also names the jobs that it runs again."""
+def cli_flags_by_resume_mode(mode: Mode, rerun: Sequence[str]) -> Wording:
+    """Map each resume mode to its command-line option, such as `--stale`, for use in messages.
+
+    The text for `mode` also includes a `--rerun` option for each name in `rerun`.
+    """
     if not rerun:
         return FLAGS
-    return {**FLAGS, mode: shlex.join(start_flags(mode, rerun))}
+    return {**FLAGS, mode: shlex.join(up_flags_for_mode(mode, rerun))}
 
 
-def arguments_with(mode: Mode, rerun: Sequence[str]) -> Wording:
-    """Return `ARGUMENTS`, in which the start's own mode also names the jobs that it runs again."""
+def python_args_by_resume_mode(mode: Mode, rerun: Sequence[str]) -> Wording:
+    """Map each resume mode to its Python argument, such as `resume=True`, for use in messages.
+
+    The text for `mode` also includes any `rerun=[...]` argument.
+    """
     if not rerun:
         return ARGUMENTS
     stale = f"{ARGUMENTS[mode]}, " if mode is Mode.STALE else ""

@@ -5,30 +5,40 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
+from cluster_reconciler.actors.control.api.stale_jobs import (
+    copy_staleness,
+    mark_staleness_unchecked,
+)
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.reader import RunReader
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
-from cluster_reconciler.actors.control.run_dir.judged import Judged
-from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
+from cluster_reconciler.actors.control.run_dir.judged import StatusWithStaleness
+from cluster_reconciler.actors.control.run_dir.stored import (
+    RunFiles,
+    StoredSource,
+    saved_status_source,
+)
 
 LookUp = Callable[[Connection, RunStatus, bool], RunStatus]
 """Adds to a status what has happened while no reconciler ran, given whether details are wanted."""
 
 
-def reader_of(run: Connection, look_up: LookUp | None = None, *, short: bool = False) -> RunReader:
+def create_run_reader(
+    run: Connection, look_up: LookUp | None = None, *, short: bool = False
+) -> RunReader:
     """Return a reader that asks the run's reconciler, or reads its files if the run has ended.
 
-    With `short`, its status may be a `ShortStatus`, which is only good for showing the whole run.
+    With `short`, its status may count similar tasks instead of listing each.  Such a status is only
+    good for showing the whole run.
     """
     if is_archived(run.folder):
-        return RunReader(saved_source(run.readable()))
+        return RunReader(saved_status_source(run.current_files()))
     return RunReader(ReconcilerSource(run, look_up, short=short))
 
 
 class ReconcilerSource:
-    """Asks a run's reconciler.  While there is none, it reads the run's folder."""
+    """Reads a run's status from its reconciler, or from its folder while no reconciler runs."""
 
     def __init__(self, run: Connection, look_up: LookUp | None, *, short: bool) -> None:
         self._short = short
@@ -37,7 +47,7 @@ class ReconcilerSource:
 
     def files(self) -> RunFiles:
         """Return the run's folder, which is in the archive once the run has ended."""
-        return self._run.readable()
+        return self._run.current_files()
 
     def has_ended(self) -> bool:
         """Return whether the run has ended."""
@@ -57,22 +67,25 @@ class ReconcilerSource:
 
     def last_status(self) -> RunStatus:
         """Return the stored status."""
-        return saved_source(self.files()).last_status()
+        return saved_status_source(self.files()).last_status()
 
-    def judged(self, status: RunStatus) -> Judged | None:
-        """Ask the reconciler which results are stale.  Without an answer, they are not checked."""
+    def mark_stale_results(self, status: RunStatus) -> StatusWithStaleness | None:
+        """Ask the reconciler to mark the stale results, or return None if no reconciler runs.
+
+        If the reconciler does not answer, the results are marked as unchecked.
+        """
         if status.run.pid is None:
             return None
         if not (status.run.succeeded or status.run.cancelled):
-            return Judged(status)
-        status = unchecked(status)
+            return StatusWithStaleness(status)
+        status = mark_staleness_unchecked(status)
         try:
             answer = self._run.status(verdicts=True)
             notices = tuple(text for text in answer.warnings if text not in status.warnings)
-            return Judged(with_verdicts_of(answer, status), warnings=notices)
+            return StatusWithStaleness(copy_staleness(answer, status), warnings=notices)
         except ControlError:
-            return Judged(status)
+            return StatusWithStaleness(status)
 
     def collect_logs(self, *, follows: bool) -> None:
-        """Have a pass collect the nodes' output, if Slurm runs the reconciler."""
-        self._run.collect_logs(follows=follows)
+        """If the reconciler runs only as short Slurm jobs, start one to collect the nodes' logs."""
+        self._run.launch_pass_to_update_logs(follows=follows)

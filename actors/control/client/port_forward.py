@@ -15,15 +15,15 @@ from cluster_reconciler.actors.control.client.exec import (
     PIECE_BYTES,
     ClientSessions,
     RequestChannel,
-    feed,
-    in_background,
-    why_failed,
+    error_with_node_name,
+    feed_stdin,
+    start_daemon_thread,
 )
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.executors.inside import Connect
 
 LOOPBACK = "127.0.0.1"
-_LOOK_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 class PortRefused(RequestRefused):
@@ -51,8 +51,11 @@ class Forward:
         """
         for number, least in (port, 1), (local_port, 0):
             if type(number) is not int or not least <= number <= 65535:
-                raise RequestRefused(f"expected a port from {least} to 65535, found {number!r}")
-        self._listener = _listen(local_port)
+                raise RequestRefused(
+                    f"cannot forward the port: expected a port from {least} to 65535, "
+                    f"found {number!r}"
+                )
+        self._listener = _listen_on_local_port(local_port)
         self.node, self.port = node, port
         self.local_host, self.local_port = LOOPBACK, int(self._listener.getsockname()[1])
         self.last_error: str | None = None
@@ -60,7 +63,7 @@ class Forward:
         self._exec_sessions, self._on_error = ClientSessions(run), on_error
         self._clients: set[socket.socket] = set()
         self._closed, self._error_lock = threading.Event(), threading.Lock()
-        self._thread = in_background(self._accept)
+        self._thread = start_daemon_thread(self._accept_connections)
 
     @property
     def address(self) -> tuple[str, int]:
@@ -87,61 +90,69 @@ class Forward:
         for client in self._clients.copy():
             disconnect(client)
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with self._listener, selectors.PollSelector() as selector:
             selector.register(self._listener, selectors.EVENT_READ)
             while not self._closed.is_set():
-                if selector.select(_LOOK_S):  # On macOS nothing wakes a listener.
-                    self._accept_one()
+                # Poll with a timeout, because on macOS shutting a listener down does not wake this
+                # thread.
+                if selector.select(_POLL_INTERVAL_S):
+                    self._accept_connection()
 
-    def _accept_one(self) -> None:
+    def _accept_connection(self) -> None:
+        """Accept one connection to the local port, and forward it on a new thread."""
         client = None
         try:
             client, _ = self._listener.accept()
             client.setblocking(True)
             self._clients.add(client)
-            in_background(self._serve, client)
-        except (BlockingIOError, ConnectionError):  # The client has left already.
+            start_daemon_thread(self._serve_connection, client)
+        except (BlockingIOError, ConnectionError):
+            # The client disconnected before it was accepted.
             pass
         except (OSError, RuntimeError) as error:
             if client is not None:
                 self._clients.discard(client)
                 client.close()
-            self._report(
-                f"no more connections can be taken: {error}; close some, or raise `ulimit`"
+            self._report_error(
+                f"the forwarded port cannot accept more connections: {error}; "
+                "close some, or raise `ulimit`"
             )
-            self._closed.wait(_LOOK_S)
+            self._closed.wait(_POLL_INTERVAL_S)
 
-    def _serve(self, client: socket.socket) -> None:
+    def _serve_connection(self, client: socket.socket) -> None:
         with client:
             try:
                 self._relay(client)
             except (ControlError, OSError, RuntimeError) as error:
                 if isinstance(error, ControlError):
-                    self._report(why_failed(self.node, error))
-                # Reset, so that the client sees that the data is incomplete.
+                    self._report_error(error_with_node_name(self.node, error))
+                # Reset the TCP connection, so that the client sees that the data is incomplete.
                 with suppress(OSError):
                     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     client.shutdown(socket.SHUT_RD)
         self._clients.discard(client)
 
     def _relay(self, client: socket.socket) -> None:
+        """Pass data in both directions between a local connection and the node's port."""
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         faults: list[Exception] = []
         try:
             with self._exec_sessions.open(self.node, Connect(self.port)) as session:
                 source = iter(partial(client.recv, PIECE_BYTES), b"")
-                upward = in_background(feed, session, source, faults)
+                upward = start_daemon_thread(feed_stdin, session, source, faults)
                 for _, data in session.output():
                     self.last_error = None
                     client.sendall(data)
                 client.shutdown(socket.SHUT_WR)
                 upward.join()
         except ControlError:
-            if not faults:  # Otherwise the client has broken it off.
+            # An entry in `faults` means that the local client aborted the connection.  The
+            # ControlError is then expected, so ignore it.
+            if not faults:
                 raise
 
-    def _report(self, text: str) -> None:
+    def _report_error(self, text: str) -> None:
         """Pass the error message to the error callback, unless it is the same as the previous
         message.
 
@@ -153,7 +164,7 @@ class Forward:
             self._on_error(text)
 
 
-def _listen(port: int) -> socket.socket:
+def _listen_on_local_port(port: int) -> socket.socket:
     try:
         listener = socket.create_server((LOOPBACK, port), backlog=1024)
     except OSError as error:

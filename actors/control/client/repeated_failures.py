@@ -13,7 +13,7 @@ TRIES_MAX = 5
 _HAS_MACHINE = {Step.MACHINE_CREATED, Step.MACHINE_REACHABLE}
 
 
-class RepeatedFailures:
+class RepeatedFailureCounter:
     """Counts how often each node has failed in the same way.  Not thread-safe."""
 
     def __init__(self, *, only_waits: bool = False) -> None:
@@ -25,7 +25,7 @@ class RepeatedFailures:
         attempt counts as a failure to get a machine.
         """
 
-    def why_give_up(self, event: ClusterEvent | RunEvent) -> str | None:
+    def count_failure_and_why_give_up(self, event: ClusterEvent | RunEvent) -> str | None:
         """Count `event` if it is a failure, and decide whether to stop waiting for its node.
 
         Return an explanation for the user when the node has failed `TRIES_MAX` times in the same
@@ -34,7 +34,9 @@ class RepeatedFailures:
         node = str(event.node)
         if event.step in _HAS_MACHINE:
             if node not in self._machines:
-                self._refusals.clear()  # A provider that throttles gets to every node in the end.
+                # A node has got its first machine, so forget all refusals.  The provider may only
+                # be limiting its rate, in which case the other nodes will get machines too.
+                self._refusals.clear()
             self._machines[node] = event.attempt
         if event.kind == EventKind.FAILED:
             counts, lead, again = self._ends, node, "restart it"
@@ -48,7 +50,10 @@ class RepeatedFailures:
         if counts[way] != TRIES_MAX or event.step == Step.TRANSIENT_FAILURE:
             return None
         if self._only_waits:
-            return f"{lead} {cause}\nit failed {TRIES_MAX} times the same way; the wait ends"
+            return (
+                f"{lead} {cause}\n"
+                f"it failed {TRIES_MAX} times the same way; no longer waiting for it"
+            )
         return (
             f"{lead} {cause}\nit failed {TRIES_MAX} times the same way, so `up --once` does not "
             f"{again} again; to go on trying for an hour, add `--timeout 1h`"

@@ -1,8 +1,9 @@
 """Forks a standby process that can become a background reconciler without importing anything twice.
 
 The fork comes before the command has loaded a shape file, taken a lock or started a thread.  So the
-standby is like a new program that has done its imports.  It waits for the options that `Launch`
-would give to a new program, and exits if none come.  `ps` shows it with its parent's command line.
+standby is like a new program that has done its imports.  It waits for the options that
+`ReconcilerLaunch` would give to a new program, and exits if none come.  `ps` shows it with its
+parent's command line.
 """
 
 import json
@@ -15,36 +16,40 @@ from typing import NamedTuple
 
 
 class Standby(NamedTuple):
-    """Holds a forked process that waits for its options, and the socket that leads to it."""
+    """A process forked in advance to become the background reconciler, and a socket to it."""
 
     pid: int
     channel: socket.socket
 
-    def begin(self, arguments: Sequence[str]) -> None:
-        """Make the process a reconciler with these options of `up`."""
-        with suppress(OSError):  # If it has died, the caller finds the socket closed.
+    def become_reconciler(self, arguments: Sequence[str]) -> None:
+        """Tell the process that was forked in advance to manage a run, with these `up` options."""
+        # Ignore a dead standby process, because the caller will find the socket closed.
+        with suppress(OSError):
             self.channel.sendall(json.dumps([*arguments]).encode() + b"\n")
 
     def wait(self) -> None:
-        """Wait until the process has ended."""
-        with suppress(ChildProcessError):  # The caller of this program may ignore SIGCHLD.
+        """Wait until the process that was forked to become the reconciler has exited."""
+        # `waitpid` fails if this program was started with SIGCHLD ignored.
+        with suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
 
 
 _WAITING: list[Standby] = []
 
 
-def fork() -> tuple[int, list[str]] | None:
-    """Fork a standby process if that is safe, and return None.
+def fork_standby() -> tuple[int, list[str]] | None:
+    """Fork a standby: a process that waits to become the background reconciler.
 
-    In the standby itself, return once it is needed, with the descriptor on which it must report its
-    start, and with its options.
+    In the parent, return None, also if forking is unsafe and was skipped.  In the child, block
+    until the parent sends the options of `up`.  Then return the descriptor for reporting the
+    startup, and those options.
     """
     try:
-        # The system libraries of macOS do not survive a fork, and nor do the locks of threads.
+        # Fork only on Linux and with a single thread.  The system libraries of macOS and the locks
+        # of other threads do not survive a fork.
         if sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1:
             return None
-        if _has_imported_callers_files():
+        if _has_imported_project_modules():
             return None
         ours, theirs = socket.socketpair()
     except OSError:
@@ -59,26 +64,29 @@ def fork() -> tuple[int, list[str]] | None:
             _WAITING.append(Standby(pid, ours))
             return None
         ours.close()
-        arguments = _await_arguments(theirs)
+        arguments = _detach_and_await_arguments(theirs)
         return theirs.detach(), arguments
 
 
-def take() -> Standby | None:
-    """Return the standby process, if any.  The caller must close its socket, and reap it."""
+def take_standby() -> Standby | None:
+    """Hand the pre-forked reconciler process to the caller, or return None if there is none.
+
+    The caller must close the process's socket, and reap the process.
+    """
     return _WAITING.pop() if _WAITING else None
 
 
-def dismiss() -> None:
-    """End the standby process, unless it has been taken."""
-    if unused := take():
+def stop_unused_standby() -> None:
+    """End the pre-forked reconciler process, if nobody has used it."""
+    if unused := take_standby():
         unused.channel.close()
         unused.wait()
 
 
-def _has_imported_callers_files() -> bool:
-    """Return whether a module has come from the folder that `python -P` would not search.
+def _has_imported_project_modules() -> bool:
+    """Return whether this process has imported a module from the user's folder, `sys.path[0]`.
 
-    Under `python -m`, a project's own `secrets.py` takes the place of Python's.
+    For example, under `python -m`, a project's own `secrets.py` shadows the standard module.
     """
     if sys.flags.safe_path:
         return False
@@ -90,7 +98,7 @@ def _has_imported_callers_files() -> bool:
     )
 
 
-def _await_arguments(channel: socket.socket) -> list[str]:
+def _detach_and_await_arguments(channel: socket.socket) -> list[str]:
     """Detach this process, and return the options that its parent sends.  Exit if it sends none."""
     try:
         _detach()
@@ -109,9 +117,13 @@ def _detach() -> None:
         os.dup2(nowhere, standard)
     os.close(nowhere)
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # The listing includes its own descriptor.
-            # What Python has opened is not inheritable, and belongs to an object that closes it.
+        # Ignore errors, because the list includes `listdir`'s own descriptor, which is now closed.
+        with suppress(OSError):
+            # Close only the descriptors that this program inherited at startup.  The others belong
+            # to Python objects such as files and sockets, which close them later.
             if descriptor > 2 and os.get_inheritable(descriptor):
                 os.close(descriptor)
     if not sys.flags.safe_path:
-        del sys.path[0]  # As with `python -P`: the caller's files must not hide a library.
+        # Drop the caller's directory, as `python -P` does, so that its files cannot shadow a
+        # library.
+        del sys.path[0]

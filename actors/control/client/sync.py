@@ -17,7 +17,12 @@ from cluster_reconciler.actors.control.errors import (
     RequestRefused,
 )
 from cluster_reconciler.executors.inside import Read, Sync, Visit, Write
-from cluster_reconciler.executors.node.sync import CopyEnd, Sender, name_of, why
+from cluster_reconciler.executors.node.sync import (
+    CopyEndpoint,
+    Sender,
+    copy_name,
+    describe_os_error,
+)
 from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
 from cluster_reconciler.executors.node.trees.stream import BEAT
 
@@ -43,7 +48,7 @@ class _Large(Exception):
 
 
 @contextmanager
-def _beating(session: Visit) -> Iterator[None]:
+def _send_heartbeats(session: Visit) -> Iterator[None]:
     """Keep the session alive during the `with` block, by sending heartbeats from a background
     thread.
 
@@ -52,18 +57,18 @@ def _beating(session: Visit) -> Iterator[None]:
     """
     done = threading.Event()
 
-    def beat() -> None:
+    def send_until_done() -> None:
         while not done.wait(BEAT_S) and session.send(BEAT):
             pass
 
-    threading.Thread(target=beat, name="beat", daemon=True).start()
+    threading.Thread(target=send_until_done, name="beat", daemon=True).start()
     try:
         yield
     finally:
         done.set()
 
 
-class NodeCopy:
+class IncrementalNodeCopy:
     """Copies files to or from one node incrementally, like rsync.
 
     The copy starts over if the connection breaks or a source file changes.  It also starts over, on
@@ -75,8 +80,11 @@ class NodeCopy:
         self, node: str, request: Read | Write, local: str, progress: Callable[[int], object]
     ) -> None:
         self._node, self._local, self._progress = node, local, progress
-        name = os.fsencode(name_of(local)) if isinstance(request, Write) else b""
-        self._request, self._copy = Sync(request.path, name), CopyEnd(self._take)
+        name = os.fsencode(copy_name(local)) if isinstance(request, Write) else b""
+        self._request, self._copy = (
+            Sync(request.path, name),
+            CopyEndpoint(self._count_bytes_and_check_limit),
+        )
         self._sender: Sender | None = None
         self._bytes, self._has_begun = 0, False
 
@@ -92,7 +100,7 @@ class NodeCopy:
         copy, changes, most, until = self._copy, 0, -1, 0.0
         while True:
             try:
-                if not (failed := self._try(opened)):
+                if not (failed := self._copy_once(opened)):
                     return CopyResult(self._node, copy.files, copy.size, None, copy.unchanged or 0)
                 changes, self._sender = changes + 1, None
                 lasting = [failure for failure in failed if not isinstance(failure, Changed)]
@@ -105,54 +113,66 @@ class NodeCopy:
             except ControlError as error:
                 if isinstance(error, RequestRefused) and not self._has_begun:
                     return None
-                # Retry only lost connections and errors of the reconciler, which may be temporary.
+                # A retry cannot fix a refusal or an error on the node, except a lost connection.
                 if isinstance(error, RequestRefused | NodeError) and not isinstance(
                     error, NodeConnectionLost
                 ):
                     raise
                 if isinstance(error, NodeConnectionLost) and copy.progress.size > most:
                     most, until = copy.progress.size, monotonic() + RECONNECT_S
-                # Retrying a copy that may have completed would nest the folder inside itself.
+                # Do not retry once all data has been sent, because the copy may have completed.  As
+                # with `cp -r`, a second copy would then put the folder inside the first copy.
                 if copy.is_sent or monotonic() > until or not may_retry():
                     raise
                 sleep(RETRY_S)
 
-    def _try(self, opened: Open) -> list[OSError]:
+    def _copy_once(self, opened: Open) -> list[OSError]:
+        """Connect to the node, try the copy once, and return the errors of files not copied."""
         request, self._copy.is_sent = self._request, False
         try:
-            with opened(request) as session, _beating(session):
+            with opened(request) as session, _send_heartbeats(session):
                 self._has_begun = True
-                pieces = self._passed(d for _, d in session.output())
-                send = partial(self._send, session)
+                pieces = self._track_progress(d for _, d in session.output())
+                send = partial(self._send_blocks, session)
                 if request.name:
                     self._sender = self._sender or Sender(
                         self._local, is_lenient=request.is_lenient
                     )
                     return self._copy.send(self._sender, pieces, send)
-                name = name_of(os.fsdecode(request.path))
+                name = copy_name(os.fsdecode(request.path))
                 return self._copy.receive(self._local, name, pieces, send)
         except OSError as error:
-            raise NodeError(f"{self._node}: {why(error)}") from None
+            raise NodeError(f"{self._node}: {describe_os_error(error)}") from None
         except BadStream as error:
-            raise NodeError(f"{self._node}: what it has sent is refused: {error}") from None
+            raise NodeError(
+                f"{self._node}: the copy failed, because the node sent invalid data: {error}"
+            ) from None
 
-    def _send(self, session: Visit, blocks: Iterable[bytes]) -> None:
-        if all(map(session.send, self._passed(blocks))):
+    def _send_blocks(self, session: Visit, blocks: Iterable[bytes]) -> None:
+        """Send these chunks of a file transfer to the node, followed by end-of-file."""
+        if all(map(session.send, self._track_progress(blocks))):
             session.end_input()
         elif self._request.name:
-            # Read the node's error.  When downloading, the next read does that.
+            # This is an upload, and the node has stopped accepting data.  Read the rest of the
+            # session's output, so that the node's error is raised.
             for _ in session.output():
                 pass
 
-    def _passed(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    def _track_progress(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks unchanged, reporting the copy's progress before each one."""
         for piece in pieces:
-            # This is still the file list; `CopyEnd` announces the size of the content.
+            # While `unchanged` is None, the two sides are still exchanging their file lists.  Count
+            # only those bytes here, because `CopyEndpoint` counts the files' contents.
             if self._copy.unchanged is None:
-                self._take(len(piece))
+                self._count_bytes_and_check_limit(len(piece))
             self._progress(self._copy.progress.size)
             yield piece
 
-    def _take(self, size: int) -> None:
+    def _count_bytes_and_check_limit(self, size: int) -> None:
+        """Count transferred bytes, and raise `_Large` if too many use the shared connection.
+
+        The copy then starts over on a connection of its own.
+        """
         self._bytes += size
         if self._bytes > SMALL_BYTES_MAX and not self._request.is_large:
             raise _Large

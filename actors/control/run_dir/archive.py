@@ -14,16 +14,16 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
     RunFolder,
     RunOwner,
-    run_folders,
+    active_run_folders,
     runs_dir,
 )
 from cluster_reconciler.executors.provider import ProviderError
 
-KEPT_FOR = timedelta(days=7)
+RETENTION = timedelta(days=7)
 
 
 class NamedRun(Protocol):
-    """A run that can be told from others, by its folder or by its records."""
+    """The interface for identifying a run, whether its folder or only its job records exist."""
 
     path: Path
 
@@ -38,7 +38,7 @@ def ended_runs(beside: RunFolder | None = None) -> list[RunFolder]:
     """
     try:
         runs = beside.path.parent if beside else runs_dir()
-        return [RunFolder(path) for path in _unexpired(runs.with_name(ENDED_RUNS))]
+        return [RunFolder(path) for path in _delete_expired_and_list(runs.with_name(ENDED_RUNS))]
     except ProviderError:
         return []
 
@@ -53,32 +53,33 @@ def ended_at(folder: NamedRun) -> float:
     times = folder.path.name.split(".")[:-1]
     if len(times) == 2 and times[1].isdecimal():
         return int(times[1]) / 1e9
-    return sorts_at_ns(folder) / 1e9
+    return sort_time_ns(folder) / 1e9
 
 
-def sorts_at_ns(folder: NamedRun) -> int:
+def sort_time_ns(folder: NamedRun) -> int:
     """Return the time by which archived runs are ordered, and from which they expire."""
     return int(folder.path.name.partition(".")[0])
 
 
-def archived_name(folder: RunFolder, now_ns: int, earlier: Iterable[RunFolder]) -> str:
-    """Return the name END.ID, which a run that ends now gets in the archive.
+def archive_folder_name(folder: RunFolder, now_ns: int, earlier: Iterable[RunFolder]) -> str:
+    """Return the name for a run's folder in the archive of ended runs, in the form END.ID.
 
-    If the clock was set back, it is ORDER.END.ID, so that it still follows the `earlier` runs.
+    END is `now_ns`, and ID is the folder's present name.  If the clock was set back, another number
+    is put in front, so that the name still sorts after the `earlier` runs.
     """
     name = f"{now_ns}.{folder.path.name}"
-    last_ns = max(map(sorts_at_ns, earlier), default=0)
+    last_ns = max(map(sort_time_ns, earlier), default=0)
     return name if now_ns > last_ns else f"{last_ns + 1}.{name}"
 
 
-def id_of(folder: NamedRun) -> str:
+def run_id_from_folder(folder: NamedRun) -> str:
     """Return the run's id, without the timestamp that archiving adds to the folder's name."""
     return folder.path.name.rpartition(".")[2]
 
 
-def ended_id(folder: NamedRun) -> str:
+def ended_run_id(folder: NamedRun) -> str:
     """Return an id of the form NAME@HASH that distinguishes this ended run from all others."""
-    number = id_of(folder).rpartition("-")[0]
+    number = run_id_from_folder(folder).rpartition("-")[0]
     name = folder.origin().name
     if not name.isprintable():
         name = ""
@@ -87,11 +88,15 @@ def ended_id(folder: NamedRun) -> str:
 
 def is_superseded(folder: NamedRun) -> bool:
     """Return whether the run has ended and a later run has used the same id."""
-    same = (run for run in (*run_folders(), *ended_runs()) if id_of(run) == id_of(folder))
+    same = (
+        run
+        for run in (*active_run_folders(), *ended_runs())
+        if run_id_from_folder(run) == run_id_from_folder(folder)
+    )
     return is_archived(folder) and next(same, folder).path != folder.path
 
 
-def _unexpired(root: Path) -> list[Path]:
+def _delete_expired_and_list(root: Path) -> list[Path]:
     """Return the archived run folders that have not expired, latest first, and delete the others.
 
     The cleanup happens here because there is no background process to do it.  A run whose results
@@ -103,7 +108,9 @@ def _unexpired(root: Path) -> list[Path]:
             if not path.name.partition(".")[0].isdecimal():
                 continue
             folder = RunFolder(path)
-            if has_expired(folder) and not (lacks_records(folder) or leads_to_old_path(folder)):
+            if has_expired(folder) and not (
+                lacks_records(folder) or has_records_at_old_path(folder)
+            ):
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 kept.append(path)
@@ -111,28 +118,32 @@ def _unexpired(root: Path) -> list[Path]:
 
 
 def has_expired(folder: RunFolder) -> bool:
-    """Return whether an archived run has been kept for long enough."""
-    return sorts_at_ns(folder) / 1e9 < time.time() - KEPT_FOR.total_seconds()
+    """Return whether an ended run's archived folder is old enough to be deleted."""
+    return sort_time_ns(folder) / 1e9 < time.time() - RETENTION.total_seconds()
 
 
-def leads_to_old_path(folder: RunFolder) -> bool:
-    """Return whether the run's project was renamed as it ran, and has records at its old path.
+def has_records_at_old_path(folder: RunFolder) -> bool:
+    """Return whether the run left records at its project's old path, after a rename mid-run.
 
-    Such a run must stay in the archive, since nothing else leads the project to those results.
+    Such a run must stay in the archive, because its folder holds the only pointer to that path.
     """
-    from cluster_reconciler.actors.records.homes import homes_for  # noqa: PLC0415  # slow
-    from cluster_reconciler.actors.records.reader import read  # noqa: PLC0415
-    from cluster_reconciler.actors.records.writer import noted_start  # noqa: PLC0415
+    from cluster_reconciler.actors.records.homes import record_folders_by_group  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.records.reader import read_records  # noqa: PLC0415
+    from cluster_reconciler.actors.records.writer import read_start_record  # noqa: PLC0415
 
-    noted = noted_start(folder.store) if folder.origin().is_displaced else None
+    noted = read_start_record(folder.store) if folder.origin().is_project_replaced else None
     if noted is None:
         return False
-    return bool(read(homes_for(noted.outputs_to, noted.project).values(), noted.id).starts)
+    return bool(
+        read_records(
+            record_folders_by_group(noted.outputs_to, noted.project).values(), noted.id
+        ).starts
+    )
 
 
 def lacks_records(folder: RunFolder) -> bool:
-    """Return whether an archived run may have job results that are not yet in `.results/`."""
-    from cluster_reconciler.actors.records.writer import noted_start  # noqa: PLC0415  # slow
+    """Return whether an ended run may have results that were not yet saved as job records."""
+    from cluster_reconciler.actors.records.writer import read_start_record  # noqa: PLC0415  # slow
 
-    noted = noted_start(folder.store)
+    noted = read_start_record(folder.store)
     return not (noted and noted.ended_at) and os.path.exists(folder.path / "results.json")

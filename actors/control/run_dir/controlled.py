@@ -20,10 +20,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
-CLOSED_S = 7 * 24 * 3600
+CLOSED_RETENTION_S = 7 * 24 * 3600
 LAPTOP_RUN_IDS: set[int] = set()
 """The ids of the runs that are managed on the connected user's own machine.  This is filled only on
 a controller host, so that `gc` there leaves those runs alone.
@@ -34,7 +34,7 @@ second upload from changing the files before the reconciler has read them.
 """
 
 
-class Controlled(Struct, frozen=True):
+class RemoteRun(Struct, frozen=True):
     """The record that the user's machine keeps of a run that it started on a controller host.
 
     It holds what later subcommands need, so that they do not have to read the shape file.
@@ -93,13 +93,13 @@ class Controlled(Struct, frozen=True):
         """
         return self.names[0] if self.names else ""
 
-    def is_called(self, name: str) -> bool:
+    def matches_name(self, name: str) -> bool:
         """Return whether `name` is one of this run's names, ignoring any `@HASH` suffix from `ps
         --all`.
         """
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
-    def is_of(self, file: str) -> bool:
+    def has_shape_file(self, file: str) -> bool:
         """Return whether this run was started from the shape file `file`.
 
         If the original shape file has been moved or deleted, also accept any file that the user has
@@ -111,9 +111,9 @@ class Controlled(Struct, frozen=True):
         """Save this remote run's settings to a local file, atomically and durably.  Raises
         OSError.
         """
-        from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
+        from cluster_reconciler.executors.support.synced import sync_folder, write_synced  # noqa: PLC0415
 
-        make_private(self.path.parent)
+        make_private_folder(self.path.parent)
         text = json.dumps(msgspec.to_builtins(self))
         new = self.path.with_suffix(f".{os.getpid()}")
         write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
@@ -121,7 +121,7 @@ class Controlled(Struct, frozen=True):
         sync_folder(self.path.parent, is_optional=True)
 
     @contextmanager
-    def starting(self, host_id: str) -> Iterator[None]:
+    def record_start(self, host_id: str) -> Iterator[None]:
         """Save the record of this run as active, and hold a lock while the `with` block starts the
         run.
 
@@ -129,79 +129,80 @@ class Controlled(Struct, frozen=True):
         RequestRefused if the run is already active on another controller host, and OSError on a
         disk error.
         """
-        with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
-            with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
+        with hold_file_lock(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
+            with hold_file_lock(self.path.with_name("lock"), fcntl.LOCK_EX):
                 name = "" if self.name in map(str, self.run_ids) else self.name
-                if why := why_not_at(self.host, self.file, name):
+                if why := controller_conflict_error(self.host, self.file, name):
                     raise RequestRefused(why)
                 replace(self, host_id=host_id, is_open=True, saved_at=time.time()).save()
             yield
 
-    def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
+    def mark_finished_if(self, is_over: Callable[["RemoteRun"], bool]) -> None:
         """Reload this remote run's record from disk, and save it as finished if `is_over(record)`
         returns true.
 
         This holds a lock, so the run cannot be started again between the check and the save.  If
         another command has that lock, nothing is done.
         """
-        lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock = hold_file_lock(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
-            for now in controlled_runs():
+            for now in runs_on_controllers():
                 if now.is_open and (now.path, now.host) == (self.path, self.host) and is_over(now):
                     replace(now, is_open=False, saved_at=time.time()).save()
 
 
 @contextmanager
-def locked(path: Path, mode: int) -> Iterator[None]:
+def hold_file_lock(path: Path, mode: int) -> Iterator[None]:
     """Hold a `flock` of this mode on the file during the block.  Raises OSError."""
-    make_private(path.parent)
+    make_private_folder(path.parent)
     with open(path, "a+b") as file:
         fcntl.flock(file, mode)
         yield
 
 
-def controlled_runs() -> list[Controlled]:
+def runs_on_controllers() -> list[RemoteRun]:
     """Return the runs that this machine has started on remote hosts, latest first.
 
     The saved records of runs that ended long ago are deleted along the way.
     """
     records = []
-    with suppress(Exception):  # There is no state directory, and so there are no records.
+    # Without a usable state directory, there are no records.
+    with suppress(Exception):
         for path in (default_state_dir() / "controllers").glob("*.json"):
             with suppress(OSError, ValueError):
-                run = msgspec.convert(json.loads(path.read_bytes()), Controlled)
-                if run.is_open or time.time() < run.saved_at + CLOSED_S:
+                run = msgspec.convert(json.loads(path.read_bytes()), RemoteRun)
+                if run.is_open or time.time() < run.saved_at + CLOSED_RETENTION_S:
                     records.append(run)
                 else:
                     path.unlink()
     return sorted(records, key=lambda run: -run.saved_at)
 
 
-def is_kept_elsewhere(run_id: int) -> bool:
+def is_managed_elsewhere(run_id: int) -> bool:
     """Return whether another machine may be managing an active run with this id.
 
     On the user's computer, that means a remote host.  On a remote host, it means the user's
     computer.
     """
     return run_id in LAPTOP_RUN_IDS or any(
-        run_id in r.run_ids for r in controlled_runs() if r.is_open
+        run_id in r.run_ids for r in runs_on_controllers() if r.is_open
     )
 
 
-def why_not_at(host: str, file: str, name: str) -> str | None:
+def controller_conflict_error(host: str, file: str, name: str) -> str | None:
     """Return an error message if a run cannot start on `host` because it is still active on another
     controller host.  Otherwise return None.
 
     The run is looked up by its `name` or by its shape `file`, which must be a path returned by
-    `full_name`.  An empty `host` means this machine.
+    `canonical_path`.  An empty `host` means this machine.
     """
     from shlex import quote  # noqa: PLC0415
 
-    for run in controlled_runs():
+    for run in runs_on_controllers():
         if run.is_open and run.host != host and (name in run.names or (file and file == run.file)):
             return (
                 f"run {run.name} was started on the controller {run.host}, and a run cannot move; "
-                f"end it with `down -r {quote(run.name)}`, which brings its outputs home, or if "
+                f"end it with `down -r {quote(run.name)}`, which downloads its outputs, or if "
                 f"that host is gone for good, forget it with `gc --forget {quote(run.host)}`"
             )
     return None

@@ -27,39 +27,40 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.projects import (
+    canonical_path,
     declared_name,
-    full_name,
+    find_moved_shape_file,
     inode_of,
-    moved_file,
-    project_of,
+    project_root_of,
 )
 from cluster_reconciler.actors.store import version as store_version
-from cluster_reconciler.executors.node.machine import boot_id, reopen
-from cluster_reconciler.executors.node.trust import make_private
-from cluster_reconciler.executors.outages import Unchecked
+from cluster_reconciler.executors.node.machine import boot_id, refresh_nfs_cache
+from cluster_reconciler.executors.node.trust import make_private_folder
+from cluster_reconciler.executors.outages import UncheckedHost
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import (
     RUNS,
     default_state_dir,
     foreign_state_refusal,
-    private,
+    private_opener,
 )
-from cluster_reconciler.executors.synced import sync_folder
+from cluster_reconciler.executors.support.synced import sync_folder
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.control.run_dir.passes import Queue
+    from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
 
 VERSION = 5
 """The latest format version of `run.json`.
 
-Version 2 wraps the record so that release 0.2.0 leaves the run alone; see `_with_placeholder`.
-Version 3 adds `finishes_jobs`, which older releases must not ignore, since they would stop running
-jobs.  Version 5 has a job that lists providers, of which older releases would see only the first.
+Version 2 wraps the record so that release 0.2.0 leaves the run alone; see
+`_wrap_record_for_old_release`.  Version 3 adds `finishes_jobs`, which older releases must not
+ignore, since they would stop running jobs.  Version 5 has a job that lists providers, of which
+older releases would see only the first.
 """
 ENDED_RUNS = "ended-runs"
 """The name of the archive folder, next to `runs`, to which a run moves when it ends."""
 HANDOVER_S = 15.0
-SILENT_S = 120.0
+HEARTBEAT_TIMEOUT_S = 120.0
 """A reconciler on another host is presumed dead once it has not updated the run's lock file for
 this many seconds.
 """
@@ -71,8 +72,8 @@ its boot id and its Slurm job.
 """
 
 
-_NOT_RECORDED = Unchecked(
-    "its reconciler has recorded no last look at the providers, which earlier releases do not; "
+_NOT_RECORDED = UncheckedHost(
+    "the reconciler recorded no final check for leftover machines (earlier releases never do); "
     "`gc FILE` looks for machines",
     is_doubtful=False,
 )
@@ -141,7 +142,7 @@ class RunRecord(Struct, frozen=True):
     """
     machines_last: float | None = None
     """The seconds after which the run's machines destroy themselves without a reconciler."""
-    unchecked: tuple[Unchecked, ...] = (_NOT_RECORDED,)
+    unchecked: tuple[UncheckedHost, ...] = (_NOT_RECORDED,)
     """The hosts and providers that could not be checked for leftover machines when the run ended.
     """
     kept_outputs: tuple[str, ...] = ()
@@ -174,17 +175,17 @@ class RunRecord(Struct, frozen=True):
         return self.name or str(self.run_id)
 
     @property
-    def leaves_nodes(self) -> bool:
+    def nodes_outlive_reconciler(self) -> bool:
         """Return whether nodes may keep running after the reconciler exits."""
         return bool(self.unattended) or self.finishes_jobs
 
     @property
     def may_have_nodes(self) -> bool:
         """Return whether the run may have nodes for the next reconciler to take over."""
-        return self.leaves_nodes or self.background
+        return self.nodes_outlive_reconciler or self.background
 
 
-def _with_placeholder(record: RunRecord) -> dict[str, object]:
+def _wrap_record_for_old_release(record: RunRecord) -> dict[str, object]:
     """Return the JSON object to store for `record`, disguised so that release 0.2.0 of this program
     leaves the run alone.
 
@@ -211,8 +212,8 @@ def _with_placeholder(record: RunRecord) -> dict[str, object]:
 
 
 @lru_cache(maxsize=1)
-def _parsed_record(text: bytes) -> object:
-    """Parse `run.json`, which a command reads many times, and which has all rows of a sweep."""
+def _parse_run_json(text: bytes) -> object:
+    """Parse `run.json`.  This is cached, because the file is read often and can be large."""
     return json.loads(text)
 
 
@@ -246,7 +247,7 @@ class RunOwner(Struct, frozen=True):
         return os.path.dirname(self.file) if self.file and not self.is_command else self.directory
 
     @property
-    def is_displaced(self) -> bool:
+    def is_project_replaced(self) -> bool:
         """Return whether an unrelated project now occupies the path that this run was started from.
 
         That is assumed if the directory has a new inode, and its shape file declares a different
@@ -260,7 +261,9 @@ class RunOwner(Struct, frozen=True):
         """Return whether the folder with the run's shape file has been renamed to `directory`."""
         if self.inode != inode_of(directory):
             return False
-        return moved_file(Path(self.own_file), self.inode, self.name, directory) is not None
+        return (
+            find_moved_shape_file(Path(self.own_file), self.inode, self.name, directory) is not None
+        )
 
     @property
     def files(self) -> set[Path]:
@@ -269,9 +272,9 @@ class RunOwner(Struct, frozen=True):
         There may be several, for example after `apply` with a different file.  There are none if
         the run was defined in Python, or if an unrelated project now occupies its directory.
         """
-        if self.is_displaced:
+        if self.is_project_replaced:
             return set()
-        linked = self.typed and full_name(self.typed)
+        linked = self.typed and canonical_path(self.typed)
         return {Path(file) for file in (self.own_file, self.file, linked) if file}
 
     @property
@@ -283,20 +286,24 @@ class RunOwner(Struct, frozen=True):
         outside any project, the directory where it was started counts too.
         """
         parents = {file.parent for file in self.files}
-        projects = {*filter(None, map(project_of, parents))}
-        counts = self.directory and not projects and not self.is_displaced
+        projects = {*filter(None, map(project_root_of, parents))}
+        counts = self.directory and not projects and not self.is_project_replaced
         return parents | projects | ({Path(self.directory)} if counts else set())
 
 
 class _StatusHead(Struct):
+    """The part of `status.json` that names the run and its shape file."""
+
     run: RunOwner
 
 
-class _Versioned(Struct):
+class _RunFileVersion(Struct):
+    """The format version of `run.json` or the state file, read without the other fields."""
+
     version: int
 
 
-class _Holder(Struct, frozen=True):
+class _LockHolder(Struct, frozen=True):
     """The contents of a run's lock file, which identify the process that took the lock.
 
     `host` and `boot` (the kernel's boot id) are empty if an older release wrote the file.
@@ -309,19 +316,21 @@ class _Holder(Struct, frozen=True):
     """The id of the Slurm job that was submitted to run this process, if any."""
 
     @classmethod
-    def of(cls, descriptor: int) -> "_Holder":
+    def read(cls, descriptor: int) -> "_LockHolder":
         data = os.pread(descriptor, 512, 0)
         pid = data[:_PID_BYTES].strip()
         words = data[_PID_BYTES:].decode(errors="replace").split("\n")
-        # An earlier release overwrites only the first pid.
+        # The file holds the pid twice, then the host, boot id and Slurm job.  An earlier release
+        # overwrites only the first pid, so if the pids differ, the rest describes a previous
+        # holder.
         place = words[1:4] if words[0].encode() == pid else []
         return cls(int(pid) if pid.isdigit() else 0, *place)
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         first = f"{self.pid:<{_PID_BYTES - 1}}\n"
         return f"{first}{self.pid}\n{self.host}\n{self.boot}\n{self.job}\n".encode(errors="replace")
 
-    def may_be_unseen(self, descriptor: int) -> bool:
+    def may_hold_remotely(self, descriptor: int) -> bool:
         """Return whether the process named in the lock file may still hold the lock from another
         host, even though it appears free here.
 
@@ -331,7 +340,7 @@ class _Holder(Struct, frozen=True):
         # The same boot id means this host, even in a container or under a new name.
         if self.host in {"", socket.gethostname()} or self.boot == boot_id():
             return False
-        return abs(time.time() - os.fstat(descriptor).st_mtime) < SILENT_S
+        return abs(time.time() - os.fstat(descriptor).st_mtime) < HEARTBEAT_TIMEOUT_S
 
 
 def _lock_posix(descriptor: int, kind: int) -> None:
@@ -367,7 +376,7 @@ class RunFolder:
 
     def record(self) -> RunRecord | None:
         """Read `run.json`.  Return None if it is missing, damaged, or from a newer release."""
-        record = self._read("run.json", RunRecord)
+        record = self._read_json("run.json", RunRecord)
         return record if record and record.version <= VERSION else None
 
     def origin(self) -> RunOwner:
@@ -376,27 +385,28 @@ class RunFolder:
         The source is `run.json`, or `status.json` if that is damaged.  If neither can be read, all
         fields of the result are empty.
         """
-        origin = self._read("run.json", RunOwner)
+        origin = self._read_json("run.json", RunOwner)
         if origin and (origin.own_file or origin.directory):
             return origin
-        status = self._read("status.json", _StatusHead)
+        status = self._read_json("status.json", _StatusHead)
         return status.run if status else RunOwner()
 
-    def why_too_new(self) -> str | None:
+    def newer_format_error(self) -> str | None:
         """Return an error message if the run's files are in a newer format than this release
         understands, or else None.
 
         The caller must not modify such a run.
         """
         for name, known in ("run.json", VERSION), (self.store.name, store_version.VERSION):
-            stored = self._read(name, _Versioned)
+            stored = self._read_json(name, _RunFileVersion)
             if stored and stored.version > known:
-                return store_version.too_new(self.path / name, stored.version, known)
+                return store_version.format_too_new_message(self.path / name, stored.version, known)
         return None
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _read_json(self, name: str, kind: type[T]) -> T | None:
+        """Read a JSON file in the run's folder as a `kind`, or return None if that fails."""
         try:
-            parse = _parsed_record if name == "run.json" else json.loads
+            parse = _parse_run_json if name == "run.json" else json.loads
             content = parse((self.path / name).read_bytes())
             if isinstance(content, dict) and content.get("version") == 1:
                 content = content.get("record", content)
@@ -405,10 +415,12 @@ class RunFolder:
             return None
 
     def _touch(self, name: str) -> None:
+        """Create a file in the run's folder or update its timestamp, ignoring errors."""
         with suppress(OSError):
             (self.path / name).touch(0o600)
 
     def _unlink(self, name: str) -> None:
+        """Delete a file in the run's folder, ignoring errors."""
         with suppress(OSError):
             (self.path / name).unlink()
 
@@ -416,17 +428,17 @@ class RunFolder:
         """Return the process id of the run's reconciler, or None if no reconciler is running.
 
         The result is 0 if the reconciler has locked the run but not written its id.  The process
-        may be on another machine, so check `other_host` before sending it a signal.
+        may be on another machine, so check `remote_reconciler_host` before sending it a signal.
         """
-        holder = self._holder()
+        holder = self._lock_holder()
         return holder.pid if holder else None
 
     def host(self) -> str | None:
         """Return the reconciler's host name, or None if none runs or its host is not recorded."""
-        holder = self._holder()
+        holder = self._lock_holder()
         return (holder.host or None) if holder else None
 
-    def other_host(self) -> str | None:
+    def remote_reconciler_host(self) -> str | None:
         """Return the name of the host that the run's reconciler is on, or None if that is this
         host.
 
@@ -436,57 +448,62 @@ class RunFolder:
         host = self.host()
         return host if host != socket.gethostname() else None
 
-    def last_host(self) -> str:
+    def last_reconciler_host(self) -> str:
         """Return the host of the latest reconciler, even if that is dead, or "" if unknown."""
         with suppress(OSError), self.lock.open("rb") as file:
-            return _Holder.of(file.fileno()).host
+            return _LockHolder.read(file.fileno()).host
         return ""
 
-    def _holder(self) -> _Holder | None:
+    def _lock_holder(self) -> _LockHolder | None:
+        """Return which process holds the run's lock, here or on another host, or None."""
         with suppress(OSError), self.lock.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 with suppress(FileNotFoundError), self.posix_lock.open("rb") as second:
                     _lock_posix(second.fileno(), fcntl.F_RDLCK)
             except BlockingIOError:
-                return _Holder.of(file.fileno())
-            if (holder := _Holder.of(file.fileno())).may_be_unseen(file.fileno()):
+                return _LockHolder.read(file.fileno())
+            if (holder := _LockHolder.read(file.fileno())).may_hold_remotely(file.fileno()):
                 return holder
         return None
 
     def has_passes(self) -> bool:
-        """Return whether Slurm was asked to run the reconciler of this run, which has not ended."""
+        """Return whether the run is still active, and set up to run its reconciler as Slurm
+        jobs.
+        """
         record = self.record()
         return bool(record and record.pass_name) and self.path.parent.name != ENDED_RUNS
 
-    def queue(self) -> "Queue | None":
-        """Return what Slurm says about the run, or None unless Slurm will run its reconciler."""
+    def slurm_queue(self) -> "SlurmQueueState | None":
+        """Return the state of the run's Slurm jobs, or None if no reconciler job will run."""
         if not (self.has_passes() and (record := self.record())):
             return None
-        from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow
+        from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow import
 
-        queue = passes.queue_of(
+        queue = passes.cached_slurm_queue(
             self.path, record.pass_name, record.environment, record.pass_interval
         )
         return queue if queue.next_pass else None
 
     def is_up(self) -> bool:
         """Return whether a reconciler runs, or Slurm has one queued."""
-        return self.pid() is not None or self.queue() is not None
+        return self.pid() is not None or self.slurm_queue() is not None
 
-    def mark_wanted(self) -> None:
+    def request_lock_release(self) -> None:
         """Record that a subcommand is waiting for the reconciler on another host to exit."""
         self._touch("wanted")
 
-    def is_wanted(self) -> bool:
-        """Return whether `mark_wanted` was called in the last few seconds."""
-        with suppress(OSError), open(self.path / "wanted") as file:  # Opening refreshes NFS.
+    def is_lock_requested(self) -> bool:
+        """Return whether a subcommand has just asked the reconciler to release the run's lock."""
+        # Open the file instead of calling `stat`, because opening refreshes the NFS cache.
+        with suppress(OSError), open(self.path / "wanted") as file:
             return abs(time.time() - os.fstat(file.fileno()).st_mtime) < HANDOVER_S
         return False
 
     def is_ending(self) -> bool:
         """Return whether `down` was requested."""
-        reopen(str(self.path))  # Another host may have made the marker.
+        # Refresh the NFS cache of the folder, because another host may have created the marker.
+        refresh_nfs_cache(str(self.path))
         return os.path.exists(self.path / "down")
 
     def mark_ending(self) -> None:
@@ -496,7 +513,7 @@ class RunFolder:
         """
         self._touch("down")
 
-    def is_hurried(self) -> bool:
+    def skips_unreachable_hosts(self) -> bool:
         """Return whether this run's shutdown should skip unreachable hosts instead of waiting for
         them.
 
@@ -505,7 +522,7 @@ class RunFolder:
         return os.path.exists(self.path / "hurry")
 
     @contextmanager
-    def hurried(self) -> Iterator[None]:
+    def skip_unreachable_hosts(self) -> Iterator[None]:
         """Create a marker file that tells the run's shutdown to skip unreachable hosts, and remove
         the file when the `with` block ends.
 
@@ -517,40 +534,43 @@ class RunFolder:
         finally:
             self._unlink("hurry")
 
-    def mark_handed_over(self) -> None:
+    def mark_reconciler_handover(self) -> None:
         """Create a marker file which says that this reconciler is exiting in order to be replaced.
 
         `down` or `restart --reconciler` has asked it to exit, and will start its successor.
         """
         self._touch("handed-over")
 
-    def end_handover(self) -> None:
-        """Record that the successor has started, or will not come."""
+    def clear_handover_marker(self) -> None:
+        """Remove the marker file which says that the reconciler is being replaced.
+
+        Call this once the new reconciler has started, or will not start.
+        """
         self._unlink("handed-over")
 
-    def is_handed_over(self) -> bool:
+    def is_reconciler_being_replaced(self) -> bool:
         """Return whether a command is about to start a replacement for the reconciler."""
         with suppress(OSError):
             return 0 <= time.time() - (self.path / "handed-over").stat().st_mtime < HANDOVER_S
         return False
 
-    def is_unreported(self) -> bool:
+    def has_unseen_results(self) -> bool:
         """Return whether the run's results have yet to be reported to the user."""
         return os.path.exists(self.path / "untold")
 
-    def mark_unreported(self) -> None:
+    def mark_results_unseen(self) -> None:
         """Record that the user has not seen the run's results yet.  This is kept when the run is
         archived.
         """
         self._touch("untold")
 
-    def mark_reported(self) -> None:
+    def mark_results_seen(self) -> None:
         """Record that the user has seen the run's results, so that the next `up` runs the jobs
         again instead of showing those results.
         """
         self._unlink("untold")
 
-    def is_continuation(self) -> bool:
+    def was_started_with_up_failed(self) -> bool:
         """Return whether this run was started with `up --failed`.  Only release 0.4.0 recorded
         that.
         """
@@ -564,20 +584,21 @@ class RunFolder:
         It fails if another process holds the lock.  With `create`, the run's folder is created
         first if it is missing.  Raises OSError.
         """
-        for _ in range(25):  # `pid` holds it for a moment.
+        # Retry, because a client that calls `pid` holds the lock for a moment.
+        for _ in range(25):
             if create:
-                make_private(self.path)
+                make_private_folder(self.path)
             descriptor = os.open(self.lock, os.O_RDWR | os.O_CREAT, 0o600)
             try:
                 with suppress(BlockingIOError, FileNotFoundError):
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     if os.path.samestat(os.fstat(descriptor), self.lock.stat()):
-                        if _Holder.of(descriptor).may_be_unseen(descriptor):
+                        if _LockHolder.read(descriptor).may_hold_remotely(descriptor):
                             return False
                         self.path.chmod(0o700)
                         self._take_posix_lock()
                         self._held = os.dup(descriptor)
-                        self.note_holder()
+                        self.write_lock_holder()
                         return True
             finally:
                 os.close(descriptor)
@@ -585,41 +606,47 @@ class RunFolder:
         return False
 
     def _take_posix_lock(self) -> None:
+        """Lock the run's second lock file if it exists.  Raises BlockingIOError if it is taken."""
         with suppress(FileNotFoundError), self.posix_lock.open("r+b") as file:
             _lock_posix(file.fileno(), fcntl.F_WRLCK)
             self._held_posix = os.dup(file.fileno())
 
     def add_posix_lock(self) -> None:
-        """Create and take `posix_lock`, which every later `acquire` then needs too."""
+        """Lock the run with a POSIX lock on a second file, in addition to its `flock`.
+
+        Once that file exists, every `acquire` must take both locks.
+        """
         if self._held_posix is None:
             self._touch(self.posix_lock.name)
             self._take_posix_lock()
 
-    def note_holder(self, job: str = "") -> None:
+    def write_lock_holder(self, job: str = "") -> None:
         """Write this process and its Slurm `job` into the lock file, which this object holds."""
-        assert self._held is not None, "the lock is held"
+        assert self._held is not None, "the run's lock must be held"
         with suppress(OSError):
             before = os.fstat(self._held)
-            holder = _Holder(os.getpid(), socket.gethostname(), boot_id(), job)
-            os.pwrite(self._held, holder.encoded(), 0)
-            # A start that fails gives the nodes no more time.
+            holder = _LockHolder(os.getpid(), socket.gethostname(), boot_id(), job)
+            os.pwrite(self._held, holder.to_bytes(), 0)
+            # Restore the lock file's modification time, which marks when the nodes' `unattended`
+            # time began.  That countdown must not be reset yet, because this reconciler may still
+            # fail to start.
             os.utime(self._held, (before.st_atime, before.st_mtime))
 
-    def forget_holder_in(self, ended_jobs: Container[str]) -> None:
-        """Free the run at once if its reconciler was killed with one of these Slurm jobs.
+    def release_lock_of_ended_job(self, ended_jobs: Container[str]) -> None:
+        """Mark the run's lock as free, if the reconciler that held it ran in an ended Slurm job.
 
-        Other hosts would otherwise presume that reconciler alive for SILENT_S.
+        Other hosts would otherwise presume that reconciler alive for HEARTBEAT_TIMEOUT_S.
         """
         with suppress(OSError), self.lock.open("r+b") as file:
-            if _Holder.of(file.fileno()).job in ended_jobs:
+            if _LockHolder.read(file.fileno()).job in ended_jobs:
                 file.truncate(_PID_BYTES)
 
     @property
-    def is_held(self) -> bool:
+    def holds_lock(self) -> bool:
         """Return whether this object holds the run's lock."""
         return self._held is not None
 
-    def beat(self) -> None:
+    def record_heartbeat(self) -> None:
         """Record a heartbeat of the run's reconciler, by updating the lock file's modification
         time.
         """
@@ -631,7 +658,7 @@ class RunFolder:
 
         With `durable`, the data is synced to disk first.
         """
-        with open(new := self.path / f".{name}", "wb", opener=private) as file:
+        with open(new := self.path / f".{name}", "wb", opener=private_opener) as file:
             file.write(data)
             if durable:
                 file.flush()
@@ -640,7 +667,11 @@ class RunFolder:
 
     def write_record(self, record: RunRecord) -> None:
         """Replace `run.json` atomically, and sync it to disk.  Raises OSError."""
-        content = msgspec.to_builtins(record) if record.version == 1 else _with_placeholder(record)
+        content = (
+            msgspec.to_builtins(record)
+            if record.version == 1
+            else _wrap_record_for_old_release(record)
+        )
         self.write("run.json", json.dumps(content).encode(), durable=True)
 
     def write_results(self, results: RunStatus) -> None:
@@ -648,7 +679,7 @@ class RunFolder:
         self.write("results.json", msgspec.json.encode(results), durable=True)
         sync_folder(self.path, is_optional=True)
 
-    def forget_results(self) -> None:
+    def delete_results(self) -> None:
         """Delete the stored results, because the run continues or starts again."""
         self._unlink("results.json")
 
@@ -662,7 +693,9 @@ class RunFolder:
     def release(self) -> None:
         """Release the run's lock if this object holds it."""
         if self._held is not None:
-            with suppress(OSError):  # Other hosts need not wait for `SILENT_S`.
+            # Erase the host name from the lock file.  Otherwise other hosts would treat the run as
+            # locked until `HEARTBEAT_TIMEOUT_S` has passed.
+            with suppress(OSError):
                 before = os.fstat(self._held)
                 os.ftruncate(self._held, _PID_BYTES)
                 os.utime(self._held, (before.st_atime, before.st_mtime))
@@ -680,20 +713,21 @@ def runs_dir() -> Path:
     return default_state_dir() / RUNS
 
 
-def commands_dir() -> Path:
+def generated_shapes_dir() -> Path:
     """Return the directory for the shape files that `run` generates.  Raises ProviderError."""
     return default_state_dir() / "commands"
 
 
-def is_command(file: str) -> bool:
+def is_generated_shape_file(file: str) -> bool:
     """Return whether the `run` subcommand generated this shape file.  Raises ProviderError."""
-    return Path(full_name(file)).is_relative_to(os.path.realpath(commands_dir()))
+    return Path(canonical_path(file)).is_relative_to(os.path.realpath(generated_shapes_dir()))
 
 
-def run_folders() -> list[RunFolder]:
+def active_run_folders() -> list[RunFolder]:
     """Return the folders of all this user's runs that have not ended.
 
-    Raises RequestRefused if the state directory is foreign, since "none" could hide machines.
+    Raises RequestRefused if another user controls the state directory.  An empty list would wrongly
+    suggest that no machines are running.
     """
     if refusal := foreign_state_refusal():
         raise RequestRefused(refusal)
@@ -714,4 +748,4 @@ def folders_with_id(run_id: int) -> list[RunFolder]:
 
     There can be several, because runs that use different providers may have the same id.
     """
-    return [folder for folder in run_folders() if folder.path.name.startswith(f"{run_id}-")]
+    return [folder for folder in active_run_folders() if folder.path.name.startswith(f"{run_id}-")]

@@ -7,12 +7,13 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
 
-if TYPE_CHECKING:  # They are slow to import, and the status of a reconciler needs neither.
-    from cluster_reconciler.actors.logs.scalars import Printed
+# These modules are slow to import, and a status from a running reconciler needs neither.
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.logs.scalars import PrintedMetrics
     from cluster_reconciler.actors.records.summary import Summary
 
 
-class Judged(Struct, frozen=True):
+class StatusWithStaleness(Struct, frozen=True):
     """Holds a run's status with stale results marked, and the metrics that its jobs reported."""
 
     status: RunStatus
@@ -21,7 +22,7 @@ class Judged(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     logs: dict[str, Path] = {}
     """The folders of the logs that are no longer in the run's folder, by node name."""
-    printed: "dict[str, Printed]" = {}
+    printed: "dict[str, PrintedMetrics]" = {}
     """The recorded `scalars`, by node name.  They count if the log is gone."""
     absent_summaries: dict[str, str] = {}
     """The `absent_summary` of the records that are only in memory, by node name."""

@@ -10,18 +10,18 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView
-from cluster_reconciler.actors.control.run_dir.results import with_account
-from cluster_reconciler.actors.reports.accounts import accounts_of
-from cluster_reconciler.actors.reports.versions import Versions
+from cluster_reconciler.actors.control.run_dir.results import with_job_outcome
+from cluster_reconciler.actors.reports.accounts import job_accounts_at_shutdown
+from cluster_reconciler.actors.reports.versions import CodeVersionComparer
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.state import owes_outputs
+from cluster_reconciler.decider.state import has_unfetched_outputs
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.accounts import JobAccount
 
 
-def as_stored(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """Return `views` with the results that the next reconciler would record from `store`."""
+def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
+    """Update the node statuses `views` with the job results in the state file `store`."""
     try:
         stored = RunStore(store).read()
     except StoreRefused:
@@ -31,32 +31,35 @@ def as_stored(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
     now = datetime.now(UTC)
     nodes = stored.nodes_with_lives(now)
     desired = expand_shape(stored.shape)
-    accounts = accounts_of(nodes.values(), desired, now)
-    versions = Versions(desired)
+    accounts = job_accounts_at_shutdown(nodes.values(), desired, now)
+    versions = CodeVersionComparer(desired)
     resting = {attempt.node for attempt in stored.resting}
 
-    def updated(view: NodeView) -> NodeView:
+    def with_stored_result(view: NodeView) -> NodeView:
+        """Return a node's status, with its result replaced by the one in the state file."""
         name = LogicalNodeId(view.node)
         node = nodes.get(name)
         if node is None:
             if desired.is_cancelled(name):
                 pruned = desired.shape.pruned.get(name)
                 cause = pruned.text if pruned else ""
-                return with_account(
+                return with_job_outcome(
                     view, JobAccount(outcome="cancelled", cause=cause, pruned=pruned)
                 )
-            return _unknown(view) if view.result == "cancelled" else view
-        if accounts[name].result and not owes_outputs(node):
+            return _with_unknown_state(view) if view.result == "cancelled" else view
+        if accounts[name].result and not has_unfetched_outputs(node):
             machine = None if name in resting else view.machine
-            view = with_account(view, accounts[name])
-            return replace(view, machine=machine, **versions.fields(node))
+            view = with_job_outcome(view, accounts[name])
+            return replace(view, machine=machine, **versions.version_fields(node))
         if view.group in desired.provider_lists:
             view = replace(view, provider="" if name in resting else node.record.desired.provider)
-        # It may have been restarted or changed since the last status.
-        return view if view.result in {None, "skipped"} else _unknown(view)
+        # The state file has no final result for this job.  Distrust a result in `view`, because the
+        # job might have been restarted or changed since that status was saved.
+        return view if view.result in {None, "skipped"} else _with_unknown_state(view)
 
-    return tuple(map(updated, views))
+    return tuple(map(with_stored_result, views))
 
 
-def _unknown(view: NodeView) -> NodeView:
+def _with_unknown_state(view: NodeView) -> NodeView:
+    """Return a node's status with the state "unknown", dropping its result, error and cost."""
     return replace(view, state="unknown", result=None, error=None, cost=None, pruned=None)

@@ -8,9 +8,10 @@ from typing import Any
 from cluster_reconciler.actors.control import PROJECT_FILE
 
 PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
+SHAPE_SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 
-def full_name(file: str) -> str:
+def canonical_path(file: str) -> str:
     """Return the absolute path of `file`, resolving symbolic links in all but the last component.
 
     The file itself may be a link, and its path should stay the same when that link is pointed
@@ -20,7 +21,12 @@ def full_name(file: str) -> str:
     return os.path.join(os.path.realpath(folder), name)
 
 
-def typed_name(file: str) -> str:
+def may_be_shape_file(word: str) -> bool:
+    """Return whether this argument is the path of an existing file in a format of shape files."""
+    return word.lower().endswith(SHAPE_SUFFIXES) and os.path.isfile(word)
+
+
+def path_as_typed(file: str) -> str:
     """Return the absolute path of `file` as the user sees it in the shell, with symbolic links left
     in place.
 
@@ -28,40 +34,40 @@ def typed_name(file: str) -> str:
     """
     with suppress(OSError):
         typed = os.path.abspath(os.path.join(os.environ.get("PWD", ""), file))
-        if full_name(typed) == full_name(file):
+        if canonical_path(typed) == canonical_path(file):
             return typed
     return os.path.abspath(file)
 
 
-def project_file(directory: Path | None) -> Path | None:
+def nearest_project_file(directory: Path | None) -> Path | None:
     """Return the nearest project file, such as `cluster.toml`, in or above this directory."""
     upwards = (directory, *directory.parents) if directory else ()
     files = (folder / name for folder in upwards for name in PROJECT_FILES)
     return next(filter(os.path.lexists, files), None)
 
 
-def whereabouts() -> tuple[Path | None, Path | None]:
+def cwd_and_project_file() -> tuple[Path | None, Path | None]:
     """Return the current directory and its project's shape file, each None if it does not exist."""
     with suppress(OSError):
-        return Path.cwd(), project_file(Path.cwd())
+        return Path.cwd(), nearest_project_file(Path.cwd())
     return None, None
 
 
-def project_of(directory: Path | None) -> Path | None:
+def project_root_of(directory: Path | None) -> Path | None:
     """Return the root of the project that contains this directory, or None if there is none."""
-    file = project_file(directory)
+    file = nearest_project_file(directory)
     return file.parent if file else None
 
 
-def changes_hands(owner: Path, file: Path) -> bool:
+def changes_project(owner: Path, file: Path) -> bool:
     """Return whether switching a run's shape file from `owner` to `file` moves the run to another
     project.
 
     If `file` is in no project, the run normally stays.  It moves only if `owner` is in no project
     either, and `file` lies outside the directory of `owner`.
     """
-    old = project_of(owner.parent)
-    new = project_of(file.parent)
+    old = project_root_of(owner.parent)
+    new = project_root_of(file.parent)
     if new is not None:
         return new != old
     return old is None and not file.is_relative_to(owner.parent)
@@ -78,7 +84,7 @@ def inode_of(directory: Path) -> int:
         return 0
 
 
-def moved_file(file: Path, inode: int, name: str, here: Path | None) -> Path | None:
+def find_moved_shape_file(file: Path, inode: int, name: str, here: Path | None) -> Path | None:
     """Find the shape file of the run `name`, if its folder has moved since its path was `file`.
 
     The folder is recognized by its `inode`.  It is looked for in and above the directory `here`,
@@ -90,7 +96,7 @@ def moved_file(file: Path, inode: int, name: str, here: Path | None) -> Path | N
     with suppress(OSError):
         folders += file.parent.parent.iterdir()
     found = (folder.resolve() / file.name for folder in folders if inode == inode_of(folder))
-    # The inode of a deleted folder may have gone to another project.
+    # Check the run's name too, because another project may have reused a deleted folder's inode.
     return next((path for path in found if declared_name(path) == name), None)
 
 
@@ -98,20 +104,22 @@ def declared_name(file: Path) -> str | None:
     """Return the `name` in a shape file without validating the file, or None if it is
     unreadable.
     """
-    keys = _keys_in(file)
+    keys = _parse_without_validation(file)
     return None if keys is None else str(keys.get("name", ""))
 
 
-def declared(file: Path) -> dict[str, Any]:
+def declared_keys(file: Path) -> dict[str, Any]:
     """Return the keys of a shape file without validating them.  An unreadable file has none."""
-    return _keys_in(file) or {}
+    return _parse_without_validation(file) or {}
 
 
-def _keys_in(file: Path) -> dict[str, Any] | None:
+def _parse_without_validation(file: Path) -> dict[str, Any] | None:
+    """Parse a TOML, YAML or JSON shape file into a dict, or return None if that fails."""
     import json  # noqa: PLC0415  # slow, like the next imports, and rarely needed
     import tomllib  # noqa: PLC0415
 
-    with suppress(Exception):  # Each parser has errors of its own.
+    # Catch every exception, because each parser raises its own types.
+    with suppress(Exception):
         text = file.read_text("utf-8-sig") if file.is_file() else None
         if text is None:
             return None

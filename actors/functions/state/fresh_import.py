@@ -25,7 +25,7 @@ from cluster_reconciler.actors.functions.state.fingerprints import (
     VariableFingerprinter,
 )
 from cluster_reconciler.actors.functions.state.import_guard import ImportGuard
-from cluster_reconciler.actors.functions.state.reach import Place, value_at
+from cluster_reconciler.actors.functions.state.reach import Place, module_variable_at
 
 TIMEOUT_S = 120
 _ANSWER = ".answer"
@@ -40,103 +40,137 @@ _OTHER_DAY = "XXX-22:37"
 
 
 class NoFreshImport(Exception):
-    """The modules could not be imported anew.  The message says why."""
+    """The user's modules could not be imported in a subprocess to get their initial values.
+
+    The message says why.
+    """
 
 
-def fresh_fingerprints(
+def fingerprint_fresh_import(
     needed: Sequence[str], places: Sequence[Place], *, on_other_day: bool
 ) -> dict[Field, Fingerprint]:
-    """Return the fingerprints that these variables have after a fresh import.
+    """Import the user's modules in a subprocess, and return hashes of some of their variables.
 
-    `needed` are the modules that a node imports to unpickle the call.  Raises NoFreshImport.
+    `places` names the variables, such as ("config", "rate").  `needed` are the modules that a node
+    imports to unpickle the call.  `on_other_day` fakes another date.  Raises NoFreshImport.
     """
     try:
         order = {
             "path": [*map(os.path.abspath, sys.path)],
             "program": sys.argv[:1],
             "project": os.getcwd(),
-            "overlay": _overlay(),
+            "overlay": _overlay_folder(),
             "needed": [*needed],
             "places": [*places],
         }
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            _run_process(order, folder, {"TZ": _OTHER_DAY} if on_other_day else {})
+            _run_import_subprocess(order, folder, {"TZ": _OTHER_DAY} if on_other_day else {})
             content = Path(folder, _ANSWER).read_bytes()
         found: str | dict[Field, Fingerprint] = marshal.loads(content)  # noqa: S302
     except subprocess.TimeoutExpired:
-        raise NoFreshImport(f"a fresh import takes more than {TIMEOUT_S} s") from None
+        raise NoFreshImport(
+            f"the check for changed module variables timed out after {TIMEOUT_S} s while "
+            "importing the script's modules in a subprocess"
+        ) from None
     except (OSError, EOFError, ValueError):
-        raise NoFreshImport("a fresh import gives no answer") from None
+        raise NoFreshImport(
+            "the check for changed module variables failed: the subprocess that imports the "
+            "script's modules returned no result"
+        ) from None
     if isinstance(found, str) and on_other_day:
-        # C code does not find the other day's folder in the overlay, but today's really exists.
-        return fresh_fingerprints(needed, places, on_other_day=False)
+        # The import failed in a time zone that fakes another date, so retry with the real date.
+        # For example, a module's C code might need a folder that is named after today's date.
+        return fingerprint_fresh_import(needed, places, on_other_day=False)
     if isinstance(found, str):
-        raise NoFreshImport(f"a fresh import {found}")
+        raise NoFreshImport(
+            "the check for changed module variables could not import the script's modules in an "
+            f"empty folder: {found}"
+        )
     return found
 
 
 @cache
-def _overlay() -> str:
-    """Return the folder for what this script's fresh imports create.
+def _overlay_folder() -> str:
+    """Return the temporary folder that receives the files which import subprocesses create.
 
-    They share it, so that a module which numbers its folders gets another number in each.
+    All of a script's import subprocesses share it.  A module that creates numbered folders, such as
+    run-1 and run-2, thus gets a new number at each import.
     """
     folder = tempfile.mkdtemp(prefix="cluster-reconciler-imports-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return folder
 
 
-def _run_process(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
+def _run_import_subprocess(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
+    """Run a Python subprocess in `folder` that imports the user's modules and hashes variables.
+
+    `order` is the request that the subprocess reads.  `variables` are added to its environment.
+    """
     with subprocess.Popen(
         [sys.executable, "-B", *["-O"] * sys.flags.optimize, "-c", _START],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         cwd=folder,
-        # Without a state directory, a module cannot start a run while it is imported.
+        # Point the state directory at /dev/null, so that importing a module cannot start a run.
         env=os.environ | variables | {"XDG_STATE_HOME": os.devnull},
         start_new_session=True,
     ) as process:
         try:
             process.communicate(marshal.dumps(order), TIMEOUT_S)
         finally:
-            with suppress(OSError):  # A module may have started processes.
+            # Kill the whole process group, because a module may have started processes.
+            with suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
 
 
 def answer(order: dict[str, Any]) -> None:
-    """Carry out an order of `fresh_fingerprints`, and end this process."""
+    """Import the user's modules, write hashes of their variables to a file, and exit.
+
+    This is the subprocess's main function.  `order` is the request from `fingerprint_fresh_import`.
+    """
     file = Path(_ANSWER).absolute()
 
-    def end_with(found: str | dict[Field, Fingerprint]) -> NoReturn:
+    def write_result_and_exit(found: str | dict[Field, Fingerprint]) -> NoReturn:
+        """Write the hashes or an error message to a file for the parent process, and exit."""
         file.write_bytes(marshal.dumps(found))
         os._exit(0)
 
-    os.makedirs(order["overlay"], 0o700, exist_ok=True)  # Old temporary folders get cleaned up.
-    ImportGuard(order["project"], order["overlay"], end_with).install()
+    # `ImportGuard` redirects new files to the temporary folder `overlay`.  Make sure that the
+    # folder still exists, because the system might have cleaned it up.
+    os.makedirs(order["overlay"], 0o700, exist_ok=True)
+    ImportGuard(order["project"], order["overlay"], write_result_and_exit).install()
     try:
         for name in order["needed"]:
             import_module(name)
-        # A module that the node would not import must not fill the registry of another.
+        # Fingerprint the variables now, while they have the values that a node would see.  A node
+        # does not run the imports below, which could change a value, such as a registry.
         is_complete = all(place[0] in sys.modules for place in order["places"])
-        early = {} if is_complete else _fingerprints(order["places"])
+        early = {} if is_complete else _hash_imported_module_variables(order["places"])
         for place in order["places"]:
             import_module(place[0])
-        end_with(_as_before(_fingerprints(order["places"]), early))
+        write_result_and_exit(
+            _prefer_early_fingerprints(_hash_imported_module_variables(order["places"]), early)
+        )
     except BaseException as error:  # noqa: BLE001 - a module may raise anything
-        end_with(f"in an empty folder raises {type(error).__name__}: {error}")
+        write_result_and_exit(f"{type(error).__name__}: {error}")
 
 
-def _fingerprints(places: Sequence[Place]) -> dict[Field, Fingerprint]:
-    variables = {place: value_at(place) for place in places if place[0] in sys.modules}
+def _hash_imported_module_variables(places: Sequence[Place]) -> dict[Field, Fingerprint]:
+    """Hash the module variables named in `places`, skipping modules that are not imported yet."""
+    variables = {place: module_variable_at(place) for place in places if place[0] in sys.modules}
     return {
-        field: fingerprint for field, _, fingerprint in VariableFingerprinter().parts_of(variables)
+        field: fingerprint
+        for field, _, fingerprint in VariableFingerprinter().fingerprint_fields(variables)
     }
 
 
-def _as_before(
+def _prefer_early_fingerprints(
     late: dict[Field, Fingerprint], early: dict[Field, Fingerprint]
 ) -> dict[Field, Fingerprint]:
-    """Return the late fingerprints, with the early ones for the modules that were there early."""
+    """Merge two sets of hashes of module variables.  For a module that is in both, use `early`.
+
+    `early` was taken after only the imports that a node would run, and `late` after all imports.
+    """
     modules = {field[0] for field in early}
     return {field: value for field, value in late.items() if field[0] not in modules} | early

@@ -11,8 +11,8 @@ from types import CodeType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.functions.keys import names_in
-from cluster_reconciler.actors.functions.state.reach import words_in
+from cluster_reconciler.actors.functions.keys import globals_and_imports
+from cluster_reconciler.actors.functions.state.reach import looked_up_names
 
 COMPUTED = "*"
 """Stands in a path for a name or key that the source does not show."""
@@ -21,8 +21,8 @@ _CHANGERS = _ADDERS | {"pop", "popleft", "popitem", "remove", "discard", "clear"
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 
-class Use(Enum):
-    """What code does with the end of a path."""
+class UseKind(Enum):
+    """How code uses the variable, attribute or item that an expression refers to."""
 
     READ = auto()
     ASSIGN = auto()
@@ -32,11 +32,11 @@ class Use(Enum):
     """It calls something else and drops the value, so the call is made for some effect."""
 
 
-class Mention(Struct, frozen=True):
+class VariableMention(Struct, frozen=True):
     """One expression such as `cfg.optim["lr"]`, whose path is `("cfg", "optim", "lr")`."""
 
     path: tuple[str, ...]
-    use: Use = Use.READ
+    use: UseKind = UseKind.READ
     statement: int = 0
     """The number of the function's outermost statement that has the expression."""
     adds_to: tuple[str, ...] = ()
@@ -53,18 +53,21 @@ class Assignment(Struct, frozen=True):
     path: tuple[str, ...]
     value: ast.expr
     is_setting: bool
-    """Whether it assigns an argument, or is made without a look at the old value."""
+    """Whether it assigns an argument, or is made without reading the old value."""
 
-    def may_give(self, value: object) -> bool:
-        """Return whether a variable can have got this value here."""
+    def could_have_assigned(self, value: object) -> bool:
+        """Return whether this assignment could have produced `value`: `x = 1` cannot produce 2."""
         options = self.value.elts if isinstance(self.value, ast.Tuple) else [self.value]
         return any(not isinstance(each, ast.Constant) or each.value == value for each in options)
 
 
 @lru_cache(maxsize=4096)
-def mentions_in(code: CodeType) -> tuple[Mention, ...]:
-    """Return what a function mentions.  Names that its source does not show count as read."""
-    mentions: list[Mention] = []
+def variable_uses_in(code: CodeType) -> tuple[VariableMention, ...]:
+    """Return each use of a variable in a function.
+
+    A name that is in the bytecode but not found in the source counts as read.
+    """
+    mentions: list[VariableMention] = []
     for function in _functions_in(source_of(code.co_filename)):
         decorators = getattr(function, "decorator_list", ())
         first_line = decorators[0].lineno if decorators else function.lineno
@@ -72,45 +75,64 @@ def mentions_in(code: CodeType) -> tuple[Mention, ...]:
         if first_line == code.co_firstlineno and name == code.co_name:
             body = function.body if isinstance(function.body, list) else [function.body]
             for number, statement in enumerate(body):
-                mentions += _mentions(statement, number)
-    if not mentions and _changes_objects(code):  # There is no source, as after `python -c`.
-        mentions += (Mention((name, COMPUTED), Use.COMMAND) for name in names_in(code)[0])
+                mentions += _find_variable_mentions(statement, number)
+    # Without source, as after `python -c`, assume that any global may be changed.
+    if not mentions and _may_mutate_objects(code):
+        mentions += (
+            VariableMention((name, COMPUTED), UseKind.COMMAND)
+            for name in globals_and_imports(code)[0]
+        )
     shown = {name for mention in mentions for name in mention.path}
-    mentions += (Mention((name,)) for name in names_in(code)[0] - shown)
-    mentions += (Mention((COMPUTED, word)) for word in words_in(code) - shown)
+    mentions += (VariableMention((name,)) for name in globals_and_imports(code)[0] - shown)
+    mentions += (VariableMention((COMPUTED, word)) for word in looked_up_names(code) - shown)
     return tuple(mentions)
 
 
 @lru_cache(maxsize=1024)
 def assignments_in(source: str | bytes) -> list[Assignment]:
-    """Return the assignments in a file's functions, and those to attributes outside them."""
+    """Return the assignments in a source file.  Outside functions, skip plain ones like `x = 1`."""
     found: list[Assignment] = []
-    waiting: list[ast.AST] = [_parsed(source)]
-    for node in waiting:  # The list grows meanwhile.
+    waiting: list[ast.AST] = [_parse_or_empty(source)]
+    # The loop appends child nodes to `waiting`, and so visits them too.
+    for node in waiting:
         if isinstance(node, _Function):
-            found += _assignments_of(node)
+            found += _assignments_in_function(node)
         else:
-            attributes = (pair for pair in _assigned(node) if len(pair[0]) > 1)
+            attributes = (pair for pair in _assignment_targets(node) if len(pair[0]) > 1)
             found += (Assignment(path, value, is_setting=True) for path, value in attributes)
             waiting += ast.iter_child_nodes(node)
     return found
 
 
-def _assignments_of(function: _Function) -> Iterator[Assignment]:
-    read = {mention.path for mention in _mentions(function, 0) if mention.use is Use.READ}
+def _assignments_in_function(function: _Function) -> Iterator[Assignment]:
+    """Yield each assignment in a function's syntax tree, and mark those that look like settings.
+
+    Such an assignment stores an argument, or sets a variable that the function never reads.
+    """
+    read = {
+        mention.path
+        for mention in _find_variable_mentions(function, 0)
+        if mention.use is UseKind.READ
+    }
     parameters = {each.arg for each in ast.walk(function) if isinstance(each, ast.arg)} - {"cls"}
     for node in ast.walk(function):
-        for path, value in _assigned(node):
-            is_argument = any(each.path[0] in parameters for each in _mentions(value, 0))
+        for path, value in _assignment_targets(node):
+            is_argument = any(
+                each.path[0] in parameters for each in _find_variable_mentions(value, 0)
+            )
             yield Assignment(path, value, is_setting=is_argument or path not in read)
 
 
-def _assigned(node: ast.AST) -> list[tuple[tuple[str, ...], ast.expr]]:
-    """Return each path that a statement assigns, with the expression that its value comes from."""
+def _assignment_targets(node: ast.AST) -> list[tuple[tuple[str, ...], ast.expr]]:
+    """Return (target, value expression) pairs.  For `cfg.lr = x`, the target is ("cfg", "lr")."""
     if isinstance(node, ast.AugAssign):
-        return [(_split(node.target)[0], node.target)]
+        return [(_split_expression(node.target)[0], node.target)]
     if isinstance(node, ast.Assign):
-        return [(each.path, node.value) for each in _mentions(node, 0) if each.use is Use.ASSIGN]
+        return [
+            (each.path, node.value)
+            for each in _find_variable_mentions(node, 0)
+            if each.use is UseKind.ASSIGN
+        ]
     return []
 
 
@@ -120,13 +142,13 @@ def source_of(file: str) -> str:
     return "".join(linecache.getlines(file))
 
 
-def _changes_objects(code: CodeType) -> bool:
+def _may_mutate_objects(code: CodeType) -> bool:
     if not _CHANGERS.isdisjoint(code.co_names) or "setattr" in code.co_names:
         return True
     return any(each.opname in ("STORE_ATTR", "STORE_SUBSCR") for each in dis.get_instructions(code))
 
 
-def _parsed(source: str | bytes) -> ast.Module:
+def _parse_or_empty(source: str | bytes) -> ast.Module:
     try:
         return ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
@@ -135,54 +157,78 @@ def _parsed(source: str | bytes) -> ast.Module:
 
 @lru_cache(maxsize=64)
 def _functions_in(source: str | bytes) -> list[_Function]:
-    return [node for node in ast.walk(_parsed(source)) if isinstance(node, _Function)]
+    return [node for node in ast.walk(_parse_or_empty(source)) if isinstance(node, _Function)]
 
 
-def _mentions(tree: ast.AST, statement: int) -> Iterator[Mention]:
+def _find_variable_mentions(tree: ast.AST, statement: int) -> Iterator[VariableMention]:
+    """Yield a `VariableMention` for each expression in `tree` that uses a variable or a part of
+    one."""
     parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
     waiting: list[tuple[ast.AST, tuple[str, ...]]] = [(tree, ())]
-    for node, outer_target in waiting:  # The list grows meanwhile.
+    # The loop appends child nodes to `waiting`, and so visits them too.
+    for node, outer_target in waiting:
         parent = parents.get(node)
-        path, inner = _split(node)
-        use = _use_of(node, parent, path)
-        adds_to = outer_target or _target_of_addition(node)
-        if isinstance(node, ast.Call) and not _is_part_of_addition(path, adds_to):
-            adds_to = ()  # `X["loss"] = train(X["rate"])` does more than add.
+        path, inner = _split_expression(node)
+        use = _classify_use(node, parent, path)
+        adds_to = outer_target or _container_added_to(node)
+        if isinstance(node, ast.Call) and not _is_container_insert_call(path, adds_to):
+            # This call does not insert into the container, so its arguments are ordinary reads.
+            # For example, `X["loss"] = train(X["rate"])` adds to `X`, but also reads `X`.
+            adds_to = ()
         waiting += ((child, adds_to) for child in inner)
         if path == (COMPUTED,):
             continue
-        mention = Mention(path, use, statement, adds_to)
-        yield mention if isinstance(node, ast.Call) else _with_receiver(mention, node, parents)
+        mention = VariableMention(path, use, statement, adds_to)
+        yield (
+            mention
+            if isinstance(node, ast.Call)
+            else _with_value_destination(mention, node, parents)
+        )
         if isinstance(parent, ast.AugAssign):
-            yield replace(mention, use=Use.READ)
+            yield replace(mention, use=UseKind.READ)
             if node is parent.target and isinstance(parent.op, ast.BitOr):
-                yield replace(mention, path=(*path, "update"), use=Use.CHANGE)
+                yield replace(mention, path=(*path, "update"), use=UseKind.CHANGE)
 
 
-def _is_part_of_addition(called: tuple[str, ...], target: tuple[str, ...]) -> bool:
+def _is_container_insert_call(called: tuple[str, ...], target: tuple[str, ...]) -> bool:
+    """Return whether a method call is part of adding to the container `target`.
+
+    Methods like `append` count, and so does `get`, as in `X[k] = X.get(k, 0) + 1`.  Both arguments
+    are chains of names, such as ("X", "get").
+    """
     return called[:1] == target[:1] and called[-1] in (*_ADDERS, "get")
 
 
-def _with_receiver(mention: Mention, node: ast.AST, parents: dict[ast.AST, ast.AST]) -> Mention:
-    """Note in a mention which other name gets its object."""
+def _with_value_destination(
+    mention: VariableMention, node: ast.AST, parents: dict[ast.AST, ast.AST]
+) -> VariableMention:
+    """Return `mention`, one use of a variable, with a note of where its value goes.
+
+    For `x`, that is the variable `y` in `y = x`, or the first parameter of `f` in `f(x)`.
+    """
     match parents.get(node):
         case ast.BoolOp() | ast.IfExp() as choice:
-            return _with_receiver(mention, choice, parents)
+            return _with_value_destination(mention, choice, parents)
         case ast.Tuple(values, ast.Load()) as pack if isinstance(node, ast.expr):
             match parents.get(pack):
                 case ast.Assign([ast.Tuple(targets)]) if len(targets) == len(values):
-                    return replace(mention, alias=_split(targets[values.index(node)])[0])
+                    return replace(mention, alias=_split_expression(targets[values.index(node)])[0])
         case ast.Assign([target], value) | ast.AnnAssign(target, _, value) if value is node:
-            return replace(mention, alias=_split(target)[0])
+            return replace(mention, alias=_split_expression(target)[0])
         case ast.Call(function, arguments) if isinstance(node, ast.expr) and node in arguments:
-            return replace(mention, argument_of=(_split(function)[0][-1], arguments.index(node)))
+            return replace(
+                mention, argument_of=(_split_expression(function)[0][-1], arguments.index(node))
+            )
         case ast.keyword(str(name)) as keyword:
-            return replace(mention, argument_of=(_split(parents[keyword])[0][-1], name))
+            return replace(mention, argument_of=(_split_expression(parents[keyword])[0][-1], name))
     return mention
 
 
-def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
-    """Return an expression's path, and the other expressions in it, such as arguments."""
+def _split_expression(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
+    """Split an expression into its chain of names and its subexpressions.
+
+    For example, `cfg.optim.get(key)` gives ("cfg", "optim", "get") and the AST node of `key`.
+    """
     steps: list[str] = []
     inner: list[ast.AST] = []
     while True:
@@ -198,7 +244,7 @@ def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
                 steps.append(COMPUTED)
                 inner += others
             case ast.Call(ast.Attribute(library, "update"), [owner, key, value]) if (
-                _split(library)[0][-1] == "OmegaConf"
+                _split_expression(library)[0][-1] == "OmegaConf"
             ):
                 steps.append("update")
                 inner += key, value
@@ -209,28 +255,32 @@ def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
         node = owner
 
 
-def _use_of(node: ast.AST, parent: ast.AST | None, path: tuple[str, ...]) -> Use:
+def _classify_use(node: ast.AST, parent: ast.AST | None, path: tuple[str, ...]) -> UseKind:
+    """Return whether an expression assigns, modifies or reads a variable, as a `UseKind`.
+
+    Any other call whose result is ignored is a `COMMAND`, which may modify its object.
+    """
     if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
-        return Use.ASSIGN
+        return UseKind.ASSIGN
     match node:
         case ast.Call(ast.Name("setattr")):
-            return Use.ASSIGN
+            return UseKind.ASSIGN
         case ast.Call(ast.Attribute()) if path[-1] in _CHANGERS:
-            return Use.CHANGE
+            return UseKind.CHANGE
         case ast.Call() if isinstance(parent, ast.Expr):
-            return Use.COMMAND
-    return Use.READ
+            return UseKind.COMMAND
+    return UseKind.READ
 
 
-def _target_of_addition(node: ast.AST) -> tuple[str, ...]:
-    """Return the container's path for a statement such as `X[k].append(v)`, and else ()."""
+def _container_added_to(node: ast.AST) -> tuple[str, ...]:
+    """Return the container that a statement adds to, such as ("X",) for `X.append(v)`, or ()."""
     match node:
         case ast.Expr(ast.Call(ast.Attribute(container, method))) if method in _ADDERS:
-            return _split(container)[0]
+            return _split_expression(container)[0]
         case ast.Assign([ast.Subscript(container)]) | ast.AugAssign(ast.Subscript(container)):
-            return _split(container)[0]
+            return _split_expression(container)[0]
         case ast.If(ast.Compare(_, [ast.NotIn() | ast.In()], [tested]), body, otherwise):
-            path = _split(tested)[0]
-            if all(_target_of_addition(each)[: len(path)] == path for each in (*body, *otherwise)):
+            path = _split_expression(tested)[0]
+            if all(_container_added_to(each)[: len(path)] == path for each in (*body, *otherwise)):
                 return path
     return ()

@@ -27,8 +27,12 @@ _PATH_ARGUMENTS: dict[str, tuple[int | str, ...]] = {
 _exists = partial(os.access, mode=os.F_OK)
 
 
-class Overlay:
-    """Leads each path that does not exist into `folder`, except in folders that are exempt."""
+class FileCreationRedirector:
+    """Redirects the files and folders that this process creates into the temporary `folder`.
+
+    This keeps an import from cluttering the user's folders.  Folders for which `is_exempt` returns
+    True are written directly.
+    """
 
     def __init__(self, folder: str, is_exempt: Callable[[str], bool]) -> None:
         self._folder = os.path.realpath(folder)
@@ -38,36 +42,37 @@ class Overlay:
 
     def install(self) -> None:
         """Replace the functions of `os` and `sqlite3` that take paths."""
-        _replace(os, "link", _link)
+        _patch_function(os, "link", _hard_link_or_symlink)
         for names, paths in _PATH_ARGUMENTS.items():
             for name in vars(os).keys() & names.split():
-                _replace(os, name, partial(self._call, paths))
-        _replace(os, "listdir", partial(self._list, list))
-        _replace(os, "scandir", partial(self._list, _Entries))
+                _patch_function(os, name, partial(self._call_redirected, paths))
+        _patch_function(os, "listdir", partial(self._list_with_redirected_entries, list))
+        _patch_function(os, "scandir", partial(self._list_with_redirected_entries, _ScandirResult))
         with suppress(ImportError):
             for name in ("sqlite3", "sqlite3.dbapi2"):
-                _replace(import_module(name), "connect", self._connect)
+                _patch_function(import_module(name), "connect", self._connect_sqlite_redirected)
 
-    def locate(self, given: Any) -> Any:
-        """Return where a path really is, or would be created."""
+    def redirected_path(self, given: Any) -> Any:
+        """Return the path to use in place of `given`: new files go to the temporary folder."""
         if isinstance(given, int) or not given or _exists(given, follow_symlinks=False):
             return given
         parent, name = os.path.split(os.fsdecode(given).rstrip("/"))
-        parent = self.locate(parent)
+        parent = self.redirected_path(parent)
         if not _exists(os.path.join(parent, name), follow_symlinks=False):
-            parent = self._folder_for_new(parent)
+            parent = self._folder_for_new_entries(parent)
         return os.path.join(parent, name)
 
-    def stands_for_folder(self, path: str) -> bool:
-        """Return whether a path holds the new entries of one of the user's folders."""
+    def is_redirect_folder(self, path: str) -> bool:
+        """Return whether `path` is a temporary folder for the new files of a user's folder."""
         return os.path.dirname(path) == self._folder
 
-    def _folder_for_new(self, parent: str) -> str:
-        """Return the folder that takes the new entries of `parent`."""
+    def _folder_for_new_entries(self, parent: str) -> str:
+        """Return the folder to which new files in `parent` are redirected, or else `parent`."""
         if not _exists(os.path.join(parent, ".")):
             return parent
         real = os.path.realpath(os.path.join(self._current_folder(), parent))
-        # Libraries hand their temporary files to C code and to other programs.
+        # Do not redirect temporary files.  Libraries pass their paths to C code and other programs,
+        # which would not find a redirected file.
         if real == self._temporary or real.startswith(self._folder) or self._is_exempt(real):
             return parent
         folder = os.path.join(self._folder, sha256(os.fsencode(real)).hexdigest())
@@ -75,28 +80,38 @@ class Overlay:
             os.makedirs(folder, exist_ok=True)
         return folder
 
-    def _call(self, paths: tuple[int | str, ...], original: Any, *args: Any, **options: Any) -> Any:
+    def _call_redirected(
+        self, paths: tuple[int | str, ...], original: Any, *args: Any, **options: Any
+    ) -> Any:
+        """Call the `os` function `original`, with paths of new files moved to a temporary folder.
+
+        `paths` has the positions and keywords of the arguments that are paths.
+        """
         if any(value for name, value in options.items() if name.endswith("dir_fd")):
             return original(*args, **options)
-        located = [self.locate(arg) if at in paths else arg for at, arg in enumerate(args)]
-        options |= {name: self.locate(options[name]) for name in options.keys() & paths}
+        located = [self.redirected_path(arg) if at in paths else arg for at, arg in enumerate(args)]
+        options |= {name: self.redirected_path(options[name]) for name in options.keys() & paths}
         return original(*located, **options)
 
-    def _list(self, kind: Any, original: Any, path: Any = ".") -> Any:
+    def _list_with_redirected_entries(self, kind: Any, original: Any, path: Any = ".") -> Any:
+        """List a folder together with its new entries, which were redirected elsewhere."""
         if not isinstance(path, str | os.PathLike):
-            return original(self.locate(path))
-        folder = os.fsdecode(self.locate(path))
-        folders = dict.fromkeys([folder, self._folder_for_new(folder)])
+            return original(self.redirected_path(path))
+        folder = os.fsdecode(self.redirected_path(path))
+        folders = dict.fromkeys([folder, self._folder_for_new_entries(folder)])
         return kind(dict.fromkeys(chain.from_iterable(map(original, folders))))
 
-    def _connect(self, original: Any, database: Any, *args: Any, **options: Any) -> Any:
+    def _connect_sqlite_redirected(
+        self, original: Any, database: Any, *args: Any, **options: Any
+    ) -> Any:
+        """Call `sqlite3.connect`, but put a new database file into the temporary folder."""
         scheme, path, query = re.findall(r"(?s)(file:)?([^?]*)(.*)", os.fsdecode(database))[0]
         if path != ":memory:":
-            database = scheme + self.locate(path) + query
+            database = scheme + self.redirected_path(path) + query
         return original(database, *args, **options)
 
 
-class _Entries(chain[Any]):
+class _ScandirResult(chain[Any]):
     """Stands for the result of `os.scandir`."""
 
     def __enter__(self) -> Self:
@@ -108,8 +123,11 @@ class _Entries(chain[Any]):
     __exit__ = close
 
 
-class _BuiltIn:
-    """Stands for a built-in function, and has its fingerprint, since a module may import it."""
+class _PatchedBuiltin:
+    """Replaces a built-in function, and pickles under the original's name.
+
+    A module that imports the function thus has the same fingerprint as without the replacement.
+    """
 
     def __init__(self, original: Any, function: Callable[..., object]) -> None:
         self._function = partial(function, original)
@@ -123,8 +141,8 @@ class _BuiltIn:
         return self.__name__
 
 
-def _link(original: Any, src: Any, dst: Any, **options: Any) -> None:
-    """Make a hard link, or a symbolic one if the overlay is on another disk."""
+def _hard_link_or_symlink(original: Any, src: Any, dst: Any, **options: Any) -> None:
+    """Make a hard link, or a symbolic one if the two paths are on different file systems."""
     try:
         original(src, dst, **options)
     except OSError as error:
@@ -133,10 +151,10 @@ def _link(original: Any, src: Any, dst: Any, **options: Any) -> None:
         os.symlink(os.path.abspath(src), dst)
 
 
-def _replace(module: Any, name: str, function: Callable[..., object]) -> None:
+def _patch_function(module: Any, name: str, function: Callable[..., object]) -> None:
     """Replace a module's function with one that gets the original as its first argument."""
     original = getattr(module, name)
-    setattr(module, name, _BuiltIn(original, function))
+    setattr(module, name, _PatchedBuiltin(original, function))
     for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
         if original in functions:
             functions.add(getattr(module, name))

@@ -17,15 +17,15 @@ from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.life import RUNNING
-from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
+from cluster_reconciler.decider.state import life_of, lifecycle_of, local_checkpoint_folder
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.capabilities import by_kind
+from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.checkpoints import CopiesCheckpoints, CopyOrder
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
-from cluster_reconciler.executors.operations.checked_provider import cause_of
+from cluster_reconciler.executors.operations.checked_provider import user_facing_error_text
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeObservation
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
 
 PROBE_S_MIN, PATIENCE_S_MAX = 0.2, 60.0
@@ -36,7 +36,7 @@ the copy interval, and in seconds.  The shorter limit applies.
 _Start = tuple[AttemptIdentity, int]
 
 
-class RunCheckpoints:
+class CheckpointDownloader:
     """Periodically downloads the checkpoint files of running commands, with one thread for each."""
 
     def __init__(
@@ -47,15 +47,17 @@ class RunCheckpoints:
         observed: Callable[[AttemptIdentity, NodeObservation], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
-        self._providers: Mapping[str, CopiesCheckpoints] = by_kind(providers, lambda c: c.copies)
+        self._providers: Mapping[str, CopiesCheckpoints] = capabilities_by_kind(
+            providers, lambda c: c.copies
+        )
         self._view, self._provenance = view, provenance
         self._observed, self._warn = observed, warn
         self._running: dict[LogicalNodeId, tuple[_Start, threading.Event]] = {}
         self._is_closed = False
         self.are_wanted: Callable[[], bool] = lambda: True
-        """Says whether to look at checkpoints and copy them for now.  Any thread may call it."""
+        """Returns whether checkpoints should be copied at present.  Any thread may call it."""
 
-    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+    def update_downloads(self, touched: Iterable[LogicalNodeId]) -> None:
         """Start fetching checkpoints from nodes whose command has started, and stop for those whose
         command has ended.
 
@@ -64,13 +66,13 @@ class RunCheckpoints:
         """
         for name in touched if self._providers else ():
             node = self._view.node(name)
-            start = self._start_of(node) if node else None
+            start = self._life_to_download_from(node) if node else None
             if name in self._running and self._running[name][0] != start:
                 self._running.pop(name)[1].set()
             if node and start and name not in self._running and not self._is_closed:
                 cancelled = threading.Event()
                 self._running[name] = start, cancelled
-                work = partial(self._follow, node, start, cancelled)
+                work = partial(self._download_periodically, node, start, cancelled)
                 threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
 
     def close(self) -> None:
@@ -79,15 +81,20 @@ class RunCheckpoints:
         for _, cancelled in [*self._running.values()]:
             cancelled.set()
 
-    def _start_of(self, node: ManagedNode) -> _Start | None:
+    def _life_to_download_from(self, node: ManagedNode) -> _Start | None:
+        """Return the attempt and life of the node's running command, or None if there are no
+        checkpoints to download from it.
+        """
         record = node.record
         life = life_of(node)
         if not lifecycle_of(node).checkpoints or life.phase is not RUNNING:
             return None
-        identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
+        identity = attempt_identity(record.run_id, record.logical_node_id, node.attempt)
         return (identity, life.number) if record.desired.provider in self._providers else None
 
-    def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
+    def _download_periodically(
+        self, node: ManagedNode, start: _Start, cancelled: threading.Event
+    ) -> None:
         """Periodically fetch the new checkpoints that a node's command writes, until `cancelled` is
         set.
 
@@ -108,32 +115,35 @@ class RunCheckpoints:
             lifecycle, now = lifecycle_of(node), time.monotonic()
             every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
             patience = min(WARN_PERIODS * every, PATIENCE_S_MAX)
-            last = last if os.path.isdir(last) else ""  # The user may have removed it.
-            prune = partial(self._provenance.prune_copies, node, last)
-            home = copies_folder(node)
+            # Forget the previous checkpoint's folder if it is gone, since the user may delete it.
+            last = last if os.path.isdir(last) else ""
+            prune = partial(self._provenance.prune_checkpoints, node, last)
+            home = local_checkpoint_folder(node)
             order = CopyOrder(life, lifecycle.checkpoints, home, last, patience, cancelled, prune)
             try:
                 has_news = provider.has_new_checkpoints(identity, order)
-                # A large folder takes long to list.
+                # Pause at least as long as the check took, since listing a large folder is slow.
                 pause = max(PROBE_S_MIN, min(every / 4, QUIET_S), time.monotonic() - now)
                 backoff = min(every, pause * 2 ** min(failures, 20))
                 if not has_news or now < max(written_at + every, failed_at + backoff):
                     continue
-                origins.STAMP.set(self._provenance.stamp_of(node))
+                origins.STAMP.set(self._provenance.origin_stamp_for(node))
                 saved = provider.copy_checkpoints(identity, order)
-            except Exception as error:  # noqa: BLE001 - the next round may work, and costs no try
-                self._provenance.make_room(node, error, last)
+            except Exception as error:  # noqa: BLE001 - the next copy may succeed
+                self._provenance.drop_checkpoints_if_disk_full(node, error, last)
                 failed_at, failures = time.monotonic(), failures + 1
                 pause = max(pause, min(every, QUIET_S))
                 failing_since = min(failing_since, now)
                 is_long = failed_at - failing_since >= min(WARN_PERIODS * every, WARN_S_MAX)
                 if is_long and not cancelled.is_set():
-                    why = one_line(cause_of(error))
-                    self._warn(topic, f"{identity.node}: its checkpoints are not copied: {why}")
+                    why = one_line(user_facing_error_text(error))
+                    self._warn(
+                        topic, f"{identity.node}: cannot download the job's checkpoints: {why}"
+                    )
             else:
                 last, failures, failing_since = saved.folder, 0, math.inf
-                # Count from the save, not from the copy, or up to two periods of work would be at
-                # risk.
+                # Schedule the next download from the time when the job wrote this checkpoint.
+                # Counting from now could let the local copy age for twice `checkpoint_every`.
                 written_at = time.monotonic() - saved.ago.total_seconds()
                 self._observed(identity, saved)
                 self._warn(topic, None)

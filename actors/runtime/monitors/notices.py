@@ -20,8 +20,10 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, Step, Wa
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.uncoded import wait_kind_of
 
-LONG_S, NEWS_GAP_MAX_S = 10.0, 300.0
-"""Work that has lasted LONG_S gets an event whenever its time has doubled, or after the gap."""
+LONG_WAIT_S, EVENT_GAP_MAX_S = 10.0, 300.0
+"""A wait gets its first progress event after `LONG_WAIT_S`, and another whenever its duration has
+doubled, but at most `EVENT_GAP_MAX_S` later.
+"""
 _FOR_SLOT = WaitKind.SLOT, WaitKind.CORDONED_SLOT
 
 
@@ -36,7 +38,7 @@ class ProviderNotices:
         clock: Clock,
         warn: Callable[[str, str | None], None],
         publish: Callable[[ClusterEvent], None],
-        lost: Callable[[AttemptIdentity, str], None] = lambda _identity, _reason: None,
+        lost: Callable[..., None] = lambda _identity, _reason, **_details: None,
     ) -> None:
         """Store the callbacks that show warnings, publish events and report lost nodes."""
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
@@ -64,16 +66,20 @@ class ProviderNotices:
         """
         with self._lock:
             before, now = self._waits.pop(identity, None), self._clock.now()
-            if wait is None:  # The attempt may be over.  If not, its next step is an event.
+            # Publish no event when the node stops waiting.  Either its attempt is over, or the next
+            # stage of its startup publishes an event.
+            if wait is None:
                 return
             if wait.kind is None:
                 wait = replace(wait, kind=wait_kind_of(wait.what))
             since = now
             if wait.kind in _FOR_SLOT and before and before[0].kind is wait.kind:
                 since = before[1]
-                is_news = self._is_first_long_wait(identity, now - since)
+                is_news = self._claim_slot_wait_event(identity, now - since)
             else:
-                is_news = wait.lasted >= LONG_S and self._takes_turn(identity, wait.lasted, now)
+                is_news = wait.lasted >= LONG_WAIT_S and self._claim_progress_event(
+                    identity, wait.lasted, now
+                )
             self._waits[identity] = wait, since
         node, attempt = identity.node, identity.attempt
         if is_news:
@@ -83,29 +89,38 @@ class ProviderNotices:
             if wait.obstacle and not (before and before[0].obstacle):
                 kind, why, step = EventKind.BLOCKED, one_line(wait.obstacle), Step.NEVER_STARTS
                 self._publish(ClusterEvent(now, kind, node, attempt, why, step=step))
-        elif (is_queued := _is_queued(wait)) != (before is not None and _is_queued(before[0])):
+        elif (is_queued := _is_waiting_in_queue(wait)) != (
+            before is not None and _is_waiting_in_queue(before[0])
+        ):
             text, step = "its turn has come", Step.LEFT_QUEUE
             if is_queued:
                 text, step = queued_text(one_line(wait.what)), Step.QUEUED
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
 
-    def _is_first_long_wait(self, identity: AttemptIdentity, waited: timedelta) -> bool:
-        """Return whether a wait for a slot gets an event.  Short ones are usual between tasks."""
+    def _claim_slot_wait_event(self, identity: AttemptIdentity, waited: timedelta) -> bool:
+        """Return whether to report that a node waits for a slot, and if so remember the report.
+
+        Each group reports only one long wait.  Short waits are normal between tasks.
+        """
         group = group_of(identity.node)
-        if waited.total_seconds() < LONG_S or group in self._lacked_slot:
+        if waited.total_seconds() < LONG_WAIT_S or group in self._lacked_slot:
             return False
         self._lacked_slot.add(group)
         return True
 
-    def _takes_turn(self, identity: AttemptIdentity, lasted: float, now: datetime) -> bool:
-        """Return whether an event about long work is due.  One node speaks for its group."""
+    def _claim_progress_event(
+        self, identity: AttemptIdentity, lasted: float, now: datetime
+    ) -> bool:
+        """Return whether the group may publish a progress event now.  If so, start the pause that
+        must pass before its next one.
+        """
         group = group_of(identity.node)
         if now < self._news_at.get(group, now):
             return False
-        self._news_at[group] = now + timedelta(seconds=min(lasted, NEWS_GAP_MAX_S))
+        self._news_at[group] = now + timedelta(seconds=min(lasted, EVENT_GAP_MAX_S))
         return True
 
-    def added_to(self, status: ClusterStatus) -> ClusterStatus:
+    def with_wait_reasons(self, status: ClusterStatus) -> ClusterStatus:
         """Return `status` with the providers' explanations of what their nodes are waiting for.
 
         Where a provider has given such an explanation, it replaces the cluster's generic one.
@@ -121,17 +136,21 @@ class ProviderNotices:
         attempts = {node.node: node.attempt for node in status.nodes}
         owners = {node.node: node.runs_on for node in status.nodes if node.runs_on}
 
-        def machine_of(node: LogicalNodeId) -> tuple[LogicalNodeId, int | None]:
-            # Providers report waits by machine, so show a pool machine's wait on its task.
+        def machine_key_of(node: LogicalNodeId) -> tuple[LogicalNodeId, int | None]:
+            """Return the name and attempt under which the provider knows this node's machine."""
+            # For a task in a pool, use the pool's node on which the task runs, because the provider
+            # reports wait reasons under that node's name.
             owner = LogicalNodeId(owners.get(node, node))
             return owner, attempts.get(owner)
 
-        def shown(node: NodeStatus) -> NodeStatus:
-            key = machine_of(node.node)
+        def node_with_wait_reason(node: NodeStatus) -> NodeStatus:
+            """Return the node's status with what its provider says the node is waiting for."""
+            key = machine_key_of(node.node)
             if key not in waits or node.node in lent:
                 return node
             (wait, since), until = waits[key], node.until
-            if node.wait_kind is WaitKind.POLL:  # `until` is only the time of the next poll.
+            # Hide `until`, which here is the time of the next poll and not the end of the wait.
+            if node.wait_kind is WaitKind.POLL:
                 until = None
             if wait.seconds == math.inf:
                 until = None
@@ -149,18 +168,26 @@ class ProviderNotices:
 
         silent = {key for key, (wait, _) in waits.items() if wait.unreachable}
 
-        def explained(entry: EntryStatus) -> EntryStatus:
-            unheard = tuple(task for task in entry.running if machine_of(task) in silent)
+        def entry_with_wait_reason(entry: EntryStatus) -> EntryStatus:
+            """Return a provider's status with what its first waiting node is waiting for.
+
+            Running tasks whose machines are unreachable are listed as waiting.
+            """
+            unheard = tuple(task for task in entry.running if machine_key_of(task) in silent)
             running = tuple(task for task in entry.running if task not in unheard)
             entry = replace(entry, running=running, waiting=entry.waiting + unheard)
-            # With `reuse`, the provider explains itself to the node that asks for the machine.
+            # Show the wait reason of this provider's first waiting node.  Put `requests` first:
+            # with `reuse`, those are the pool's nodes, and only they have a wait reason.
             asking = (*entry.requests, *entry.waiting) if entry.waiting else ()
-            key = next(map(machine_of, asking), None)
+            key = next(map(machine_key_of, asking), None)
             return replace(entry, waits_for=waits[key][0].what) if key in waits else entry
 
-        entries = tuple(map(explained, status.entries))
-        return replace(status, nodes=tuple(map(shown, status.nodes)), entries=entries)
+        entries = tuple(map(entry_with_wait_reason, status.entries))
+        return replace(
+            status, nodes=tuple(map(node_with_wait_reason, status.nodes)), entries=entries
+        )
 
 
-def _is_queued(wait: Wait) -> bool:
+def _is_waiting_in_queue(wait: Wait) -> bool:
+    """Return whether a node waits for capacity that others use, or in a scheduler's queue."""
     return wait.in_line or (wait.kind == WaitKind.QUEUE and not wait.unreachable)

@@ -26,7 +26,7 @@ _REPORTED_MAX = 32
 _NodeOf = Callable[[LogicalNodeId], ManagedNode | None]
 
 
-class ProviderFaults:
+class ProviderBugMonitor:
     """Warns the user about two bugs in providers: labelling a machine with the wrong provider name,
     and sending a malformed report about a node.
     """
@@ -50,7 +50,7 @@ class ProviderFaults:
             ]
             return (*self._misnamed.values(), *dropped)
 
-    def look(self, node_of: _NodeOf, changed: Iterable[LogicalNodeId]) -> None:
+    def check_leases(self, node_of: _NodeOf, changed: Iterable[LogicalNodeId]) -> None:
         """Warn if a provider has put the wrong provider name on a machine that it created, which is
         a bug in that provider.
 
@@ -64,9 +64,9 @@ class ProviderFaults:
                 continue
             lease, kind = node.record.lease, node.record.desired.provider
             if lease is not None and lease.provider != kind:
-                self.named(kind, [lease.provider])
+                self.check_provider_names(kind, [lease.provider])
 
-    def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
+    def check_provider_names(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
         """Warn about a provider bug: the provider `kind` has put a wrong name in
         `LeaseFacts.provider`.
 
@@ -85,18 +85,18 @@ class ProviderFaults:
                     return
                 self._misnamed[kind, wrong_name] = text
             if is_new:
-                self._report(text)
+                self._publish_warning(text)
 
-    def dropped(self, identity: AttemptIdentity, text: str) -> None:
+    def warn_of_dropped_report(self, identity: AttemptIdentity, text: str) -> None:
         """Warn the user that a provider's report about a node was ignored.  `text` says what was
         wrong with it.
         """
         shown = f"{identity.node}: {text}"
         with self._lock:
             self._dropped[identity.node] = identity.attempt, shown
-        self._report(text, identity)
+        self._publish_warning(text, identity)
 
-    def _report(self, text: str, about: AttemptIdentity | None = None) -> None:
+    def _publish_warning(self, text: str, about: AttemptIdentity | None = None) -> None:
         node, attempt = (about.node, about.attempt) if about is not None else (None, None)
         event = ClusterEvent(self._clock.now(), EventKind.WARNING, node, attempt, text)
         self._happened(event)

@@ -1,29 +1,36 @@
-"""Takes back the queued jobs of a group that has reached its `max_failures`.
+"""Withdraws the queued jobs of a group that has reached its `max_failures`.
 
-Such a job would start by itself, so the decider must assume that it runs.  Only its provider can
-tell without a race whether it has begun.  If it has not, the provider reports that as its end.
+Such a job would start by itself, so the decider must assume that it runs.  Only its provider knows
+without a race whether it has begun.  If it has not, the provider reports the job as ended.
 """
 
 from collections.abc import Iterable, Sequence
 
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import life_of, starts_alone
-from cluster_reconciler.executors.capabilities import by_kind
+from cluster_reconciler.decider.state import life_of, starts_without_reconciler
+from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeGroupId
 
 
-class Withdrawals:
-    """Asks the providers to withdraw starts.  Only the driver's thread may use it."""
+class QueuedJobCanceller:
+    """Cancels the jobs that still wait in a scheduler's queue when their group reaches
+    `max_failures`.  Only the driver's thread may use it.
+    """
 
     def __init__(self, view: DriverView, providers: Iterable[Provider]) -> None:
         self._view = view
-        self._withdraw = by_kind(providers, lambda can: can.withdraw_start)
+        self._withdraw = capabilities_by_kind(providers, lambda can: can.withdraw_start)
         self._halted: Sequence[NodeGroupId] = ()
 
-    def look(self, touched: Iterable[LogicalNodeId], halted: Sequence[NodeGroupId]) -> None:
-        """Withdraw the first starts of the `halted` groups.  Call this after each message."""
+    def cancel_in_halted_groups(
+        self, touched: Iterable[LogicalNodeId], halted: Sequence[NodeGroupId]
+    ) -> None:
+        """Cancel the queued jobs of the `halted` groups, which have reached `max_failures`.
+
+        A job that has run before stays in the scheduler's queue.  Call this after each message.
+        """
         is_unchanged = halted == self._halted
         self._halted = halted
         if not halted:
@@ -32,11 +39,14 @@ class Withdrawals:
         for node in filter(None, map(self._view.node, names)):
             record = node.record
             withdraw = self._withdraw.get(record.desired.provider)
-            if withdraw and record.group_id in halted and _may_await_first_start(node):
+            if withdraw and record.group_id in halted and _may_be_queued_and_never_run(node):
                 withdraw(AttemptIdentity(record.run_id, record.logical_node_id, node.attempt))
 
 
-def _may_await_first_start(node: ManagedNode) -> bool:
+def _may_be_queued_and_never_run(node: ManagedNode) -> bool:
+    """Return whether the job may still be in a scheduler's queue without ever having run."""
     life = life_of(node)
     has_run_before = life.tries or life.returned or life.preemptions or life.resumes
-    return starts_alone(node) and node.active_bootstrap is not None and not has_run_before
+    return (
+        starts_without_reconciler(node) and node.active_bootstrap is not None and not has_run_before
+    )

@@ -12,12 +12,20 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.status import NodeStatus
-from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.actors.runtime.snapshots import Edit, stored_edits, with_later_steps
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.run_identity import is_same, settled, stored_file
+from cluster_reconciler.actors.resume.state_file import read_stored_state
+from cluster_reconciler.actors.runtime.snapshots import (
+    CodeOrImageChange,
+    find_edits_of_stored_run,
+    with_pending_dependent_groups,
+)
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
+from cluster_reconciler.actors.service.run_identity import (
+    has_same_content,
+    normalize_for_storage,
+    stored_shape_file,
+)
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
-from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider.state import is_asked_to_restart
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ShapeError
@@ -30,18 +38,20 @@ _CHANGED = "or the files that it names have changed"
 """A `matrix` can take its rows from other files, so the shape file itself may be untouched."""
 
 
-def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
+def restart_ignores_edits_warning(desired: ShapeFileApplier, folder: RunFolder) -> str:
     """If the shape file has unapplied edits, return a warning that `restart` will not pick them up.
     Otherwise return "".
     """
-    if _edited(desired) is None:
+    if _load_if_edited(desired) is None:
         return ""
     name = os.path.basename(desired.file.file)
     how = hint(folder, "apply", anywhere=True)
     return f"{name} {_CHANGED}, and a restart does not use that change; {how} does"
 
 
-def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequence[str]) -> None:
+def refuse_pointless_rerun(
+    desired: ShapeFileApplier, folder: RunFolder, names: Sequence[str]
+) -> None:
     """Raise RequestRefused if rerunning the failed jobs would be pointless.
 
     That is so if the user has disabled them all with `stop`, or has edited their settings without
@@ -49,28 +59,37 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
     """
     nodes = desired.cluster.status(details=False).nodes
     among = (n for n in nodes if not names or n.node in names or n.group in names)
-    failed = [n for n in among if n.result == "failed" or (n.failover and n.failover.awaits)]
+    failed = [
+        n for n in among if n.result == "failed" or (n.is_job and n.failover and n.failover.awaits)
+    ]
     if failed and all(n.stopped for n in failed):
-        stopped = listed([n.node for n in failed])
-        raise RequestRefused(f"the failed jobs are stopped: {stopped}; `start` them first")
-    if not failed or (loading := _edited(desired)) is None:
+        stopped = short_name_list([n.node for n in failed])
+        raise RequestRefused(
+            f"nothing to restart, because the failed jobs are stopped: {stopped}; undo the `stop` "
+            "with `start`, and then try again"
+        )
+    if not failed or (loading := _load_if_edited(desired)) is None:
         return
     rerun = {n.group for n in failed if not n.stopped}
-    runs = with_later_steps(rerun, desired.cluster.shape, nodes)
+    runs = with_pending_dependent_groups(rerun, desired.cluster.shape, nodes)
     changed = []
-    with suppress(RequestRefused):  # `apply` would refuse that file too, so it is no way out.
-        groups = desired.compare(loading, keeps_scales=True).groups
+    # If the edited shape file cannot be applied (RequestRefused), allow the rerun.  Telling the
+    # user to run `apply` first would not help.
+    with suppress(RequestRefused):
+        groups = desired.plan_file_changes(loading, keeps_scales=True).groups
         changed = [group.group_id for group in groups if group.changes and group.group_id in runs]
     if changed:
         name = os.path.basename(desired.file.file)
         raise RequestRefused(
-            f"{name} {_CHANGED}, and {listed(changed)} would run without that change; "
-            f"use {hint(folder, 'apply', anywhere=True)} first, or undo the change"
+            f"cannot restart {short_name_list(changed)}: the jobs "
+            "would run with their old settings, "
+            f"because the shape file {name} (or a file that it uses) has unapplied changes; run "
+            f"{hint(folder, 'apply', anywhere=True)} first, or undo the changes"
         )
 
 
-def with_edited_code(
-    status: RunStatus, desired: DesiredShape, folder: RunFolder, nodes: Sequence[NodeStatus]
+def with_old_code_notes(
+    status: RunStatus, desired: ShapeFileApplier, folder: RunFolder, nodes: Sequence[NodeStatus]
 ) -> RunStatus:
     """Return `status` with a note for each group whose source code was edited but not yet rolled
     out.
@@ -81,61 +100,72 @@ def with_edited_code(
     """
     try:
         edited = desired.cluster.internals.edits(seen=nodes)
-    except ShapeError:  # The folder is gone, which `differences` reports.
+    except ShapeError:
+        # The `copy` folder is gone.  Add no note, because the status already reports that as an
+        # error in the shape file.
         return status
-    return _with_code_edits(status, edited, folder)
+    return _with_code_edit_notes(status, edited, folder)
 
 
-def with_stored_edits(status: RunStatus, folder: RunFolder) -> RunStatus:
-    """Add the unapplied edits to a `status` between two passes, when no reconciler can be asked."""
-    record, stored = folder.record(), stored_in(folder)
-    if record is None or stored is None or (file := stored_file(record)) is None:
+def with_unapplied_edit_notes(status: RunStatus, folder: RunFolder) -> RunStatus:
+    """Return `status` with notes about edits of the shape file and the code that were not applied
+    yet.
+
+    This reads the run's stored files, because no reconciler runs between two Slurm passes.
+    """
+    record, stored = folder.record(), read_stored_state(folder)
+    if record is None or stored is None or (file := stored_shape_file(record)) is None:
         return status
-    of_file = FileCheck(folder).differences(file) if file.file else ()
+    of_file = ShapeFileCheck(folder).unapplied_edit_messages(file) if file.file else ()
     nodes = stored.nodes_with_lives(status.at)
     snapshots = {}
     for view in status.nodes:
         name = LogicalNodeId(view.node)
         if (node := nodes.get(name)) is None or node.life is None or node.life.is_done:
             continue
-        # Until its turn comes, such a task still names the code of its last try.
+        # A queued task that is due to restart will get the latest code, although its state still
+        # names the snapshot of its last try.
         gets_latest = view.state == "queued" and is_asked_to_restart(node, stored.shape)
         if not gets_latest:
             snapshots[name] = node.life.code
-    with suppress(ShapeError):  # The folder is gone, which is a fault of the file.
-        edited = stored_edits(folder.store, stored.shape, snapshots)
-        status = _with_code_edits(status, edited, folder)
+    # A missing `copy` folder is already reported above, as an error in the shape file.
+    with suppress(ShapeError):
+        edited = find_edits_of_stored_run(folder.store, stored.shape, snapshots)
+        status = _with_code_edit_notes(status, edited, folder)
     return replace(status, differences=status.differences + of_file)
 
 
-def _with_code_edits(
-    status: RunStatus, edited: Mapping[NodeGroupId, Edit], folder: RunFolder
+def _with_code_edit_notes(
+    status: RunStatus, edited: Mapping[NodeGroupId, CodeOrImageChange], folder: RunFolder
 ) -> RunStatus:
+    """Return `status` with notes on the `edited` groups, and nodes with old code marked."""
     old = {node for edit in edited.values() for node in edit.nodes}
     apply = hint(folder, "apply", anywhere=True)
     begun = (node for node in status.nodes if node.state in {"setup", "starting", "running"})
     running = {node.node for node in begun if node.is_job}
 
-    def advice(edit: Edit) -> str:
+    def advice_to_apply(edit: CodeOrImageChange) -> str:
+        """Return a clause that says what `apply` would do about this edit of the code, or ""."""
         if not status.run.file:
             return ""
         if jobs := [node for node in edit.nodes if node in running]:
-            return f"; without --no-restart, {apply} would restart {listed(jobs)}"
+            return f"; without --no-restart, {apply} would restart {short_name_list(jobs)}"
         return f"; {apply} rolls that out"
 
     texts = dict.fromkeys(
-        edit.words(f"the files that {group} copies were edited") + advice(edit)
+        edit.describe(f"the files that {group} copies were edited") + advice_to_apply(edit)
         for group, edit in edited.items()
     )
     nodes = (replace(n, has_old_code=True) if n.node in old else n for n in status.nodes)
     return replace(status, nodes=tuple(nodes), differences=(*status.differences, *texts))
 
 
-def old_code_warnings(desired: DesiredShape, folder: RunFolder) -> list[str]:
+def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]:
     """Return a warning for each group that still uses old code although the user has edited it."""
     try:
         edited = desired.cluster.internals.edits()
-    except ShapeError:  # The folder is gone, so only the snapshots are left.
+    except ShapeError:
+        # The `copy` folder is gone, so there is nothing to compare the snapshots with.
         return []
     cluster, warnings = desired.cluster, []
     for group in (group for group in cluster.shape.groups if group.group_id in edited):
@@ -145,16 +175,16 @@ def old_code_warnings(desired: DesiredShape, folder: RunFolder) -> list[str]:
         )
         nodes = {task: cluster.internals.node(task) for task in tasks}
         queued = [task for task, node in nodes.items() if not (node and node.life)]
-        text = edit.words(f"the files that {name} copies were edited")
-        text += f", but {listed(edit.nodes) or name} got the old code"
-        text += f", and so will the queued {listed(queued)}" if queued else ""
+        text = edit.describe(f"the files that {name} copies were edited")
+        text += f", but {short_name_list(edit.nodes) or name} got the old code"
+        text += f", and so will the queued {short_name_list(queued)}" if queued else ""
         if desired.file.file:
             text += f"; {hint(folder, 'apply', anywhere=True)} gives them the new code"
         warnings.append(text)
     return warnings
 
 
-class FileCheck:
+class ShapeFileCheck:
     """Compares a run's shape file on disk with the one that was applied.  It is thread-safe.
 
     Loading a large sweep takes seconds, so that is repeated only when its sources have changed.
@@ -165,24 +195,29 @@ class FileCheck:
         self._unedited: tuple[LoadedShape, tuple[str, ...], object] | None = None
         """The applied file, the paths that it was read from, and what they had when it matched."""
 
-    def differences(self, applied: LoadedShape) -> tuple[str, ...]:
-        """Say if the file was edited or has faults."""
-        file = settled(applied)
+    def unapplied_edit_messages(self, applied: LoadedShape) -> tuple[str, ...]:
+        """Return a message if the shape file on disk differs from `applied`, or has errors."""
+        file = normalize_for_storage(applied)
         known, paths, sources = self._unedited or (None, (file.file,), None)
-        before = _sources(file, paths)
+        before = _shape_file_reload_key(file, paths)
         if known is applied and before == sources:
             return ()
         loading = load(file.file, provider=file.default_provider)
-        texts = _differences_from(loading, file, self._folder)
+        texts = _describe_file_change(loading, file, self._folder)
         lists_files = any(group.boot.has_own_files for group in file.shape.groups)
         if not (texts or lists_files) and loading.nodes > RELOADED_MAX:
-            # If there are other paths now, `before` lacks them, and the next call loads again.
+            # Loading a large shape file is slow, so cache the finding that it is unedited.  Later
+            # calls skip the load until one of its source files changes.
             self._unedited = applied, (file.file, *loading.files), before
         return texts
 
 
-def _sources(file: LoadedShape, paths: Sequence[str]) -> object:
-    """Return the content of the files at `paths`, and which of the groups' own paths exist."""
+def _shape_file_reload_key(file: LoadedShape, paths: Sequence[str]) -> object:
+    """Return a value that changes when the shape file needs to be loaded again.
+
+    The value holds the content of the files at `paths`.  It also says whether each group's `copy`
+    folder, `workdir`, inputs and `env_file` exist.
+    """
     contents = {}
     for path in filter(os.path.isfile, paths):
         with suppress(OSError):
@@ -195,29 +230,33 @@ def _sources(file: LoadedShape, paths: Sequence[str]) -> object:
     return contents, [*map(os.path.exists, named)]
 
 
-def differences(desired: DesiredShape, check: FileCheck) -> tuple[str, ...]:
+def describe_unapplied_edits(desired: ShapeFileApplier, check: ShapeFileCheck) -> tuple[str, ...]:
     """Describe how the shape file on disk differs from what is running."""
-    file = settled(desired.file)
+    file = normalize_for_storage(desired.file)
     started = desired.started
-    if texts := check.differences(desired.file):
+    if texts := check.unapplied_edit_messages(desired.file):
         return texts
     is_due = any(started.providers.get(name) != entry for name, entry in file.providers.items())
     if is_due or (file.swarm, file.unattended) != (started.swarm, started.unattended):
-        return ("some settings wait for a new start of the reconciler",)
+        return ("some settings take effect only when the reconciler restarts",)
     return ()
 
 
-def _differences_from(loading: Loading, file: LoadedShape, folder: RunFolder) -> tuple[str, ...]:
+def _describe_file_change(
+    loading: Loading, file: LoadedShape, folder: RunFolder
+) -> tuple[str, ...]:
+    """Return a message if the reloaded shape file, `loading`, is invalid or differs from `file`."""
     if (now := loading.loaded) is None:
-        return ("it is gone, or has faults",)
-    if not is_same(file, now):
+        return ("the file is missing, or has errors",)
+    if not has_same_content(file, now):
         return (f"it {_CHANGED}; {hint(folder, 'apply', anywhere=True)} shows the plan",)
     return ()
 
 
-def _edited(desired: DesiredShape) -> Loading | None:
+def _load_if_edited(desired: ShapeFileApplier) -> Loading | None:
+    """Reload the run's shape file, and return it if it is valid and has unapplied edits."""
     if not desired.file.file:
         return None
-    file = settled(desired.file)
+    file = normalize_for_storage(desired.file)
     loading = load(file.file, provider=file.default_provider)
-    return loading if loading.loaded and not is_same(file, loading.loaded) else None
+    return loading if loading.loaded and not has_same_content(file, loading.loaded) else None

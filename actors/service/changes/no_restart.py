@@ -5,12 +5,12 @@ from collections.abc import Container, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.snapshots import Edit
-from cluster_reconciler.actors.shapes.comparison import change_words, node_lines
+from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
+from cluster_reconciler.actors.shapes.comparison import describe_change, describe_node_changes
 from cluster_reconciler.actors.shapes.plans import ChangeCounts, PlanReport
-from cluster_reconciler.actors.system.text import listed, printable
+from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import JobResult, ManagedNode
-from cluster_reconciler.decider.lives.pins import has_begun
+from cluster_reconciler.decider.lives.pins import has_job_begun
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 from cluster_reconciler.messages.spec_changes import needs_restart
 
@@ -19,12 +19,14 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 def without_restarts(report: PlanReport, nodes: _Nodes) -> PlanReport:
     """Return the plan with no restarts.  A machine is still replaced if its job has not begun."""
-    waiting = {name for name, node in nodes.items() if node.record.lease and not has_begun(node)}
+    waiting = {
+        name for name, node in nodes.items() if node.record.lease and not has_job_begun(node)
+    }
     kept = {n.node for n in report.nodes if n.restarted or n.node not in waiting}
-    return with_kept(report, kept)
+    return with_nodes_kept(report, kept)
 
 
-def with_kept(report: PlanReport, names: Container[str]) -> PlanReport:
+def with_nodes_kept(report: PlanReport, names: Container[str]) -> PlanReport:
     """Return the plan without any restart or replacement of these nodes."""
     plans = tuple(
         replace(plan, change="kept", restarted=False)
@@ -36,29 +38,43 @@ def with_kept(report: PlanReport, names: Container[str]) -> PlanReport:
     return replace(report, nodes=plans, counts=counts, restarted=sum(n.restarted for n in plans))
 
 
-def plan_lines(report: PlanReport, edited: Mapping[str, Edit], nodes: _Nodes) -> Iterator[str]:
-    """Yield the lines that say which nodes come, which go, and which stay as they began."""
+def no_restart_plan_lines(
+    report: PlanReport, edited: Mapping[str, CodeOrImageChange], nodes: _Nodes
+) -> Iterator[str]:
+    """Yield the lines of the plan that `apply --no-restart` shows: which nodes are added or
+    removed, and which keep their original command and code.
+    """
     changed = {g.group_id: g for g in report.groups if g.changes or g.group_id in edited}
     staying = [n for n in report.nodes if n.change in {"kept", "replaced"}]
     hidden = {n.node for n in staying if n.group_id in changed}
-    yield from node_lines(
+    yield from describe_node_changes(
         replace(report, nodes=tuple(n for n in report.nodes if n.node not in hidden))
     )
-    lives = {str(name): node.life for name, node in nodes.items() if node.life and has_begun(node)}
+    lives = {
+        str(name): node.life for name, node in nodes.items() if node.life and has_job_begun(node)
+    }
     for name, group in changed.items():
         yield f"~ {printable(name)}: changed without a restart"
-        yield from (f"    {change_words(change)}" for change in group.changes)
+        yield from (f"    {describe_change(change)}" for change in group.changes)
         if name in edited:
-            yield f"    {edited[name].words('the files of `copy` were edited')}"
+            yield f"    {edited[name].describe('the files of `copy` were edited')}"
         begun = [n.node for n in staying if n.group_id == name and n.node in lives]
         if begun:
-            yield printable(f"    command and code stay as they began for {listed(begun)}")
+            yield printable(
+                f"    the original command and code are kept for {short_name_list(begun)}"
+            )
         if failed := [node for node in begun if lives[node].outcome is JobResult.FAILED]:
-            yield printable(f"    `restart --failed` then runs {listed(failed)} with the change")
+            yield printable(
+                f"    `restart --failed` then runs {short_name_list(failed)} with the change"
+            )
 
 
-def reverted(running: ClusterShape, new: ClusterShape, nodes: _Nodes) -> set[str]:
-    """Return the jobs that need no restart because `new` undoes an edit that they never got."""
+def reverted_jobs(running: ClusterShape, new: ClusterShape, nodes: _Nodes) -> set[str]:
+    """Return the jobs that need no restart, because the shape `new` restores the settings that they
+    still have.
+
+    This happens when the user applies an edit with `--no-restart`, and later undoes that edit.
+    """
     before, after = ({group.group_id: group for group in s.groups} for s in (running, new))
     names: set[str] = set()
     for pin in running.pinned:

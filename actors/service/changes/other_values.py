@@ -7,38 +7,46 @@ which no request changes.  The texts name variables, and never a value.
 from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.system.text import listed, printable
-from cluster_reconciler.executors.redaction.secret_references import variable_named
+from cluster_reconciler.actors.system.text import printable, short_name_list
+from cluster_reconciler.executors.redaction.secret_references import referenced_variable
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
 
-def other_values(shape: ClusterShape, caller: Variables | None, folder: RunFolder) -> list[str]:
-    """Return a notice and its advice if `shape` passes on variables that differ for the caller."""
+def env_mismatch_notices(
+    shape: ClusterShape, caller: Variables | None, folder: RunFolder
+) -> list[str]:
+    """Return a notice and advice if an environment variable that the nodes get has a different
+    value in the user's shell (`caller`) than in the reconciler.
+    """
     if caller is None:
         return []
     names: set[str] = set()
     groups = []
     for group in shape.groups:
         values = (value for alone in group.on_each_provider() for value in alone.boot.env.values())
-        passed_on = filter(None, map(variable_named, values))
-        if different := {name for name in passed_on if caller.differs_here(name)}:
+        passed_on = filter(None, map(referenced_variable, values))
+        if different := {name for name in passed_on if caller.differs_in_this_process(name)}:
             names |= different
             groups.append(group)
     if not names:
         return []
-    variables = listed([f"${name}" for name in sorted(names)])
+    variables = short_name_list([f"${name}" for name in sorted(names)])
     return [
-        f"the run has another value of {variables} than this shell; `apply` and `restart` keep it",
-        f"to pass yours: {printable(_way_to_pass(groups, folder))}",
+        (
+            f"the run has a different value of {variables} than this shell; "
+            "`apply` and `restart` keep the run's value"
+        ),
+        f"to pass yours: {printable(_env_update_advice(groups, folder))}",
     ]
 
 
-def _way_to_pass(groups: list[RunNodeGroupSpec], folder: RunFolder) -> str:
+def _env_update_advice(groups: list[RunNodeGroupSpec], folder: RunFolder) -> str:
     """Return the steps that give these groups the environment of the caller's shell."""
     record = folder.record()
     services = [group.group_id for group in groups if not group.boot.is_job]
     has_jobs = len(services) < len(groups)
-    # Only a background run's nodes outlive their reconciler.
+    # Only an ordinary background run can restart its reconciler without stopping its nodes.  For
+    # any other run, advise the user to end it and start it again.
     if not (record and record.background) or record.is_command or folder.has_passes():
         down = hint(folder, "down", anywhere=True)
         how = " with `--stale`, which keeps current results" if has_jobs else ""

@@ -1,11 +1,11 @@
-"""Tells a plan where the tasks of jobs that list providers are, and what a new list does."""
+"""Describes, for a plan, where the tasks of a provider list are and how an edit affects them."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from cluster_reconciler.actors.shapes.comparison import PlacedTask
+from cluster_reconciler.actors.shapes.comparison import TaskProviderPlacement
 from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.system.text import counted, listed, printable
+from cluster_reconciler.actors.system.text import counted, printable, short_name_list
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.lives.failover import may_fail_over, tried_providers
 from cluster_reconciler.decider.state import is_live, life_of
@@ -14,15 +14,17 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
-def placed_tasks(nodes: _Nodes) -> dict[str, PlacedTask]:
-    """Return the provider of each node that has had an attempt."""
+def task_placements(nodes: _Nodes) -> dict[str, TaskProviderPlacement]:
+    """Return, for each node that has had an attempt, its provider and whether its job is done."""
     return {
-        name: PlacedTask(node.record.desired.provider, bool(node.life and node.life.is_done))
+        name: TaskProviderPlacement(
+            node.record.desired.provider, bool(node.life and node.life.is_done)
+        )
         for name, node in nodes.items()
     }
 
 
-def leaving_lines(report: PlanReport, shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
+def removed_provider_lines(report: PlanReport, shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
     """Say what becomes of the unfinished tasks on the providers that `shape` no longer lists."""
     running = defaultdict(list)
     waiting = defaultdict(list)
@@ -39,15 +41,17 @@ def leaving_lines(report: PlanReport, shape: ClusterShape, nodes: _Nodes) -> Ite
             waiting[provider].append(plan.node)
     for provider, names in running.items():
         yield printable(
-            f"! {provider} is no longer listed, but finishes {listed(names)}; "
+            f"! {provider} is no longer listed, but finishes {short_name_list(names)}; "
             "`restart` moves a task at once"
         )
     for provider, names in waiting.items():
-        yield printable(f"! {listed(names)} would stop waiting at {provider}")
+        yield printable(f"! {short_name_list(names)} would stop waiting at {provider}")
 
 
-def surplus_lines(shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
-    """Say how many nodes of each service would leave an entry because of its `parallel`."""
+def over_parallel_warnings(shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
+    """Yield a warning for each provider that has more of a service's nodes than its `parallel`
+    allows.
+    """
     for group in shape.groups:
         if group.boot.is_job or not group.providers:
             continue
@@ -62,20 +66,25 @@ def surplus_lines(shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
                 )
 
 
-def new_failovers(old: ClusterShape, new: ClusterShape) -> list[tuple[str, str]]:
-    """Return the group and the provider of each entry to which an edit adds `failover`."""
+def entries_gaining_failover(old: ClusterShape, new: ClusterShape) -> list[tuple[str, str]]:
+    """Return the job and the provider of each entry to which an edit adds `failover`."""
 
-    def with_key(shape: ClusterShape) -> list[tuple[str, str]]:
-        return [(g.group_id, e.provider) for g in shape.groups for e in g.providers if e.failover]
+    def failover_entries(shape: ClusterShape) -> list[tuple[str, str]]:
+        """Return (job, provider) for each provider that a job lists with `failover`."""
+        jobs = (group for group in shape.groups if group.boot.is_job)
+        return [(g.group_id, e.provider) for g in jobs for e in g.providers if e.failover]
 
-    known = with_key(old)
-    return [key for key in with_key(new) if key not in known]
+    known = failover_entries(old)
+    return [key for key in failover_entries(new) if key not in known]
 
 
-def revival_lines(
+def failover_rerun_warnings(
     report: PlanReport, entries: Sequence[tuple[str, str]], nodes: _Nodes
 ) -> Iterator[str]:
-    """Say which failed tasks these entries may take, each given as a group and a provider."""
+    """Yield warnings about the failed tasks that may run again because of `failover`.
+
+    `entries` are the (group, provider) pairs that gain that option.
+    """
     kept = (LogicalNodeId(plan.node) for plan in report.nodes if plan.change == "kept")
     failed = [task for task in map(nodes.get, kept) if task and may_fail_over(task)]
     for group, provider in entries:
@@ -83,4 +92,4 @@ def revival_lines(
         names = [t.record.logical_node_id for t in tasks if provider not in tried_providers(t)]
         if names:
             count = counted(len(names), "failed task")
-            yield printable(f"! {count} may run again on {provider}: {listed(names)}")
+            yield printable(f"! {count} may run again on {provider}: {short_name_list(names)}")

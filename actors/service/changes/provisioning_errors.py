@@ -9,21 +9,23 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.provider_lists import EntryStatus
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.system.text import listed, one_line
+from cluster_reconciler.actors.system.text import one_line, short_name_list
 from cluster_reconciler.decider.state import SET_ASIDE
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import ENTRY_POOL
-from cluster_reconciler.messages.pools import served_by
+from cluster_reconciler.messages.pools import group_of_pool
 
 GRACE_S = 2.0
 """The seconds to wait after a node is refused a machine before deciding whether to end the run, in
 case other nodes get one.
 """
-LOOK_S = 0.5
+CHECK_INTERVAL_S = 0.5
 
 
 class _ProvisioningError(Struct, frozen=True):
+    """A node's failure to get a machine from its provider."""
+
     cause: str
     attempt: int | None
     generation: int
@@ -31,11 +33,11 @@ class _ProvisioningError(Struct, frozen=True):
     step: Step
 
 
-class ProvisioningErrors:
+class ProvisioningErrorMonitor:
     """Decides whether to abort a run when some of its nodes cannot get a machine.
 
-    `hear()` collects the errors and `look()` decides.  They may run on different threads, but each
-    on only one.  Any thread may call `why_stalled()`.
+    `record_event()` collects the errors and `check_blocked_nodes()` decides.  They may run on
+    different threads, but each on only one.  Any thread may call `why_stalled()`.
     """
 
     def __init__(self) -> None:
@@ -50,12 +52,12 @@ class ProvisioningErrors:
         self._judged_at = 0.0
 
     @property
-    def is_deciding(self) -> bool:
-        """Return whether an error may end the run, and `look()` has not judged it yet."""
+    def has_unchecked_error(self) -> bool:
+        """Return whether `check_blocked_nodes()` has yet to decide if a new error ends the run."""
         errors = self._errors.copy().values()
         return not self.goes_on and any(error.since > self._judged_at for error in errors)
 
-    def hear(self, event: ClusterEvent, cluster: RunningCluster) -> None:
+    def record_event(self, event: ClusterEvent, cluster: RunningCluster) -> None:
         """Record whether the event shows a node failing to get a machine, or a node working.
 
         Call this for every cluster event.
@@ -71,23 +73,23 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """Explain why some nodes cannot get a machine, or return None if there are no such nodes.
+        """Explain why some nodes cannot get a machine, or return None if there are none.
 
-        The result is also None until the run has decided to carry on despite such errors.
+        The result is also None while such errors could still abort the run's start.
         """
-        blocked = self._blocked(status) if self.goes_on else {}
-        return _why(blocked, status) if blocked else None
+        blocked = self._blocking_errors(status) if self.goes_on else {}
+        return _describe_first_cause(blocked, status) if blocked else None
 
-    def refused(self, status: ClusterStatus) -> set[str]:
+    def refused_nodes(self, status: ClusterStatus) -> set[str]:
         """Return the nodes whose request for a machine is refused until the user acts.
 
-        As in `why_stalled()`, that holds only once the run has decided to carry on.
+        The result is empty while such refusals could still abort the run's start.
         """
-        blocked = self._blocked(status) if self.goes_on else {}
-        asking = filter(_is_asking, status.nodes)
+        blocked = self._blocking_errors(status) if self.goes_on else {}
+        asking = filter(_is_requesting_machine, status.nodes)
         return {node.node for node in asking if node.node in blocked} if blocked else set()
 
-    def look(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
+    def check_blocked_nodes(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
         """Check on the nodes that cannot get a machine.  Call this regularly.
 
         If the run cannot start because of them, store the reason in `refusal`.  If it continues
@@ -95,11 +97,13 @@ class ProvisioningErrors:
         """
         if not self._errors or monotonic() < self._next_look or cluster.is_draining:
             return
-        self._next_look, before = monotonic() + LOOK_S, self._errors.copy()
+        self._next_look, before = monotonic() + CHECK_INTERVAL_S, self._errors.copy()
         status = cluster.status(details=False)
-        blocked = self._blocked(status)
-        # The next provider's refusal is no new event if it has the same words.
-        for name in before.keys() - blocked.keys() - _seeking_in_lists(status):
+        blocked = self._blocking_errors(status)
+        # Forget a node's error once the node is no longer blocked.  Tasks that are still trying
+        # other providers keep their errors, because a repeated refusal is not reported to us again.
+        undecided = _tasks_seeking_provider(status) | _nodes_that_may_still_be_stuck(status, before)
+        for name in before.keys() - blocked.keys() - undecided:
             if self._errors[name] is before[name]:
                 del self._errors[name]
         self._reported &= {error.cause for error in blocked.values()}
@@ -113,19 +117,27 @@ class ProvisioningErrors:
         self.goes_on |= any(node.ready or node.phase in {"setup", "finishing"} for node in others)
         if not self.goes_on:
             if groups & gangs or not _may_get_machine(status, groups):
-                self.refusal = _why(blocked, status)
+                self.refusal = _describe_first_cause(blocked, status)
             return
         if news := {n: error for n, error in blocked.items() if error.cause not in self._reported}:
             self._reported |= {error.cause for error in news.values()}
-            warn(f"{_why(news, status)}; the run goes on, and keeps asking")
+            warn(
+                f"{_describe_first_cause(news, status)}; the run continues, "
+                "and keeps requesting machines"
+            )
 
-    def _blocked(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
-        """Return the errors of the nodes that no other provider may serve."""
-        served = {entry.group for entry in status.entries if _may_serve(entry)}
-        failing = self._failing(status)
-        return {name: error for name, error in failing.items() if _job_of(name) not in served}
+    def _blocking_errors(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
+        """Return, by node, the current errors in getting a machine.  Omit the nodes that may still
+        get a machine from another provider in their group's list.
+        """
+        served = {entry.group for entry in status.entries if _may_supply_machine(entry)}
+        failing = self._current_errors(status)
+        return {
+            name: error for name, error in failing.items() if _declared_group_of(name) not in served
+        }
 
-    def _failing(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
+    def _current_errors(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
+        """Return, by node, the recorded errors in getting a machine that still apply."""
         errors = self._errors.copy()
         blocked: dict[str, _ProvisioningError] = {}
         for node in status.nodes if errors else ():
@@ -133,53 +145,89 @@ class ProvisioningErrors:
             if error is None or not node.desired:
                 continue
             is_failing = node.last_error is not None or node.wait_kind is WaitKind.NEVER_STARTS
-            if not is_failing or node.result or _has_machine(node) or _is_over(error, node):
+            if (
+                not is_failing
+                or node.result
+                or _has_machine_or_is_queued(node)
+                or _is_never_starts_error_stale(error, node)
+            ):
                 continue
-            # A changed shape may ask for machines that are available.
+            # Count the error only if it is from the current attempt or the current shape.  An older
+            # error may no longer apply, since an edited shape can ask for different machines.
             if node.attempt == error.attempt or status.generation == error.generation:
                 blocked[node.node] = error
         return blocked
 
 
-def _job_of(node: str) -> str:
-    """Return the node's group.  The pool at an entry of a list asks for its job's machines."""
+def _declared_group_of(node: str) -> str:
+    """Return the name of the node's group.  For a pool machine of a job with several providers,
+    return that job's name instead.
+    """
     group = group_of(node)
-    return served_by(group) if ENTRY_POOL in group else group
+    return group_of_pool(group) if ENTRY_POOL in group else group
 
 
-def _may_serve(entry: EntryStatus) -> bool:
-    """Return whether a listed provider may give the job a machine without the user's help."""
+def _may_supply_machine(entry: EntryStatus) -> bool:
+    """Return whether a provider in a job's list may supply a machine without the user's help."""
     if entry.state in SET_ASIDE:
         return False
-    # A refusal, such as for a quota, may end when a task that runs there frees its machine.
+    # If tasks are running at this provider, its refusals might be due to a quota.  That needs no
+    # help from the user, because the quota frees up when a task ends.
     return bool(entry.running) or not entry.needs_user
 
 
-def _is_asking(node: NodeStatus) -> bool:
+def _is_requesting_machine(node: NodeStatus) -> bool:
     """Return whether the node is requesting a machine, or is between two such requests."""
-    # From the end of its backoff until the driver's next cycle, a node has no wait.
+    # Count a node without a `wait_kind` too: its backoff has ended, and the next planning cycle
+    # will repeat its request.
     is_due = node.wait_kind is None
     return not node.lease_id and (is_due or node.wait_kind is WaitKind.POLL)
 
 
-def _seeking_in_lists(status: ClusterStatus) -> set[str]:
-    """Return the tasks that list providers, and still need a machine."""
+def _tasks_seeking_provider(status: ClusterStatus) -> set[str]:
+    """Return the tasks that still need a machine, in groups that have a list of providers."""
     jobs = {entry.group for entry in status.entries}
-    tasks = (node for node in status.nodes if _job_of(node.node) in jobs and node.desired)
-    return {task.node for task in tasks if not (task.result or _has_machine(task))}
+    tasks = (
+        node for node in status.nodes if _declared_group_of(node.node) in jobs and node.desired
+    )
+    return {task.node for task in tasks if not (task.result or _has_machine_or_is_queued(task))}
 
 
-def _why(blocked: dict[str, _ProvisioningError], status: ClusterStatus) -> str:
+def _nodes_that_may_still_be_stuck(
+    status: ClusterStatus, errors: dict[str, _ProvisioningError]
+) -> set[str]:
+    """Return the nodes whose machine could not start, and whose provider now gives no reason.
+
+    Closing the connection to such a machine clears the reason until the next poll.  The error is
+    reported only once, so it must be kept meanwhile.
+    """
+    stuck = {(name, e.attempt) for name, e in errors.items() if e.step is Step.NEVER_STARTS}
+    return {
+        node.node
+        for node in status.nodes
+        if (node.node, node.attempt) in stuck
+        and node.stage is NodeStage.LEASE_CREATED
+        and node.wait_kind in {WaitKind.POLL, None}
+    }
+
+
+def _describe_first_cause(blocked: dict[str, _ProvisioningError], status: ClusterStatus) -> str:
+    """Return one line that gives the first cause in `blocked`, and the nodes that share it.
+
+    For example: "train-0 gets no machine: CAUSE".
+    """
     alike: dict[str, list[str]] = {}
     for name, error in blocked.items():
         alike.setdefault(error.cause, []).append(name)
     cause, names = next(iter(alike.items()))
-    entries = (entry for entry in status.entries if entry.group == _job_of(names[0]))
+    entries = (entry for entry in status.entries if entry.group == _declared_group_of(names[0]))
     cause = "; ".join(f"{e.provider}: {e.last_error}" for e in entries if e.last_error) or cause
-    return one_line(f"{listed(names)} {'gets' if len(names) == 1 else 'get'} no machine: {cause}")
+    return one_line(
+        f"{short_name_list(names)} {'gets' if len(names) == 1 else 'get'} no machine: {cause}"
+    )
 
 
-def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
+def _is_never_starts_error_stale(error: _ProvisioningError, node: NodeStatus) -> bool:
     """Return whether a "machine will never start" error is out of date.
 
     The error expires when that machine is being removed or has been replaced.  Other kinds of error
@@ -189,7 +237,7 @@ def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
     return error.step is Step.NEVER_STARTS and not is_kept
 
 
-def _has_machine(node: NodeStatus) -> bool:
+def _has_machine_or_is_queued(node: NodeStatus) -> bool:
     """Return whether the node has a usable machine, or is in a provider's queue for one."""
     is_kept = node.intent is NodeIntent.ACTIVE and node.stage is not NodeStage.FAILED
     return is_kept and node.lease_id is not None and node.wait_kind is not WaitKind.NEVER_STARTS
@@ -206,6 +254,7 @@ def _may_get_machine(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
     if status.spend is not None and status.spend.machines > stuck:
         return True
     return any(
-        _has_machine(node) or (node.group not in groups and node.stage is NodeStage.LEASE_REQUESTED)
+        _has_machine_or_is_queued(node)
+        or (node.group not in groups and node.stage is NodeStage.LEASE_REQUESTED)
         for node in status.nodes
     )

@@ -3,9 +3,9 @@
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
 from cluster_reconciler.actors.shapes.shape_file import Loading
-from cluster_reconciler.actors.system.text import listed, printable
+from cluster_reconciler.actors.system.text import printable, short_name_list
 
 ONLY_IDLE_MACHINES = (
     "the jobs have ended, and a new reconciler would end the idle machines; "
@@ -13,8 +13,10 @@ ONLY_IDLE_MACHINES = (
 )
 
 
-def why_not_detached(folder: RunFolder) -> str:
-    """Return the refusal for a reconciler that belongs to a terminal, a service or a program."""
+def why_reconciler_cannot_restart(folder: RunFolder) -> str:
+    """Return the message that refuses `restart --reconciler` because the reconciler runs in a
+    terminal, under a service manager or inside a Python program.
+    """
     record = folder.record()
     if record and record.program:
         return "the reconciler is part of a Python program; start that program again"
@@ -29,18 +31,20 @@ def why_not_detached(folder: RunFolder) -> str:
     )
 
 
-def refuse_to_disturb_nodes(desired: DesiredShape, loading: Loading, folder: RunFolder) -> None:
+def refuse_disruptive_takeover(
+    desired: ShapeFileApplier, loading: Loading, folder: RunFolder
+) -> None:
     """Raise RequestRefused unless a takeover with this file would leave every node as it is.
 
     A takeover applies the file without showing a plan, so such edits are left to `apply`.
     """
-    report = desired.compare(loading, keeps_scales=True)
+    report = desired.plan_file_changes(loading, keeps_scales=True)
     if report.faults:
         raise RequestRefused("\n".join(map(str, report.faults)))
     disturbed = [n.node for n in report.nodes if n.restarted or n.change in {"replaced", "removed"}]
     if disturbed:
-        effect = f"restart or remove {listed(disturbed)}"
-    elif _would_renew_code(desired, loading):
+        effect = f"restart or remove {short_name_list(disturbed)}"
+    elif _takeover_would_update_code(desired, loading):
         effect = "also give the tasks your edited code"
     else:
         return
@@ -48,19 +52,28 @@ def refuse_to_disturb_nodes(desired: DesiredShape, loading: Loading, folder: Run
     apply = hint(folder, "apply" if disturbed else "apply --no-restart", anywhere=True)
     if report.refused_providers:
         raise RequestRefused(
-            f"{cause}; add only the provider's table, restart the reconciler, "
-            f"and then make the other edits with {apply}"
+            f"cannot restart the reconciler: {cause}; to use a new provider, first add only the "
+            "provider's table to the file, restart the reconciler, and then make the other edits "
+            f"with {apply}"
         )
     if disturbed:
-        raise RequestRefused(f"{cause}; undo them, or run {apply} first")
-    raise RequestRefused(f"{cause}; make them with {apply} first")
+        raise RequestRefused(
+            f"cannot restart the reconciler: {cause}; undo the edits, or run {apply} first"
+        )
+    raise RequestRefused(f"cannot restart the reconciler: {cause}; run {apply} first")
 
 
-def _would_renew_code(desired: DesiredShape, loading: Loading) -> bool:
-    """Return whether a takeover would change code.  It does so with any edit of the groups."""
-    assert loading.loaded is not None, "a file with faults was refused"
+def _takeover_would_update_code(desired: ShapeFileApplier, loading: Loading) -> bool:
+    """Return whether restarting the reconciler would give tasks a newer version of the user's code.
+
+    A new reconciler picks up edited code whenever any group in the shape file has changed.
+    """
+    assert loading.loaded is not None, "an invalid shape file must have been refused"
     cluster = desired.cluster
-    if desired.shape_for(loading.loaded, keeps_scales=True).groups == cluster.shape.groups:
+    if (
+        desired.shape_after_applying(loading.loaded, keeps_scales=True).groups
+        == cluster.shape.groups
+    ):
         return False
     nodes = cluster.status().nodes
     return bool(cluster.edited_code()) or any(n.has_old_code and not n.result for n in nodes)

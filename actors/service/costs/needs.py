@@ -10,10 +10,10 @@ from math import inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.prices.estimates import Key, key_of
+from cluster_reconciler.actors.prices.estimates import Key, offer_key
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover.from_store import SHORT_TIMEOUT
-from cluster_reconciler.actors.runtime.takeover.leases import begin_call
+from cluster_reconciler.actors.runtime.takeover.leases import start_call_in_thread
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.decider import ClusterState, JobResult, Life
 from cluster_reconciler.decider.state import is_live, life_of
@@ -27,11 +27,11 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
+from cluster_reconciler.messages.pools import group_of_pool, is_pool_machine_holder, is_pooled_task
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change, is_same_work
 
 
-class Known(Struct, frozen=True, gc=False):
+class ExistingNode(Struct, frozen=True, gc=False):
     """What a price quote needs to know about an existing node: what its machine costs, and whether
     its job has finished.
     """
@@ -43,18 +43,25 @@ class Known(Struct, frozen=True, gc=False):
 
     def stays_done(self, spec: LogicalNodeSpec) -> bool:
         """Return whether the node's job has ended, and would not run again for `spec`."""
-        is_unchanged = change_between(self.spec, spec) in {SpecChange.NONE, SpecChange.IN_PLACE}
+        is_unchanged = classify_spec_change(self.spec, spec) in {
+            SpecChange.NONE,
+            SpecChange.IN_PLACE,
+        }
         if self.is_done and is_unchanged:
             return True
         return self.has_succeeded and is_same_work(self.spec, spec)
 
     def keeps_machine(self, spec: LogicalNodeSpec) -> bool:
         """Return whether the node has a machine that would also serve for `spec`."""
-        return not self.is_done and change_between(self.spec, spec) is not SpecChange.NEW_MACHINE
+        return (
+            not self.is_done and classify_spec_change(self.spec, spec) is not SpecChange.NEW_MACHINE
+        )
 
 
-class EntryLimits(Struct, frozen=True):
-    """Holds the limits on when a job rents at one of its listed providers, and how much."""
+class ListedProviderLimits(Struct, frozen=True):
+    """The settings that limit how soon, and how many, machines a job rents from one provider in its
+    list of providers.
+    """
 
     wait: timedelta
     parallel: float
@@ -69,12 +76,12 @@ class EntryLimits(Struct, frozen=True):
     """How many machines a job with `reuse` may hold.  Its `parallel` does not count idle ones."""
 
     @property
-    def at_once(self) -> int:
+    def max_machines(self) -> int:
         """Return how many machines the job can hold at once, over all its providers."""
         return self.with_idle or int(min(self.tasks, self.parallel))
 
 
-class Need(Struct, frozen=True):
+class MachineNeed(Struct, frozen=True):
     """The machines that one group has at one provider, and its nodes that may still need one."""
 
     group: RunNodeGroupSpec
@@ -85,7 +92,7 @@ class Need(Struct, frozen=True):
     """
     waiting: tuple[str, ...]
     """The names of the group's nodes that still need a machine, now or after other jobs finish."""
-    entry: EntryLimits | None = None
+    entry: ListedProviderLimits | None = None
     """The limits that the job's list of providers sets for this provider.  It is None if the job
     has never had such a list, or no longer lists this provider.
     """
@@ -97,7 +104,7 @@ class Need(Struct, frozen=True):
     @property
     def key(self) -> Key:
         """Return the names of the group and the provider."""
-        return key_of(self.group)
+        return offer_key(self.group)
 
     @property
     def name(self) -> str:
@@ -113,12 +120,14 @@ class Need(Struct, frozen=True):
         return max(0, min(len(self.waiting), capacity))
 
     @property
-    def kept_price(self) -> float:
+    def kept_machines_hourly_price(self) -> float:
         """Return the total hourly price of the group's existing machines that will stay in use."""
         return sum(filter(None, self.kept))
 
-    def allows_more_than(self, old: "Need | None") -> bool:
-        """Return whether an edit adds this entry to a list, or lets it rent sooner or more."""
+    def has_looser_limits_than(self, old: "MachineNeed | None") -> bool:
+        """Return whether this provider of a group's list may rent machines sooner, or more
+        machines, than before an edit (`old`).  A newly listed provider counts too.
+        """
         if self.entry is None:
             return False
         if old is None or old.entry is None:
@@ -131,7 +140,7 @@ class Need(Struct, frozen=True):
             or (self.group.parallel or inf) > (old.group.parallel or inf)
         )
 
-    def rents_more_than(self, old: "Need | None") -> bool:
+    def rents_more_than(self, old: "MachineNeed | None") -> bool:
         """Return whether the group needs additional or different machines after an edit."""
         if not self.waiting:
             return False
@@ -144,18 +153,22 @@ class Need(Struct, frozen=True):
         return self.machines > old.machines or not {*self.waiting} <= {*old.waiting}
 
 
-def new_machines(needs: Collection[Need]) -> int:
-    """Return how many machines may be rented at once.  The entries of a list share its tasks."""
+def count_new_machines(needs: Collection[MachineNeed]) -> int:
+    """Return how many new machines the groups may rent at once.
+
+    `needs` has an item for each group and provider.  If a job has several providers, the sum over
+    them is capped at the job's limit.
+    """
     machines = Counter[str]()
     for need in needs:
         name = need.group.group_id
         machines[name] += need.machines
         if need.entry:
-            machines[name] = min(machines[name], need.entry.at_once)
+            machines[name] = min(machines[name], need.entry.max_machines)
     return machines.total()
 
 
-def as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
+def mark_gone_machines(stored: Stored, providers: Sequence[Provider]) -> Stored:
     """Check the saved state against the providers, and return a copy in which the rented machines
     that are gone are marked `ending`.
 
@@ -164,7 +177,7 @@ def as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
     """
     run_id = stored.shape.run_id
     rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}
-    begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
+    begin = partial(start_call_in_thread, SHORT_TIMEOUT, "a provider", "list its machines")
     answers = {
         provider.kind: begin(partial(checked_listing, provider, run_id))
         for provider in providers
@@ -188,7 +201,9 @@ def as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
     return replace(stored, attempts=tuple(attempts))
 
 
-def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[Known]:
+def existing_nodes_in_store(
+    stored: Stored, gone: datetime | None, *, reruns: bool
+) -> Iterator[ExistingNode]:
     """Yield the saved nodes that may need no new machine when the run resumes, because they still
     have one or their job is finished.
 
@@ -205,35 +220,46 @@ def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> It
         has_ended = attempt.ending or is_late
         if is_done or (not has_ended and (attempt.lease or attempt.bill)):
             price = attempt.bill.price if attempt.bill else None
-            yield Known(stored.spec_of(attempt), price, is_done, _has_succeeded(attempt.life))
+            yield ExistingNode(
+                stored.spec_of(attempt), price, is_done, _has_succeeded(attempt.life)
+            )
 
 
-def known_in_state(state: ClusterState) -> Iterator[Known]:
+def existing_nodes_in_state(state: ClusterState) -> Iterator[ExistingNode]:
     """Yield the nodes of a running cluster that already have a machine, or whose job has ended."""
     for node in state.nodes.values():
         is_done = life_of(node).result is not None
         if is_done or (is_live(node) and (node.record.lease or node.bill)):
             price = node.bill.price if node.bill else None
-            yield Known(node.record.desired, price, is_done, _has_succeeded(node.life))
+            yield ExistingNode(node.record.desired, price, is_done, _has_succeeded(node.life))
 
 
 def _has_succeeded(life: Life | None) -> bool:
     return life is not None and life.outcome is JobResult.SUCCEEDED
 
 
-def needs_of(shape: ClusterShape, paid: Collection[str], known: Iterable[Known]) -> Iterator[Need]:
-    """Yield what each group needs from each of the `paid` providers that it uses."""
+def machine_needs_of(
+    shape: ClusterShape, paid: Collection[str], known: Iterable[ExistingNode]
+) -> Iterator[MachineNeed]:
+    """Yield, for each group and each of its `paid` providers, the machines that the group has
+    rented and the nodes that still need a machine.
+    """
     by_node = {str(node.spec.logical_node_id): node for node in known}
     for group in shape.groups:
         if not any(name in paid for name in shape.providers_so_far(group)):
             continue
         if shape.has_had_list(group) and not (group.pool or group.open_matrix):
-            yield from _needs_of_list(shape, group, paid, by_node)
+            yield from _needs_per_listed_provider(shape, group, paid, by_node)
         elif group.provider in paid:
-            yield _need_of(shape, group, by_node)
+            yield _machine_need_of(shape, group, by_node)
 
 
-def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, Known]) -> Need:
+def _machine_need_of(
+    shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, ExistingNode]
+) -> MachineNeed:
+    """Work out which rented machines a group with a single provider keeps, and which of its nodes
+    still need a machine.
+    """
     stopped = {*shape.stopped}
     kept = list[float | None]()
     waiting: list[str] = []
@@ -245,27 +271,37 @@ def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, K
         if node and node.keeps_machine(spec):
             kept.append(node.price)
             if not (group.pool or node.keeps_machine(replace(spec, shape=group.shape))):
-                outgoing.append(spec.logical_node_id)  # `restart` replaces it without a quote.
+                # The machine has outdated settings, so a later `restart` would rent a new one
+                # without showing a quote.  Include that rental in this quote.
+                outgoing.append(spec.logical_node_id)
         else:
             waiting.append(spec.logical_node_id)
-    if group.open_matrix:  # Rows are added without a question, so price all its slots now.
+    # For an open matrix, quote the largest number of machines that it can use at once.  Rows that
+    # are added later will rent machines without a new quote.
+    if group.open_matrix:
         waiting += [""] * (group.at_once - len(kept) - len(waiting))
-    if pool := group.pool:  # Its nodes have the machines, and each takes a task.
+    # With `reuse`, the machines belong to the pool and not to the tasks.
+    if pool := group.pool:
         has = ((known.get(spec.logical_node_id), spec) for spec in shape.specs_of(pool))
         prices = [node.price for node, spec in has if node and node.keeps_machine(spec)]
+        # Each idle machine takes one waiting task, which then needs no new rental.
         waiting = waiting[max(0, len(prices) - len(kept)) :]
         kept = prices
-    return Need(group, tuple(kept), (*waiting, *outgoing), outgoing=len(outgoing))
+    return MachineNeed(group, tuple(kept), (*waiting, *outgoing), outgoing=len(outgoing))
 
 
-def _needs_of_list(
-    shape: ClusterShape, group: RunNodeGroupSpec, paid: Collection[str], known: Mapping[str, Known]
-) -> Iterator[Need]:
-    """Yield a need for each paid entry of the group's list, and each former one with machines.
+def _needs_per_listed_provider(
+    shape: ClusterShape,
+    group: RunNodeGroupSpec,
+    paid: Collection[str],
+    known: Mapping[str, ExistingNode],
+) -> Iterator[MachineNeed]:
+    """Yield the group's `MachineNeed` at each paid provider in its list.  Include a provider that
+    was removed from the list if the group still has machines there.
 
-    Each entry may get any unfinished task: one that runs elsewhere may lose its machine, and
-    `start` brings back a stopped one without a quote.  A failed task may get its tries back once
-    another has succeeded elsewhere, or at any time from an entry with `failover`.
+    Every unfinished task counts at every listed provider: a task that runs elsewhere may lose its
+    machine, and `start` resumes a stopped task without a quote.  Failed tasks count too.  They may
+    get new tries once another task has succeeded elsewhere, or from a provider with `failover`.
     """
     done = set[str]()
     failed = set[str]()
@@ -279,12 +315,12 @@ def _needs_of_list(
                 done.add(spec.logical_node_id)
                 if not node.has_succeeded:
                     failed.add(spec.logical_node_id)
-            elif node.keeps_machine(spec) and not is_pooled(spec):
+            elif node.keeps_machine(spec) and not is_pooled_task(spec):
                 own[spec.logical_node_id] = node.price
     done.update(shape.cancelled)
     unfinished = [task for task in shape.tasks_of(group) if task not in done]
     takers = {entry.provider for entry in group.providers if entry.failover}
-    if lifecycle_of(group).tries == 1:
+    if group.boot.is_job and lifecycle_of(group).tries == 1:
         takers.clear()
     may_revive = any(takers - {known[task].spec.provider} for task in failed)
     goes_on = bool(unfinished) or may_revive
@@ -296,33 +332,42 @@ def _needs_of_list(
         if provider not in paid or not tasks:
             continue
         alone = shape.group_on(group, provider)
-        staying, leaving = _reused_machines(shape, group, provider, known.values())
+        staying, leaving = _pool_machine_prices(shape, group, provider, known.values())
         prices = (*own.values(), *staying, *leaving)
         if provider in group.provider_names:
-            pinned = _earlier_machines(shape, alone, {*unfinished, *failed})
-            outgoing = own.keys() & pinned  # `restart` replaces these without a quote.
+            pinned = _old_machine_settings(shape, alone, {*unfinished, *failed})
+            # These machines have outdated settings, so a later `restart` would rent new ones
+            # without showing a quote.  Include those rentals in this quote.
+            outgoing = own.keys() & pinned
             waiting = tuple(task for task in tasks if task not in own or task in outgoing)
-            waiting = waiting[len(staying) :]  # Each machine of a pool takes a task.
+            # Each machine that stays in the pool takes one waiting task.
+            waiting = waiting[len(staying) :]
             wait = waits.get(provider, timedelta(0))
-            entry = EntryLimits(wait, limit, len(tasks), not goes_on, provider in takers, with_idle)
-            yield Need(alone, prices, waiting, entry, pinned, len(outgoing) + len(leaving))
+            entry = ListedProviderLimits(
+                wait, limit, len(tasks), not goes_on, provider in takers, with_idle
+            )
+            yield MachineNeed(alone, prices, waiting, entry, pinned, len(outgoing) + len(leaving))
         elif prices:
-            yield Need(alone, prices, ())
+            yield MachineNeed(alone, prices, ())
 
 
-def _reused_machines(
-    shape: ClusterShape, group: RunNodeGroupSpec, provider: str, known: Iterable[Known]
+def _pool_machine_prices(
+    shape: ClusterShape, group: RunNodeGroupSpec, provider: str, known: Iterable[ExistingNode]
 ) -> tuple[list[float | None], list[float | None]]:
-    """Return the prices of the job's pool machines at the provider.
+    """Return the hourly prices of the job's pool machines at the provider, in two lists.
 
-    First come those that stay, and then those that have left the shape and end with their tasks.
+    The first is for the machines that stay.  The second is for those that `shape` no longer
+    includes, which are removed when their tasks end.
     """
     pools = (pool for pool in group.pools if pool.provider == provider)
     wanted = {spec.logical_node_id: spec for pool in pools for spec in shape.specs_of(pool)}
     staying = []
     leaving = []
     for node in known:
-        is_own = is_pool(node.spec) and served_by(node.spec.group_id) == group.group_id
+        is_own = (
+            is_pool_machine_holder(node.spec)
+            and group_of_pool(node.spec.group_id) == group.group_id
+        )
         if not is_own or node.is_done or node.spec.provider != provider:
             continue
         spec = wanted.get(node.spec.logical_node_id)
@@ -333,10 +378,14 @@ def _reused_machines(
     return staying, leaving
 
 
-def _earlier_machines(
+def _old_machine_settings(
     shape: ClusterShape, alone: RunNodeGroupSpec, tasks: Container[str]
 ) -> dict[str, DesiredNodeShape]:
-    """Return what those `tasks` ask of a provider that have kept other needs than their group's."""
+    """Return the machine settings that `tasks` have kept from before an `apply --no-restart`.
+
+    `alone` is their group with its current settings for one provider.  Tasks that already have
+    those settings are left out.
+    """
     specs = shape.specs_of(alone) if shape.pinned else ()
     return {
         spec.logical_node_id: spec.shape

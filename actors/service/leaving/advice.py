@@ -6,17 +6,17 @@ from itertools import chain
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.service.leaving.words import Case
-from cluster_reconciler.decider.leaving import MachineEnd, Prospect, Safe
+from cluster_reconciler.actors.service.leaving.words import UnattendedCase
+from cluster_reconciler.decider.leaving import SafeToLeave, UnattendedFate, UnattendedMachineFate
 
 
-class LeavingFacts(Struct, frozen=True, kw_only=True):
-    """Holds what is known about a run that neither Slurm nor a controller is sure to keep going."""
+class SwitchOffFacts(Struct, frozen=True, kw_only=True):
+    """The facts that decide whether the user can switch their computer off during a run."""
 
-    cases: Sequence[Case]
-    safe: Safe
+    cases: Sequence[UnattendedCase]
+    safe: SafeToLeave
     """From when on the nodes can do without a reconciler."""
-    machine_ends: Sequence[MachineEnd]
+    machine_ends: Sequence[UnattendedMachineFate]
     """What becomes of the machines that may cost money."""
     is_all_here: bool
     """Whether all commands run on the reconciler's computer."""
@@ -35,17 +35,17 @@ class LeavingFacts(Struct, frozen=True, kw_only=True):
     prunes: bool = False
     """Whether trials that `prune` may stop have yet to end."""
 
-    def nodes_with(self, fate: Prospect) -> tuple[str, ...]:
-        """Return the names of the nodes that meet this fate if the user leaves now."""
+    def nodes_with_fate(self, fate: UnattendedFate) -> tuple[str, ...]:
+        """Return the nodes that have the outcome `fate` if this computer is switched off now."""
         return tuple(chain(*(case.names for case in self.cases if case.outlook.fate is fate)))
 
     def nodes_losing_outputs(self) -> tuple[str, ...]:
-        """Return the names of the nodes whose outputs vanish if the user leaves now."""
+        """Return the nodes whose outputs are lost if this computer is switched off now."""
         return tuple(chain(*(case.names for case in self.cases if case.outlook.loses_outputs)))
 
 
-class LeavingAdvice(Enum):
-    """Says whether the user can leave, and what they can do about it if not."""
+class SwitchOffAdvice(Enum):
+    """Says whether the user can switch their computer off during a run, and what to do if not."""
 
     LEAVE = auto()
     LEAVE_DESPITE_WALL_TIME = auto()
@@ -60,27 +60,30 @@ class LeavingAdvice(Enum):
     STAY_OR_CHANGE_SETTINGS = auto()
 
 
-def advice_for(facts: LeavingFacts) -> LeavingAdvice:
-    """Return the advice of the first case that applies."""
-    if facts.safe is Safe.NOW:
+def choose_switch_off_advice(facts: SwitchOffFacts) -> SwitchOffAdvice:
+    """Choose the advice on whether the user can switch their computer off now."""
+    if facts.safe is SafeToLeave.NOW:
         if not facts.has_work_on_slurm:
-            return LeavingAdvice.LEAVE
-        if facts.is_on_controller or facts.awaits_passes:  # The user has moved it already.
-            return LeavingAdvice.LEAVE_DESPITE_WALL_TIME
-        return LeavingAdvice.LEAVE_OR_MOVE_RECONCILER
+            return SwitchOffAdvice.LEAVE
+        # Do not suggest moving the reconciler if it is on a controller, or about to run in Slurm.
+        if facts.is_on_controller or facts.awaits_passes:
+            return SwitchOffAdvice.LEAVE_DESPITE_WALL_TIME
+        return SwitchOffAdvice.LEAVE_OR_MOVE_RECONCILER
     if facts.awaits_passes:
-        return LeavingAdvice.WAIT_FOR_TRIAL
+        return SwitchOffAdvice.WAIT_FOR_TRIAL
     if facts.is_on_controller:
-        if facts.safe < Safe.AT_END:
-            return LeavingAdvice.WAIT_FOR_NODES
-        return LeavingAdvice.DISTRUST_CONTROLLER
-    if facts.lacks_shared_disk and facts.safe is Safe.AT_END:
-        return LeavingAdvice.SHARE_DISK
-    return LeavingAdvice.STAY_OR_CHANGE_SETTINGS
+        if facts.safe < SafeToLeave.AT_END:
+            return SwitchOffAdvice.WAIT_FOR_NODES
+        return SwitchOffAdvice.DISTRUST_CONTROLLER
+    if facts.lacks_shared_disk and facts.safe is SafeToLeave.AT_END:
+        return SwitchOffAdvice.SHARE_DISK
+    return SwitchOffAdvice.STAY_OR_CHANGE_SETTINGS
 
 
-def when_safe(advice: LeavingAdvice, facts: LeavingFacts) -> Safe:
-    """Return from when on the user can leave."""
-    if advice is LeavingAdvice.WAIT_FOR_TRIAL:
-        return Safe.SOON  # Slurm then keeps the run going, however long the nodes need that.
+def when_safe_to_switch_off(advice: SwitchOffAdvice, facts: SwitchOffFacts) -> SafeToLeave:
+    """Return how soon the user can switch their computer off without harming the run."""
+    if advice is SwitchOffAdvice.WAIT_FOR_TRIAL:
+        # WAIT_FOR_TRIAL means that a test job is checking whether Slurm can run the reconciler.
+        # Once that test passes, the run no longer needs this computer.
+        return SafeToLeave.SOON
     return facts.safe

@@ -7,51 +7,73 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.reports.status import NodeStatus
-from cluster_reconciler.actors.runtime.monitors.spend import ends_after
-from cluster_reconciler.actors.runtime.takeover.from_store import finishes_jobs, unattended_of
-from cluster_reconciler.decider.leaving import MachineEnd, NodeProgress, Terms
+from cluster_reconciler.actors.runtime.monitors.spend import unattended_lifetime
+from cluster_reconciler.actors.runtime.takeover.from_store import (
+    finishes_jobs_unattended,
+    unattended_time_of,
+)
+from cluster_reconciler.decider.leaving import (
+    NodeProgress,
+    UnattendedBehaviour,
+    UnattendedMachineFate,
+)
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.pools import served_by
+from cluster_reconciler.messages.pools import group_of_pool
 from cluster_reconciler.messages.shape import first_node
 
-_FOR_ROOM = FOR_CAPACITY | {WaitKind.AFTER, WaitKind.PARALLEL, WaitKind.BUDGET, WaitKind.PROVIDER}
+_CAPACITY_WAITS = FOR_CAPACITY | {
+    WaitKind.AFTER,
+    WaitKind.PARALLEL,
+    WaitKind.BUDGET,
+    WaitKind.PROVIDER,
+}
 
 
-def terms_of(group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry | None) -> Terms:
+def unattended_behaviour_of(
+    group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry | None
+) -> UnattendedBehaviour:
     """Return how a group behaves without a reconciler.  `entry` is its provider's table, if any."""
     job, can = lifecycle_of(group), Capabilities.of(provider)
     kind = entry.kind if entry else provider.kind
-    period = unattended_of(provider) or timedelta(0)
-    finishes = job.is_job and finishes_jobs(provider)
+    period = unattended_time_of(provider) or timedelta(0)
+    finishes = job.is_job and finishes_jobs_unattended(provider)
     has_time = finishes or bool(job.is_job and job.time_limit and job.time_limit <= period)
-    end = MachineEnd.KEEPS_FILES
+    end = UnattendedMachineFate.KEEPS_FILES
     if can.renting and can.is_paid:
         spec = first_node(group)
-        end = MachineEnd.BILLS if ends_after(provider, spec) is None else MachineEnd.VANISHES
+        end = (
+            UnattendedMachineFate.BILLS
+            if unattended_lifetime(provider, spec) is None
+            else UnattendedMachineFate.VANISHES
+        )
         if alone := can.timers.left_alone(spec) if can.timers else None:
             has_time = alone.lets_finish
-            end = MachineEnd.STOPS if alone.keeps_disk else end
+            end = UnattendedMachineFate.STOPS if alone.keeps_disk else end
     elif can.lacks_shared_disk or (kind == "kubernetes" and job.outputs and not finishes):
-        end = MachineEnd.VANISHES
+        end = UnattendedMachineFate.VANISHES
     is_here = kind == "process"
     if kind == "docker":
         engine = (entry.settings.get("host") if entry else "") or os.environ.get("DOCKER_HOST")
         is_here = not engine or engine.startswith("unix:")
-    return Terms(job.is_job, None if has_time else period, end, bool(job.outputs), is_here)
+    return UnattendedBehaviour(
+        job.is_job, None if has_time else period, end, bool(job.outputs), is_here
+    )
 
 
-def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, NodeProgress]]:
+def active_nodes_with_progress(
+    nodes: Sequence[NodeStatus],
+) -> Iterator[tuple[NodeStatus, NodeProgress]]:
     """Yield each node that has work left or holds an unused machine, with how far it has come."""
     lent = {node.runs_on for node in nodes if not node.result}
     coming = Counter(
-        served_by(node.group)
+        group_of_pool(node.group)
         for node in nodes
-        if node.is_pool and node.desired and node.node not in lent and not _lacks_room(node)
+        if node.is_pool and node.desired and node.node not in lent and not _lacks_capacity(node)
     )
     for node in nodes:
         state = state_word(node)
@@ -60,7 +82,8 @@ def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, NodeP
         if state == "stopping":
             yield node, NodeProgress.UNWANTED
         elif node.is_pool or state == "finishing":
-            if node.lease_id is not None:  # Without a machine, nothing is left to collect.
+            # Skip a node without a machine, which has nothing left to fetch or remove.
+            if node.lease_id is not None:
                 yield node, NodeProgress.UNWANTED if node.is_pool else NodeProgress.ENDED
         elif state == "running" or (node.starts_alone and node.wait_kind != WaitKind.NEVER_STARTS):
             yield node, NodeProgress.BEGUN
@@ -68,8 +91,11 @@ def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, NodeP
             coming[node.group] -= 1
             yield node, NodeProgress.IN_LINE if coming[node.group] < 0 else NodeProgress.STARTING
         else:
-            yield node, NodeProgress.IN_LINE if _lacks_room(node) else NodeProgress.STARTING
+            yield node, NodeProgress.IN_LINE if _lacks_capacity(node) else NodeProgress.STARTING
 
 
-def _lacks_room(node: NodeStatus) -> bool:
-    return node.wait_kind in _FOR_ROOM or (node.lease_id is None and node.last_error is not None)
+def _lacks_capacity(node: NodeStatus) -> bool:
+    """Return whether the node is waiting its turn for a machine, or has failed to get one."""
+    return node.wait_kind in _CAPACITY_WAITS or (
+        node.lease_id is None and node.last_error is not None
+    )

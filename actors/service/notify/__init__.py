@@ -1,4 +1,5 @@
 """Sends notifications about a run to webhooks and commands.
 
-See docs/reference/notifications.md.
+Read `notifier.py` first, which connects alerts, deduplication and delivery.  See also
+docs/reference/notifications.md.
 """

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.service.notify.notification import Alert, Held
+from cluster_reconciler.actors.service.notify.notification import Alert, SuppressedCounts
 from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 
 FIRST_PAUSE, LONGEST_PAUSE = timedelta(minutes=10), timedelta(hours=6)
@@ -20,25 +20,29 @@ LIMITED: frozenset[Event] = frozenset(
 """The kinds of notification that are rate-limited, because they can recur without user action."""
 
 
-Passed = Iterator[tuple[Alert, Held]]
+AlertsToSend = Iterator[tuple[Alert, SuppressedCounts]]
 
 
-class _Gate(Struct):
+class _RateLimit(Struct):
+    """Tracks one kind of alert: which occurrences were seen, how many were held back, and when the
+    next alert may be sent.
+    """
+
     seen: dict[str, int] = {}
     held: int = 0
     opens_at: datetime | None = None
     pause: timedelta = FIRST_PAUSE
 
 
-class Deduplicator(Struct):
+class AlertDeduplicator(Struct):
     """Remembers which alerts were sent.  It is saved to disk, so that a restarted reconciler does
     not send them again.
     """
 
-    gates: dict[str, _Gate] = {}
+    gates: dict[str, _RateLimit] = {}
     settles_at: datetime | None = None
 
-    def take_over(self, now: datetime) -> None:
+    def note_reconciler_restart(self, now: datetime) -> None:
         """Avoid resending alerts after a reconciler restart at `now`.
 
         The new reconciler needs a while to notice ongoing problems.  During that time, a problem
@@ -46,7 +50,7 @@ class Deduplicator(Struct):
         """
         self.settles_at = now + SETTLING
 
-    def passed(self, alerts: Iterable[Alert], now: datetime) -> Passed:
+    def filter_alerts(self, alerts: Iterable[Alert], now: datetime) -> AlertsToSend:
         """Filter `alerts`, all the conditions that hold now, down to those that should be sent.
 
         An alert is dropped if it was already sent, and held back if its kind was sent too recently.
@@ -60,7 +64,7 @@ class Deduplicator(Struct):
                 counts = holding[event].counts if event in holding else {}
                 gate.seen = {key: count for key, count in gate.seen.items() if key in counts}
         for event, alert in holding.items():
-            news, gate = self._news(alert), self.gates[event]
+            news, gate = self._count_new_occurrences(alert), self.gates[event]
             if gate.opens_at is not None and now < gate.opens_at:
                 gate.held += news
             elif news or gate.held:
@@ -71,21 +75,21 @@ class Deduplicator(Struct):
                 suppressed, gate.held = gate.held, 0
                 yield alert, {event: suppressed} if suppressed else {}
 
-    def passed_last(self, alerts: Iterable[Alert]) -> Passed:
+    def filter_final_alerts(self, alerts: Iterable[Alert]) -> AlertsToSend:
         """Yield the final alerts to send when the run or its jobs have ended.
 
         Duplicates are skipped, but rate limits do not apply.  The first alert also says how many
         earlier alerts the rate limits have suppressed.
         """
         for alert in alerts:
-            if self._news(alert):
-                suppressed = self.held
+            if self._count_new_occurrences(alert):
+                suppressed = self.suppressed_counts
                 for gate in self.gates.values():
                     gate.held = 0
                 yield alert, suppressed
 
     @property
-    def held(self) -> Held:
+    def suppressed_counts(self) -> SuppressedCounts:
         """Return, for each kind of alert, how many occurrences rate limiting has kept from the user
         so far.
         """
@@ -102,8 +106,9 @@ class Deduplicator(Struct):
         for event in events:
             self.gates.pop(event, None)
 
-    def _news(self, alert: Alert) -> int:
-        seen = self.gates.setdefault(alert.event, _Gate()).seen
+    def _count_new_occurrences(self, alert: Alert) -> int:
+        """Return how many occurrences of the alert's problem are new, and mark them as seen."""
+        seen = self.gates.setdefault(alert.event, _RateLimit()).seen
         news = sum(max(0, count - seen.get(key, 0)) for key, count in alert.counts.items())
         seen.update(alert.counts)
         return news

@@ -14,7 +14,8 @@ if __name__ == "__main__":
     signal.setitimer(signal.ITIMER_REAL, float(sys.argv[1]))
     code = subprocess.call(["/bin/sh", "-c", sys.argv[2]])
     if code < 0:  # Die from the same signal as the command.
-        with suppress(OSError):  # KILL has no handler.
+        # Setting a handler fails for SIGKILL, which needs none.
+        with suppress(OSError):
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)
     sys.exit(code)

@@ -15,11 +15,11 @@ LISTED_MAX = 20
 TEXT_MAX = 1900
 """The maximum length of a notification's chat text.  Discord rejects more than 2000 characters."""
 
-# Slack's mentions are `<!channel>` and `<@ID>`.  Discord's are `@everyone` and `<@ID>`, and it
-# knows no escape for them, so a space without width breaks them up.
-_HARMLESS = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "@": "@\u200b"})
+# Disable chat mentions: `<!channel>` and `<@ID>` in Slack, `@everyone` and `<@ID>` in Discord.
+# Discord has no escape for them, so a zero-width space is put after each `@`.
+_CHAT_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "@": "@\u200b"})
 
-Held = Mapping[str, int]
+SuppressedCounts = Mapping[str, int]
 """Maps each kind of notification to the number of occurrences that rate limiting has suppressed."""
 _OCCURRENCES = {
     "job_failed": "failed job",
@@ -79,7 +79,7 @@ def notification_of(
     alert: Alert,
     run: RunInfo,
     at: datetime,
-    suppressed: Held | None = None,
+    suppressed: SuppressedCounts | None = None,
     mask: Callable[[str], str] = str,
 ) -> Notification:
     """Build the notification for an alert, using `mask` to hide secrets."""
@@ -98,7 +98,7 @@ def notification_of(
         run=printable(run.name),
         host=printable(socket.gethostname()),
         message=message,
-        text=for_chat(message),
+        text=escape_for_chat(message),
         nodes=alert.nodes[:LISTED_MAX],
         jobs=run.jobs,
         succeeded=run.succeeded,
@@ -111,10 +111,11 @@ def notification_of(
     )
 
 
-def for_chat(message: str) -> str:
+def escape_for_chat(message: str) -> str:
     """Escape and shorten a message for chat, so that node output cannot @-mention anyone."""
-    text = message.translate(_HARMLESS).replace("&lt;!", "&lt;\u200b!")
-    units = text.encode("utf-16-le")  # A chat may count an emoji as two characters.
+    text = message.translate(_CHAT_ESCAPES).replace("&lt;!", "&lt;\u200b!")
+    # Measure in UTF-16 units, because a chat service may count an emoji as two characters.
+    units = text.encode("utf-16-le")
     if len(units) <= 2 * TEXT_MAX:
         return text
     return units[: 2 * TEXT_MAX - 2].decode("utf-16-le", errors="ignore") + "…"

@@ -13,22 +13,22 @@ from time import monotonic
 import msgspec
 from msgspec import Struct, field
 
-from cluster_reconciler.actors.control.api.jobs import with_counts
+from cluster_reconciler.actors.control.api.jobs import with_job_counts
 from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.runtime.errors import ClusterError
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
+from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrorMonitor
 from cluster_reconciler.actors.service.notify import alerts
-from cluster_reconciler.actors.service.notify.deduplication import Deduplicator, Passed
-from cluster_reconciler.actors.service.notify.delivery import masking
+from cluster_reconciler.actors.service.notify.deduplication import AlertDeduplicator, AlertsToSend
+from cluster_reconciler.actors.service.notify.delivery import secret_masker
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from cluster_reconciler.actors.service.notify.outbox import Outbox, Waiting
-from cluster_reconciler.actors.service.status_view import view_of_run
+from cluster_reconciler.actors.service.status_view import basic_run_status
 
 FILE = "notifications.json"
-LOOK_S, LOOK_MAX_S = 1.0, 30.0
+CHECK_INTERVAL_S, CHECK_INTERVAL_MAX_S = 1.0, 30.0
 LEAVING_S = 1.0
 """The seconds to wait for pending notifications when the reconciler exits but the run continues.
 The next reconciler sends any that remain.
@@ -39,12 +39,14 @@ nodes print output nonstop.
 """
 
 
-class _Stored(Struct):
-    deduplicator: Deduplicator = field(default_factory=Deduplicator, name="flood")
+class _NotifierState(Struct):
+    """The record of sent and queued notifications, which is saved for the next reconciler."""
+
+    deduplicator: AlertDeduplicator = field(default_factory=AlertDeduplicator, name="flood")
     """The record of sent alerts.  Its JSON key is `flood`, for compatibility with earlier releases.
     """
     waiting: Waiting = {}
-    failures: dict[str, alerts.Failures] = {}
+    failures: dict[str, alerts.RecentNodeFailures] = {}
     """The nodes' recent failures, if Slurm runs the reconciler: one pass sees too few of them."""
 
 
@@ -56,7 +58,7 @@ class Notifier:
 
     def __init__(
         self,
-        desired: DesiredShape,
+        desired: ShapeFileApplier,
         info: Callable[[], RunInfo],
         folder: RunFolder | None,
         warn: Callable[[str], None],
@@ -68,16 +70,21 @@ class Notifier:
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
         self._looking = threading.Lock()
-        self._stored, self._written = _read(folder), b""
+        self._stored, self._written = _read_notifier_state(folder), b""
         self._deduplicator = self._stored.deduplicator
         waiting = self._stored.waiting
-        self.outbox = Outbox(desired.file, waiting, self._lock, self._save, self._warn)
+        self.outbox = Outbox(
+            desired.file, waiting, self._lock, self._save_delivery_state, self._set_delivery_warning
+        )
         self._reported: set[str] = set()
-        self._alerts = alerts.Alerts(self._stored.failures if desired.file.has_passes else None)
-        self._errors = ProvisioningErrors()
-        # This instance only observes.  The one in `desired` decides whether the run ends.
+        self._alerts = alerts.AlertBuilder(
+            self._stored.failures if desired.file.has_passes else None
+        )
+        self._errors = ProvisioningErrorMonitor()
+        # Set `goes_on`, because `self._errors.why_stalled` returns nothing without it.  This does
+        # not affect whether errors end the run, which `desired.provisioning` decides.
         self._errors.goes_on = True
-        self._events = desired.cluster.internals.subscriptions.reader(past=True)
+        self._events = desired.cluster.internals.subscriptions.open_reader(past=True)
 
     def begin(self, *, watches: bool) -> None:
         """Start delivering the notifications that are already queued.
@@ -85,21 +92,27 @@ class Notifier:
         If `watches` is true, also start a thread that checks the run for new things to notify
         about.
         """
-        self.outbox.use(self._desired.file)
+        self.outbox.update_targets(self._desired.file)
         self.outbox.send()
         if watches:
-            self._desired.before_repeat = self.look  # Its results may be newer than the last look.
-            with suppress(RuntimeError):  # There is no thread, which ends the run.
-                threading.Thread(target=self._watch, name="notify", daemon=True).start()
+            # Also check for alerts just before jobs are rerun, so that their previous results are
+            # still reported.
+            self._desired.before_repeat = self.check_alerts
+            # Ignore a failure to start the thread.  The run's main loop also notices that no
+            # threads can be started, and ends the run.
+            with suppress(RuntimeError):
+                threading.Thread(target=self._poll_for_alerts, name="notify", daemon=True).start()
 
-    def keep_trying(
+    def notify_machines_left(
         self, left: Sequence[object], results: RunStatus | None, lasts: float | None
     ) -> None:
         """Send a notification that the machines in `left` were not removed within the shutdown
         timeout, and that the reconciler is still trying.
         """
         advice = "the reconciler keeps trying"
-        self._send_last([alerts.machines_left([*map(str, left)], results, lasts, advice)], results)
+        self._send_final_alerts(
+            [alerts.machines_left_alert([*map(str, left)], results, lasts, advice)], results
+        )
 
     def end(
         self,
@@ -121,88 +134,117 @@ class Notifier:
             if self._ended.is_set():
                 return
             self._ended.set()
-            self._hear()
+            self._record_failures_from_events()
             last: list[Alert] = []
             if left:
                 names = [*map(str, left)]
                 advice = f"{down} tries again"
-                last.append(alerts.machines_left(names, results, lasts, advice))
+                last.append(alerts.machines_left_alert(names, results, lasts, advice))
             if left is not None:
-                last += self._alerts.of_end(results, None if left else error)
+                last += self._alerts.final_alerts(results, None if left else error)
             elif error:
-                last.append(alerts.stopped("the reconciler has ended without a drain", error))
+                last.append(
+                    alerts.run_stopped_alert(
+                        "the reconciler has exited without removing the run's machines", error
+                    )
+                )
             were_left = self._deduplicator.was_sent("machines_left")
-            self._send_last(last, results)
-            if left is not None and not left and (were_left or self._deduplicator.held):
-                gone = alerts.stopped("the run has ended, and its machines are gone")
-                self._send_last([gone], results)
-        # If Slurm runs the reconciler, the next one may be hours away.
+            self._send_final_alerts(last, results)
+            if (
+                left is not None
+                and not left
+                and (were_left or self._deduplicator.suppressed_counts)
+            ):
+                gone = alerts.run_stopped_alert("the run has ended, and its machines are gone")
+                self._send_final_alerts([gone], results)
+        # A Slurm pass must wait for its notifications to be delivered, because the next pass may be
+        # hours away.
         is_pass = self._folder is not None and self._folder.has_passes()
+        # Wait only `LEAVING_S` seconds if an ordinary reconciler exits without an error and leaves
+        # its nodes running.  The next reconciler sends the remaining notifications.
         self.outbox.close(LEAVING_S if left is None and not (error or is_pass) else None)
 
-    def look(self) -> None:
+    def check_alerts(self) -> None:
         """Check the run now, and send notifications for any new alerts."""
-        with self._looking, suppress(ClusterError):  # `end` reports a slow or dead driver.
+        # Skip this check if the driver does not answer.  If the driver has died, the run's final
+        # notification tells the user.
+        with self._looking, suppress(ClusterError):
             if self._desired.file.notify:
-                self._look()
+                self._send_new_alerts()
 
-    def _watch(self) -> None:
-        pause = LOOK_S
+    def _poll_for_alerts(self) -> None:
+        pause = CHECK_INTERVAL_S
         while not self._ended.wait(pause):
             began = monotonic()
-            self.look()
-            pause = max(LOOK_S, min(LOOK_MAX_S, 200 * (monotonic() - began)))
+            self.check_alerts()
+            pause = max(CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 200 * (monotonic() - began)))
 
-    def _look(self) -> None:
+    def _send_new_alerts(self) -> None:
+        """Check the run's status for things to notify about, and send those not yet sent."""
         desired, cluster = self._desired, self._desired.cluster
-        self._errors.look(cluster, lambda _: None)
+        self._errors.check_blocked_nodes(cluster, lambda _: None)
         seen = cluster.status(details=False)
-        status = view_of_run(self._info(), desired, cluster.shape, seen)
+        status = basic_run_status(self._info(), desired, cluster.shape, seen)
         waits = desired.stalled_waits()
         with self._lock:
             if self._ended.is_set():
                 return
-            self._hear()  # Read the events after the status, so that they cover every result in it.
-            if desired.is_spent or cluster.is_draining:
-                spent = alerts.of_budget(status.run.spend if desired.is_spent else None)
-                self._send(self._deduplicator.passed_last(spent), status.run)
+            # Read the events only now, so that no job result in `status` lacks its event.
+            self._record_failures_from_events()
+            if desired.is_budget_spent or cluster.is_draining:
+                spent = alerts.budget_alerts(status.run.spend if desired.is_budget_spent else None)
+                self._send(self._deduplicator.filter_final_alerts(spent), status.run)
                 return
             self._deduplicator.forget("stopped")
-            # Otherwise a block ends the run, and the notification of that end gives the cause.
+            # Alert about nodes that cannot get a machine, unless that problem is going to end the
+            # run.  In that case, the run's final notification reports the problem.
             blocked = self._errors.why_stalled(seen) if desired.provisioning.goes_on else None
-            current_alerts = self._alerts.of_running(status, seen.stalled, blocked, waits)
-            self._send(self._deduplicator.passed(current_alerts, status.at), status.run)
-            self._send(self._deduplicator.passed_last(self._alerts.of_kept(status)), status.run)
+            current_alerts = self._alerts.current_alerts(status, seen.stalled, blocked, waits)
+            self._send(self._deduplicator.filter_alerts(current_alerts, status.at), status.run)
+            self._send(
+                self._deduplicator.filter_final_alerts(self._alerts.jobs_finished_alerts(status)),
+                status.run,
+            )
 
-    def _hear(self) -> None:
+    def _record_failures_from_events(self) -> None:
+        """Read the cluster's pending events, and record the failures that may cause alerts."""
         for _ in range(_EVENTS_MAX):
             if not (self._events.is_ready() and (events := self._events.get())):
                 break
             for event in events:
-                self._alerts.hear(event)
-                self._errors.hear(event, self._desired.cluster)
+                self._alerts.record_event(event)
+                self._errors.record_event(event, self._desired.cluster)
                 if event.kind in {EventKind.SUCCEEDED, EventKind.GIVEN_UP}:
                     self._deduplicator.forget("succeeded", "failed")
 
-    def _send_last(self, last_alerts: Iterable[Alert], results: RunStatus | None) -> None:
-        run = with_counts(results.run, results.nodes) if results else self._info()
+    def _send_final_alerts(self, last_alerts: Iterable[Alert], results: RunStatus | None) -> None:
+        """Send alerts about the end of the run, skipping duplicates but ignoring rate limits."""
+        run = with_job_counts(results.run, results.nodes) if results else self._info()
         with self._lock:
-            self._send(self._deduplicator.passed_last(last_alerts), run)
+            self._send(self._deduplicator.filter_final_alerts(last_alerts), run)
 
-    def _send(self, passed: Passed, run: RunInfo) -> None:
+    def _send(self, passed: AlertsToSend, run: RunInfo) -> None:
+        """Turn the filtered alerts into notifications, queue them, and start their delivery."""
         for alert, suppressed in passed:
-            mask = masking(self._desired.file)
+            mask = secret_masker(self._desired.file)
             self.outbox.add(notification_of(alert, run, datetime.now(UTC), suppressed, mask))
-        self._save()  # Before the delivery: a kill may then repeat one, but loses none.
+        # Save the queue before sending, so that no notification is lost if this process is killed.
+        # At worst, a notification is sent twice.
+        self._save_delivery_state()
         self.outbox.send()
 
-    def _save(self) -> None:
-        with suppress(OSError, UnicodeError):  # The notifications go out all the same.
+    def _save_delivery_state(self) -> None:
+        """Save which notifications were sent or are queued, for the next reconciler."""
+        # A failure to save must not keep the notifications from being sent.
+        with suppress(OSError, UnicodeError):
             if self._folder and (data := msgspec.json.encode(self._stored)) != self._written:
                 self._folder.write(FILE, data)
                 self._written = data
 
-    def _warn(self, key: str, text: str | None) -> None:
+    def _set_delivery_warning(self, key: str, text: str | None) -> None:
+        """Show a warning about the notification target `key`, or clear the warning if `text` is
+        None.
+        """
         if not self._ended.is_set():
             self._desired.cluster.internals.notices.warn(f"notify {key}", text)
         elif text is not None and text not in self._reported:
@@ -210,10 +252,11 @@ class Notifier:
             self._warn_late(text)
 
 
-def _read(folder: RunFolder | None) -> _Stored:
+def _read_notifier_state(folder: RunFolder | None) -> _NotifierState:
+    """Load an earlier reconciler's record of sent and queued notifications, or start a new one."""
     if folder is not None:
         with suppress(OSError, msgspec.DecodeError):
-            stored = msgspec.json.decode((folder.path / FILE).read_bytes(), type=_Stored)
-            stored.deduplicator.take_over(datetime.now(UTC))
+            stored = msgspec.json.decode((folder.path / FILE).read_bytes(), type=_NotifierState)
+            stored.deduplicator.note_reconciler_restart(datetime.now(UTC))
             return stored
-    return _Stored()
+    return _NotifierState()

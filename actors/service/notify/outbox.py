@@ -6,7 +6,11 @@ from contextlib import suppress
 from time import monotonic
 
 from cluster_reconciler.actors.service.notify.deduplication import LIMITED
-from cluster_reconciler.actors.service.notify.delivery import Failure, deliver, name_of
+from cluster_reconciler.actors.service.notify.delivery import (
+    DeliveryFailure,
+    deliver,
+    redacted_target_label,
+)
 from cluster_reconciler.actors.service.notify.notification import Notification
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -50,7 +54,7 @@ class Outbox:
         self._threads: dict[str, threading.Thread] = {}
         self._ends, self._is_given_up = threading.Event(), threading.Event()
 
-    def use(self, file: LoadedShape) -> None:
+    def update_targets(self, file: LoadedShape) -> None:
         """Switch to this shape file's notification targets, dropping anything queued for removed
         targets.
         """
@@ -72,8 +76,11 @@ class Outbox:
         """Start delivering the queued notifications in the background."""
         with self._lock:
             for key in self._waiting.keys() - self._threads.keys():
-                thread = threading.Thread(target=self._work, args=[key], name="notify", daemon=True)
-                with suppress(RuntimeError):  # There is no thread now.  The next call tries again.
+                thread = threading.Thread(
+                    target=self._deliver_queue, args=[key], name="notify", daemon=True
+                )
+                # If no thread can be started, the next call of `send` tries again.
+                with suppress(RuntimeError):
                     thread.start()
                     self._threads[key] = thread
 
@@ -98,21 +105,29 @@ class Outbox:
                 thread.join(1.0)
         for target in self._file.notify if seconds is None else ():
             if late := self._waiting.get(target.key):
-                self._report(target, late[0], Failure("the run has ended, and its time is up"))
+                self._update_delivery_warning(
+                    target, late[0], DeliveryFailure("delivery timed out after the run ended")
+                )
 
-    def _work(self, key: str) -> None:
-        while delivery := self._next(key):
+    def _deliver_queue(self, key: str) -> None:
+        """Deliver the notifications that are queued for the webhook or command with this key."""
+        while delivery := self._next_delivery(key):
             target, notification = delivery
-            failure = self._tried(target, notification)
+            failure = self._deliver_with_retries(target, notification)
             if failure is not None and self._is_given_up.is_set():
-                return  # It stays stored for the next reconciler.
+                # Leave the notification in the stored queue, for the next reconciler to send.
+                return
             with self._lock:
                 if notification in (waiting := self._waiting.get(key, [])):
                     waiting.remove(notification)
                     self._save()
-                    self._report(target, notification, failure)
+                    self._update_delivery_warning(target, notification, failure)
 
-    def _next(self, key: str) -> tuple[NotifyTarget, Notification] | None:
+    def _next_delivery(self, key: str) -> tuple[NotifyTarget, Notification] | None:
+        """Return the target with this key and its next notification, or None to end its thread.
+
+        A target is a webhook or a command that receives notifications.
+        """
         with self._lock:
             if self._is_given_up.is_set():
                 return None
@@ -121,39 +136,52 @@ class Outbox:
                 del self._threads[key]
                 return None
             target = next(target for target in self._file.notify if target.key == key)
-            # The time at the end may not suffice for all, so what recurs comes last.
-            return target, min(waiting, key=_recurs)
+            # Send low-priority notifications, such as `job_failed`, after all others.  A run that
+            # is ending might not have time to send everything.
+            return target, min(waiting, key=_is_low_priority)
 
-    def _tried(self, target: NotifyTarget, notification: Notification) -> Failure | None:
+    def _deliver_with_retries(
+        self, target: NotifyTarget, notification: Notification
+    ) -> DeliveryFailure | None:
         failure = None
         for pause in (*PAUSES_S, None):
             failure = deliver(target, notification, self._file, self._is_given_up.is_set)
             if failure is None or not failure.may_pass or pause is None:
                 break
-            if self._is_given_up.is_set() or self._is_in_the_way(notification):
+            if self._is_given_up.is_set() or self._blocks_urgent_notifications(notification):
                 break
-            self._report(target, notification, Failure(f"{failure.cause}; it is tried again"))
+            self._update_delivery_warning(
+                target, notification, DeliveryFailure(f"{failure.cause}; it is tried again")
+            )
             if self._ends.wait(pause) and self._is_given_up.wait(PAUSES_S[0]):
                 break
         return failure
 
-    def _is_in_the_way(self, notification: Notification) -> bool:
+    def _blocks_urgent_notifications(self, notification: Notification) -> bool:
         """Return whether to stop retrying this low-priority notification, because the run is ending
         and more important ones are waiting.
         """
         with self._lock:
             others = (other for waiting in self._waiting.values() for other in waiting)
-            return self._ends.is_set() and _recurs(notification) and not all(map(_recurs, others))
+            return (
+                self._ends.is_set()
+                and _is_low_priority(notification)
+                and not all(map(_is_low_priority, others))
+            )
 
-    def _report(
-        self, target: NotifyTarget, notification: Notification, failure: Failure | None
+    def _update_delivery_warning(
+        self, target: NotifyTarget, notification: Notification, failure: DeliveryFailure | None
     ) -> None:
-        name = name_of(target, self._file)
-        missed = f"notify: {name} has not got the notification `{notification.event}`"
+        """Warn that the target has missed a notification, or clear that warning on success."""
+        name = redacted_target_label(target, self._file)
+        missed = f"notify: {name} did not receive the notification `{notification.event}`"
         with self._lock:
             if any(current.key == target.key for current in self._file.notify):
                 self._warn(target.key, f"{missed}: {failure.cause}" if failure else None)
 
 
-def _recurs(notification: Notification) -> bool:
+def _is_low_priority(notification: Notification) -> bool:
+    """Return whether the notification is of a kind that can recur, such as `job_failed`, and names
+    no machines that were left behind.
+    """
     return notification.event in LIMITED and not notification.left

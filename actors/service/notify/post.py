@@ -22,23 +22,26 @@ died.  This is longer than any allowed delivery timeout.
 
 
 class _NoRedirects(HTTPRedirectHandler):
+    """Keeps urllib from following HTTP redirects when it calls a webhook."""
+
     def redirect_request(self, *_: object, **__: object) -> None:
         """Refuse the redirect, so that urllib raises it as an error."""
 
 
 def post(url: str, body: bytes) -> None:
     """POST the JSON body to the URL, without following redirects.  urllib's errors propagate."""
-    # Some services refuse urllib's own name.
+    # Set a User-Agent, because some services refuse urllib's default.
     headers = {"Content-Type": "application/json", "User-Agent": "cluster-reconciler"}
     parts = urlsplit(url)
     login, _, host = parts.netloc.rpartition("@")
     if login:
         headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
-    request = Request(parts._replace(netloc=host).geturl(), body, headers)  # noqa: S310  # http(s)
+    # The user has chosen this webhook URL, so the linter's warning about URLs does not apply.
+    request = Request(parts._replace(netloc=host).geturl(), body, headers)  # noqa: S310
     build_opener(_NoRedirects).open(request).close()
 
 
-def failure(error: object) -> tuple[str, bool]:
+def describe_failure(error: object) -> tuple[str, bool]:
     """Return a description of the error, and whether a retry may succeed."""
     if isinstance(error, HTTPError):
         cause = f"it answered {error.code} {responses.get(error.code, '')}".rstrip()
@@ -46,7 +49,7 @@ def failure(error: object) -> tuple[str, bool]:
             return f"{cause}, and redirects are not followed", False
         return cause, error.code in {408, 429} or error.code >= 500
     if isinstance(error, URLError):
-        return failure(error.reason)
+        return describe_failure(error.reason)
     if isinstance(error, ssl.SSLCertVerificationError):
         return "its certificate is not trusted, or is for another host", False
     if isinstance(error, ValueError | InvalidURL):
@@ -59,7 +62,8 @@ if __name__ == "__main__":
     signal.alarm(LIFE_S)
     try:
         post(sys.stdin.buffer.readline().decode().strip(), sys.stdin.buffer.read())
-    except Exception as error:  # noqa: BLE001  # a traceback may show the URL
-        why, may_pass = failure(error)
+    # Catch every error, because a traceback might reveal the webhook's secret URL.
+    except Exception as error:  # noqa: BLE001
+        why, may_pass = describe_failure(error)
         sys.stderr.write(why)
         sys.exit(os.EX_TEMPFAIL if may_pass else 1)

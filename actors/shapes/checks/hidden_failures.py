@@ -45,13 +45,13 @@ them would fail with SIGPIPE.
 """
 
 
-def judge_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
+def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
     """Warn if the group's `setup` or job command could exit with 0 although a part of it failed.
 
     An example is `python train.py | tee log`, where the shell reports only the exit code of `tee`.
     """
-    lines = {(*path, "setup"): group.of_lifecycle("setup")}
-    if group.of_lifecycle("restart") != "always":
+    lines = {(*path, "setup"): group.lifecycle_setting("setup")}
+    if group.lifecycle_setting("restart") != "always":
         args = shlex.join(group.short.get("args", group.boot.args))
         for key_path, line in (
             ((*path, "command"), group.short.get("command", "")),
@@ -61,20 +61,21 @@ def judge_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
     shell = group.short.get("shell") or group.boot.shell or "sh"
     for key_path, line in lines.items():
         is_judged = len(line) <= _LINE_MAX and any(sign in line.strip() for sign in "|;\n")
-        if not is_judged or document.was_tried("shell", path):
+        if not is_judged or document.has_fault_about_key("shell", path):
             continue
-        if text := _advice(line, shell, has_shell_key=not document.is_from_options):
-            document.caution(key_path, text, LoggedNotice)
+        if text := _hidden_failure_warning(line, shell, has_shell_key=not document.is_from_options):
+            document.add_caution(key_path, text, LoggedNotice)
 
 
-def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
-    if inner := _script_in(line):
-        return _advice(*inner, has_shell_key=False)
+def _hidden_failure_warning(line: str, shell: str, *, has_shell_key: bool) -> str | None:
+    """Return a warning if the shell command could exit with 0 although a part of it failed."""
+    if inner := _unwrap_sh_c_script(line):
+        return _hidden_failure_warning(*inner, has_shell_key=False)
     program, _, options = shell.strip().partition(" ")
-    name, code = os.path.basename(program), _code_of(line)
+    name, code = os.path.basename(program), _blank_non_code(line)
     if name not in _WITH_PIPEFAIL + _WITHOUT_PIPEFAIL or re.search(_UNCLEAR, code):
         return None
-    statements, settings = _statements(code), f"set {options}\n{code}"
+    statements, settings = _foreground_statements(code), f"set {options}\n{code}"
     stops = re.search(r"\bset\s(?:[^\n;&|]*\s)?(?:-[a-zA-Z]*e|errexit)|\$\?", f"{settings}\n{line}")
     goes_on = not stops and _goes_on_after_failure(statements)
     if not re.search(r"(?i)pipefail|pipestatus", options + line) and any(
@@ -90,12 +91,12 @@ def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
             remedy = f"run it with `bash {flags} -c '...'`"
         return f"{cause} would count as a success; {remedy}"
     if goes_on:
-        cause = "the shell goes on after a program that fails, and only the last exit code counts"
+        cause = "the shell continues after a program fails, and only the last exit code counts"
         return f"{cause}; begin with `set -e;`, or join the programs with &&"
     return None
 
 
-def _script_in(line: str) -> tuple[str, str] | None:
+def _unwrap_sh_c_script(line: str) -> tuple[str, str] | None:
     """Return `(script, shell)` if the command line is just `sh -c SCRIPT`, or else None.
 
     This is how users pass a shell pipeline to the `run` subcommand.
@@ -108,25 +109,29 @@ def _script_in(line: str) -> tuple[str, str] | None:
     return None
 
 
-def _code_of(line: str) -> str:
+def _blank_non_code(line: str) -> str:
     """Blank out the quoted strings, comments and expansions in a shell command line.
 
     For example, `echo "a|b" | wc` becomes `echo _ | wc`.  Any `|`, `;` or newline that is left is a
     real shell operator.
     """
 
-    def replaced(match: re.Match[str]) -> str:
-        if match["end"]:  # One here-document a line, which bounds the recursion.
-            return "_" + _code_of(match["rest"].replace("<<", "<"))
+    def placeholder_for(match: re.Match[str]) -> str:
+        """Return the filler, such as `_`, that replaces a quoted string, comment or expansion."""
+        # Blank out a here-document, but keep the rest of its first line, such as `| wc` in
+        # `cat <<EOF | wc`.
+        if match["end"]:
+            # Turn a second `<<` into `<`, so that the recursion goes only one level deep.
+            return "_" + _blank_non_code(match["rest"].replace("<<", "<"))
         return " " if match["nothing"] else "_"
 
-    code, count = re.sub(_NO_CODE, replaced, line), 1
+    code, count = re.sub(_NO_CODE, placeholder_for, line), 1
     while count:
         code, count = re.subn(_EXPANSION, lambda match: "=_" if match[0][0] == "=" else "_", code)
     return code
 
 
-def _statements(code: str) -> list[str]:
+def _foreground_statements(code: str) -> list[str]:
     """Split shell code into statements, leaving out those that run in the background."""
     joined = re.sub(r"(&&|\|)\s+", r"\1 ", code.replace("|&", "|"))
     statements = (
@@ -136,19 +141,24 @@ def _statements(code: str) -> list[str]:
 
 
 def _goes_on_after_failure(statements: list[str]) -> bool:
+    """Return whether the shell would run another statement after an important one has failed."""
     may_have_failed = False
     for statement in statements:
-        if re.match(r"(?:else|elif)\b", statement):  # Only one branch runs.
+        # Reset the flag at `else` or `elif`, because this branch never runs after the previous one.
+        if re.match(r"(?:else|elif)\b", statement):
             may_have_failed = False
-        if statement in {"fi", "}", ")", "else", "exit"}:  # They keep the exit code.
+        # Skip these shell words.  They keep the previous exit code, so they cannot hide a failure.
+        if statement in {"fi", "}", ")", "else", "exit"}:
             continue
         if may_have_failed:
             return True
-        may_have_failed = "||" not in statement and any(map(_may_fail, _commands(statement)))
+        may_have_failed = "||" not in statement and any(
+            map(_failure_matters, _split_into_pipelines(statement))
+        )
     return False
 
 
-def _commands(statement: str) -> list[str]:
+def _split_into_pipelines(statement: str) -> list[str]:
     """Split a shell statement into its pipelines, at `&&` and `||`.
 
     Return an empty list for the head or end of a block, such as `if ...` or `done`.
@@ -167,14 +177,15 @@ def _has_unchecked_pipeline(statement: str) -> bool:
     """
     if re.search(r"\|\|\s*(?:true|:)[\s)}]*$", statement):
         return False
-    pipelines = (pipeline.split("|") for pipeline in _commands(statement))
+    pipelines = (pipeline.split("|") for pipeline in _split_into_pipelines(statement))
     return any(
-        any(map(_may_fail, stages[:-1])) and not any(re.match(_STOPS_EARLY, s) for s in stages[1:])
+        any(map(_failure_matters, stages[:-1]))
+        and not any(re.match(_STOPS_EARLY, s) for s in stages[1:])
         for stages in pipelines
     )
 
 
-def _may_fail(pipeline: str) -> bool:
+def _failure_matters(pipeline: str) -> bool:
     """Return whether the user would want to know if the last command of a shell pipeline failed.
 
     That is not so for housekeeping, such as `echo`, setting a variable or activating an

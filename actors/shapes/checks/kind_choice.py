@@ -8,18 +8,18 @@ from collections.abc import Callable, Container
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.schema.keys import ShapeFile
 from cluster_reconciler.actors.shapes.syntax.document import Document
-from cluster_reconciler.executors.kinds import ONCE_FREE, PLUG_IN
+from cluster_reconciler.executors.kinds import LATER_BUILT_IN, PLUG_IN
 from cluster_reconciler.executors.kinds.key import Path
 
 
-def with_chosen_kinds(
+def validate_and_resolve_kinds(
     unchecked: Document,
-    judge: Callable[[Document, Checked], None],
+    judge: Callable[[Document, CheckedFile], None],
     stored_kinds: Callable[[ShapeFile], Container[tuple[str, str]]],
-) -> tuple[Document, Checked]:
+) -> tuple[Document, CheckedFile]:
     """Validate a shape file by calling `judge`.  Return a copy of the document with the errors and
     warnings added, and the settings that are valid.
 
@@ -30,35 +30,38 @@ def with_chosen_kinds(
     choices as `(provider name, kind)` pairs.
     """
 
-    def judged(plug_ins: set[str]) -> tuple[Document, Checked]:
+    def validate(plug_ins: set[str]) -> tuple[Document, CheckedFile]:
+        """Validate a copy of the shape file, treating the providers in `plug_ins` as plug-ins."""
         document = replace(
             unchecked,
             positions={**unchecked.positions},
             faults=[*unchecked.faults],
             cautions=[*unchecked.cautions],
         )
-        checked = Checked(document, plug_ins)
+        checked = CheckedFile(document, plug_ins)
         judge(document, checked)
         return document, checked
 
-    document, checked = judged(set())
+    document, checked = validate(set())
     kinds = {
-        name: entry.kind for name, entry in checked.providers.items() if entry.kind in ONCE_FREE
+        name: entry.kind
+        for name, entry in checked.providers.items()
+        if entry.kind in LATER_BUILT_IN
     }
     if not kinds:
         return document, checked
-    from cluster_reconciler.executors.kinds.plug_in import installed  # noqa: PLC0415  # slow
+    from cluster_reconciler.executors.kinds.plug_in import installed_plug_ins  # noqa: PLC0415  # slow
 
-    stored, offered = stored_kinds(checked.file), installed()
+    stored, offered = stored_kinds(checked.file), installed_plug_ins()
     plug_ins: set[str] = {name for name, kind in kinds.items() if (name, PLUG_IN + kind) in stored}
     if plug_ins:
-        document, checked = judged(plug_ins)
+        document, checked = validate(plug_ins)
     notices = {}
     for name, kind in kinds.items():
         if kind not in offered or name in plug_ins or (name, kind) in stored:
             continue
         advice = f'write kind = "{offered[kind]}" in [providers.{name}]'
-        other, other_checked = judged(plug_ins | {name})
+        other, other_checked = validate(plug_ins | {name})
         if len(other.faults) < len(document.faults):
             refused = next(fault for fault in document.faults if fault not in other.faults)
             notices[name] = (
@@ -69,11 +72,12 @@ def with_chosen_kinds(
         else:
             notices[name] = f"the built-in kind {kind} is used; for the installed plug-in, {advice}"
     for name, text in notices.items():
-        document.notice(_provider_path(checked, name), text)
+        document.add_notice(_provider_key_path(checked, name), text)
     return document, checked
 
 
-def _provider_path(checked: Checked, provider: str) -> Path:
+def _provider_key_path(checked: CheckedFile, provider: str) -> Path:
+    """Return the key path at which the shape file defines this provider, or first uses it."""
     if provider in checked.file.providers:
         return "providers", provider
     return next((*path, "provider") for path, g in checked.groups.items() if g.provider == provider)

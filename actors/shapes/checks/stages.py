@@ -10,7 +10,7 @@ from cluster_reconciler.messages import RunNodeGroupSpec
 K = TypeVar("K")
 
 
-def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
+def dependency_depths(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
     """Number the groups by their depth in the `after` dependencies.
 
     A group that waits for nothing gets 0, a group that waits only for such groups gets 1, and so
@@ -24,18 +24,19 @@ def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
     return {path: stages.get(group.group_id, 0) for path, group in groups.items()}
 
 
-def at_the_same_time(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
+def groups_by_pipeline_step(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
     """Split a run into the successive steps that its `after` settings imply, and return the groups
     that are running in each step.
 
     A job appears in one step only.  A service appears in the step in which it starts, and in all
     later steps.
     """
-    stages = stages_of(dict(enumerate(groups)))
+    stages = dependency_depths(dict(enumerate(groups)))
 
-    def runs_in(stage: int, number: int) -> bool:
+    def runs_in_stage(stage: int, number: int) -> bool:
+        """Return whether the group with index `number` is running during pipeline step `stage`."""
         lifecycle = groups[number].boot.lifecycle
         is_job = lifecycle is not None and lifecycle.is_job
         return stages[number] == stage if is_job else stages[number] <= stage
 
-    return [[groups[n] for n in stages if runs_in(s, n)] for s in sorted({*stages.values()})]
+    return [[groups[n] for n in stages if runs_in_stage(s, n)] for s in sorted({*stages.values()})]

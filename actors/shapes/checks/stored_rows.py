@@ -19,17 +19,24 @@ from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 
 
 def stored_rows(document: Document, path: Path, source: MatrixFiles | str) -> Rows:
-    """Return the rows that the file's run has made from `source`, and add a notice at `path`.
+    """Return the matrix rows that an existing run has saved, for when `source` is unreadable.
 
-    `source` is a pattern, or the path of a table.  Without a run to take over, return no rows.
+    `source` is a file pattern or the path of a CSV file.  If there is a run to take over, add a
+    notice at `path`.  Otherwise return no rows.
     """
     key = "matrix_table" if isinstance(source, str) else "matrix_files"
     for group in _stored_groups(document.file) if document.may_take_over else ():
         with suppress(LookupError, TypeError, msgspec.ValidationError):
             if group["boot"]["lifecycle"][key] == msgspec.to_builtins(source):
                 rows = msgspec.convert(group["matrix"], Rows)
-                cause = "nothing can be read there now, so the run keeps the tasks that it has"
-                document.notice(path, f"{cause}; those that have yet to start may need it back")
+                cause = (
+                    "the source of the matrix cannot be read now, so the run keeps the tasks that "
+                    "it has"
+                )
+                document.add_notice(
+                    path,
+                    f"{cause}; restore the source, since tasks that have not started may need it",
+                )
                 return rows
     return ()
 
@@ -41,7 +48,7 @@ def _stored_groups(file: str) -> Iterator[dict[str, Any]]:
     """
     with suppress(OSError, ProviderError):
         for store in default_state_dir().glob("runs/*/store.json"):
-            # A damaged record is reported by the command that needs it.
+            # Skip a damaged `run.json`.  Any subcommand that needs that file reports the damage.
             with suppress(OSError, ValueError, LookupError, AttributeError, TypeError):
                 record = json.loads(store.with_name("run.json").read_bytes())
                 record = record.get("record", record)

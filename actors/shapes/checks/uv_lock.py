@@ -30,8 +30,8 @@ _READ_OTHERWISE = r'version ((not )?in |\S+ "[\d.]+[a-z])'
 """Matches a marker with a list of versions or a pre-release, for which uv has rules of its own."""
 
 
-class _Installed(NamedTuple):
-    """Says on which machines a lock installs a package, or one of its extras."""
+class _InstalledPackage(NamedTuple):
+    """A package (or one extra of it) in `uv.lock`, with the platforms on which it is installed."""
 
     package: _Table
     extra: str
@@ -46,13 +46,14 @@ def outdated_packages(
     no_sources: bool = False,
     member: tuple[str, str] | None = None,
 ) -> tuple[str, ...] | None:
-    """Return the packages whose requirements have changed, and which the lock does not meet.
+    """Return the packages whose edited requirements in `pyproject.toml` are not met by `uv.lock`.
 
     Return None if one of the files is not understood, or if a difference may have another cause.
     `no_sources` is that setting of uv, if it comes from outside the project's file.
     `member` is the folder and `pyproject.toml` of a local package to compare instead.
     """
-    head, *entries = lock_text.split("\n[[package]]")  # Parsing all would take a second.
+    # Split the lock and parse only the needed entries, since parsing all would take a second.
+    head, *entries = lock_text.split("\n[[package]]")
     place = re.escape(member[0] if member else ".")
     own_source = rf'(?m)^source = \{{ (editable|virtual|directory) = "{place}" \}}'
     own_entry = next((entry for entry in entries if re.search(own_source, entry)), "")
@@ -60,25 +61,32 @@ def outdated_packages(
         project = tomllib.loads(project_text)
         lock = tomllib.loads(f"{head}\n[package]{own_entry}")
         if member:
-            project = _as_member(tomllib.loads(member[1]), project)
+            project = _with_workspace_settings(tomllib.loads(member[1]), project)
             lock["package"].get("metadata", {}).pop("requires-dev", None)
             lock.get("manifest", {}).pop("dependency-groups", None)
         settings = project.get("tool", {}).get("uv", {})
         if no_sources:
             settings["no-sources"] = True
-        names = _all_differences(project, lock, settings)
-        if names and _may_be_current(project, lock, settings):
+        names = _all_changed_requirements(project, lock, settings)
+        if names and _lock_may_be_current(project, lock, settings):
             return None
         if names:
-            lock["packages"] = _packages_in(entries)
-            names &= {*_unmet(project, lock, _as_perhaps_locked(project, settings))}
+            lock["packages"] = _parse_packages(entries)
+            names &= {
+                *_unmet_requirements(project, lock, _assumed_lock_settings(project, settings))
+            }
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        return None  # uv accepts more than the standards do, and reports what it cannot read.
+        # We cannot interpret the files, but uv accepts more syntax than we do.  Leave it to uv to
+        # report any real error.
+        return None
     return tuple(sorted(names))
 
 
-def _as_member(member: _Table, root: _Table) -> _Table:
-    """Return a member with the settings that it inherits, and without its unused groups."""
+def _with_workspace_settings(member: _Table, root: _Table) -> _Table:
+    """Merge the uv settings of a workspace's `root` into the `pyproject.toml` of a `member`.
+
+    The member's dependency groups are dropped, because they are not used.
+    """
     tools = member.get("tool", {})
     own = tools.get("uv", {})
     settings = {**root.get("tool", {}).get("uv", {}), "dev-dependencies": [], "default-groups": []}
@@ -87,44 +95,54 @@ def _as_member(member: _Table, root: _Table) -> _Table:
     return {"project": member["project"], "tool": {**tools, "uv": settings}}
 
 
-def _all_differences(project: _Table, lock: _Table, settings: _Table) -> set[str]:
+def _all_changed_requirements(project: _Table, lock: _Table, settings: _Table) -> set[str]:
+    """Return the packages whose requirements differ between `pyproject.toml` and `uv.lock`."""
     own = lock["package"]
     if "metadata" not in own and any(key.endswith("dependencies") for key in own):
-        return set()  # This form of the lock has no copies.
-    machines = _machines(lock)
+        # Report no changes if the lock file has no `metadata` table for the project.  That table
+        # holds the original requirements, so without it there is nothing to compare.
+        return set()
+    machines = _marker_environments(lock)
     names: set[str] = set()
-    for lines, locked in _lists(project, lock, settings):
-        names.update(_differences(lines, locked, settings, machines))
-    # uv 0.4 applies no sources to these lists.
+    for lines, locked in _declared_and_locked_lists(project, lock, settings):
+        names.update(_changed_requirements(lines, locked, settings, machines))
+    # uv 0.4 does not apply [tool.uv.sources] to overrides and constraints.  Allow for that if the
+    # lock file is old enough to have no `revision`.
     for_manifest = settings if "revision" in lock else {**settings, "no-sources": True}
     for key, copy in ("override", "overrides"), ("constraint", "constraints"):
         lines = settings.get(f"{key}-dependencies", [])
         locked = lock.get("manifest", {}).get(copy, [])
-        names.update(_differences(lines, locked, for_manifest, machines))
+        names.update(_changed_requirements(lines, locked, for_manifest, machines))
     return names - {own.get("name")}
 
 
-def _may_be_current(project: _Table, lock: _Table, settings: _Table) -> bool:
-    """Return whether some uv may have made the lock from this project, although they differ."""
+def _lock_may_be_current(project: _Table, lock: _Table, settings: _Table) -> bool:
+    """Return whether a mismatch between `uv.lock` and `pyproject.toml` may be harmless.
+
+    Some versions and settings of uv produce such a mismatch even in an up-to-date lock file.
+    """
     replaced = (canonicalize_name(one["name"]) for one in settings.get("dependency-metadata", []))
     if lock["package"].get("name") in replaced:
         return True
-    settings = _as_perhaps_locked(project, settings)
+    settings = _assumed_lock_settings(project, settings)
     readings = [project]
-    if "revision" not in lock:  # uv before 0.4.27 ignores the groups.
+    # Also compare without dependency groups if the lock file is old (has no `revision`).  It may
+    # come from uv before 0.4.27, which ignores those groups.
+    if "revision" not in lock:
         readings.append({**project, "dependency-groups": {}})
-    return not all(_all_differences(reading, lock, settings) for reading in readings)
+    return not all(_all_changed_requirements(reading, lock, settings) for reading in readings)
 
 
-def _as_perhaps_locked(project: _Table, settings: _Table) -> _Table:
-    # A lock does not record `--no-sources`, and release 0.6.0 has installed such a one if the
-    # project is dynamic.  Other projects must set it, or a new source would go unnoticed.
+def _assumed_lock_settings(project: _Table, settings: _Table) -> _Table:
+    """Guess the uv settings behind a lock file, which does not record `--no-sources`."""
+    # With `dynamic` metadata, allow a lock file made with `--no-sources`, as our release 0.6.0 did.
     if "dynamic" in project.get("project", {}):
         return {**settings, "no-sources": True}
+    # Be strict with other projects, so that we notice a new entry in [tool.uv.sources].
     return settings
 
 
-def _packages_in(entries: list[str]) -> dict[str, list[_Table]]:
+def _parse_packages(entries: list[str]) -> dict[str, list[_Table]]:
     """Parse the lock's packages without their long lists of wheels.  A name may have several."""
     packages: dict[str, list[_Table]] = {}
     for entry in entries:
@@ -134,54 +152,67 @@ def _packages_in(entries: list[str]) -> dict[str, list[_Table]]:
     return packages
 
 
-def _unmet(project: _Table, lock: _Table, settings: _Table) -> Iterator[str]:
-    """Yield the name of each requirement that the locked packages are not known to meet."""
-    machines = _machines(lock)
+def _unmet_requirements(project: _Table, lock: _Table, settings: _Table) -> Iterator[str]:
+    """Yield the name of each project requirement that `uv.lock` may fail to satisfy."""
+    machines = _marker_environments(lock)
     overrides = [*map(Requirement, settings.get("override-dependencies", []))]
     constraints = [*map(Requirement, settings.get("constraint-dependencies", []))]
     overridden = {canonicalize_name(override.name) for override in overrides}
-    # The lock does not say what other packages would ask for without an override.
+    # Report each package that has an override in `uv.lock` but no longer in `pyproject.toml`.  The
+    # lock file cannot tell whether the locked version is still allowed without the override.
     yield from {one["name"] for one in lock.get("manifest", {}).get("overrides", [])} - overridden
-    yield from _overrides_of_more_than_versions(lock, settings, machines)
-    copies = [entry for _, locked in _lists(project, lock, settings) for entry in locked]
+    yield from _edited_marker_or_extra_overrides(lock, settings, machines)
+    copies = [
+        entry
+        for _, locked in _declared_and_locked_lists(project, lock, settings)
+        for entry in locked
+    ]
     for key in "overrides", "constraints":
         copies += lock.get("manifest", {}).get(key, [])
 
-    for lines, roots in _selections(project, lock, settings):
-        installed = _installed(roots, lock["packages"], machines)
+    for lines, roots in _requirements_and_locked_deps(project, lock, settings):
+        installed = _installed_packages(roots, lock["packages"], machines)
         needed = [*map(Requirement, lines)]
         for requirement in (*needed, *overrides, *constraints):
             name = canonicalize_name(requirement.name)
-            wanted = _where(str(requirement.marker or ""), machines)
+            wanted = _matching_environments(str(requirement.marker or ""), machines)
             found = [part for part in installed.get(name, []) if part.places & wanted]
-            if requirement in needed and not _is_whole(requirement, found, wanted, copies):
+            if requirement in needed and not _is_fully_installed(
+                requirement, found, wanted, copies
+            ):
                 yield name
             is_replaced = name in overridden and requirement not in (*overrides, *constraints)
-            fits = all(_fits(requirement, part.package, copies, settings) for part in found)
+            fits = all(
+                _satisfies_requirement(requirement, part.package, copies, settings)
+                for part in found
+            )
             if not (fits or is_replaced):
                 yield name
 
 
-def _overrides_of_more_than_versions(
+def _edited_marker_or_extra_overrides(
     lock: _Table, settings: _Table, machines: list[_Machine]
 ) -> set[str]:
-    """Return the edited overrides with a marker or extras, which decide what is installed."""
+    """Return the packages whose uv override has changed, and has a marker or extras.
+
+    Unlike a plain version override, such an override affects which packages are installed.
+    """
     lines = settings.get("override-dependencies", [])
     locked = lock.get("manifest", {}).get("overrides", [])
     names = {entry["name"] for entry in locked if entry.keys() & {"marker", "extras"}}
     for override in map(Requirement, lines):
         if override.marker or override.extras:
             names.add(canonicalize_name(override.name))
-    return names.intersection(_differences(lines, locked, settings, machines))
+    return names.intersection(_changed_requirements(lines, locked, settings, machines))
 
 
-def _selections(
+def _requirements_and_locked_deps(
     project: _Table, lock: _Table, settings: _Table
 ) -> Iterator[tuple[list[str], list[_Table]]]:
-    """Yield each list of requirements, with the locked dependencies that are installed for it."""
+    """Pair each requirement list in `pyproject.toml` with its direct dependencies in the lock."""
     own = lock["package"]
     table = project.get("project", {})
-    groups = _by_name(project.get("dependency-groups", {}))
+    groups = _with_canonical_names(project.get("dependency-groups", {}))
     locked = own.get("dev-dependencies") or lock.get("manifest", {}).get("dependency-groups", {})
     defaults = settings.get("default-groups", ["dev"])
     always = [*own.get("dependencies", [])]
@@ -190,18 +221,18 @@ def _selections(
     yield table.get("dependencies", []), always
     yield settings.get("dev-dependencies", []), always + locked.get("dev", [])
     for name in groups:
-        yield [*_lines_of(name, groups)], always + locked.get(name, [])
-    for name, lines in _by_name(table.get("optional-dependencies", {})).items():
+        yield [*_dependency_group_lines(name, groups)], always + locked.get(name, [])
+    for name, lines in _with_canonical_names(table.get("optional-dependencies", {})).items():
         yield lines, always + own.get("optional-dependencies", {}).get(name, [])
 
 
-def _installed(
+def _installed_packages(
     roots: list[_Table], packages: dict[str, list[_Table]], machines: list[_Machine]
-) -> dict[str, list[_Installed]]:
+) -> dict[str, list[_InstalledPackage]]:
     """Follow the lock's dependencies from `roots`, and return what they install, by name."""
-    installed: dict[str, list[_Installed]] = {}
+    installed: dict[str, list[_InstalledPackage]] = {}
     seen: dict[tuple[int, str], set[int]] = {}
-    where = cache(partial(_where, machines=machines))
+    where = cache(partial(_matching_environments, machines=machines))
     edges = [(edge, where("")) for edge in roots]
     while edges:
         edge, reached = edges.pop()
@@ -214,7 +245,9 @@ def _installed(
                 if not places:
                     continue
                 known |= places
-                installed.setdefault(edge["name"], []).append(_Installed(package, extra, places))
+                installed.setdefault(edge["name"], []).append(
+                    _InstalledPackage(package, extra, places)
+                )
                 needs = package.get("dependencies", [])
                 if extra:
                     needs = package.get("optional-dependencies", {}).get(extra, [])
@@ -222,13 +255,13 @@ def _installed(
     return installed
 
 
-def _is_whole(
-    requirement: Requirement, found: list[_Installed], wanted: set[int], copies: list[_Table]
+def _is_fully_installed(
+    requirement: Requirement, found: list[_InstalledPackage], wanted: set[int], copies: list[_Table]
 ) -> bool:
-    """Return whether the package and its required extras are on all the `wanted` machines."""
+    """Return whether `uv.lock` installs the package and its extras on all `wanted` platforms."""
     name = canonicalize_name(requirement.name)
     asked = {extra for one in copies if one["name"] == name for extra in one.get("extras", ())}
-    # uv leaves out an extra that adds nothing.
+    # Do not require extras that add no packages, because uv omits them from the lock.
     empty = asked.difference(*(part.package.get("optional-dependencies", ()) for part in found))
     return not any(
         wanted.difference(*(part.places for part in found if part.extra == extra))
@@ -236,40 +269,47 @@ def _is_whole(
     )
 
 
-def _fits(
+def _satisfies_requirement(
     requirement: Requirement, package: _Table, copies: list[_Table], settings: _Table
 ) -> bool:
-    """Return whether a locked package has a version and an origin that the requirement allows."""
+    """Return whether a locked package's version and source (such as Git) fit a requirement."""
     version = package.get("version")
     if version and not requirement.specifier.contains(version, prereleases=True):
         return False
     name = package["name"]
     locked = [entry for entry in copies if entry["name"] == name] or [{"name": name}]
-    origins = {*map(_origin, locked)}
-    possible = {*map(_origin, _possible_entries(requirement, settings))}
+    origins = {*map(_package_source_key, locked)}
+    possible = {*map(_package_source_key, _possible_lock_entries(requirement, settings))}
     if settings.get("no-sources") and origins <= possible:
         return True
-    # With a source for each platform or extra, one that is unchanged proves nothing.
-    plain = {_origin({"name": name})}
+    # Require the lock file and the project to list the same custom sources, such as Git URLs.  A
+    # package can have several, one for each platform or extra.
+    plain = {_package_source_key({"name": name})}
     return bool(origins & possible) and origins - plain == possible - plain
 
 
-def _origin(entry: _Table) -> tuple[Any, ...]:
-    return _key({**entry, "extras": (), "specifier": ""})
+def _package_source_key(entry: _Table) -> tuple[Any, ...]:
+    """Return a key that compares lock entries by name and source, ignoring version and extras."""
+    return _requirement_key({**entry, "extras": (), "specifier": ""})
 
 
-def _lists(
+def _declared_and_locked_lists(
     project: _Table, lock: _Table, settings: _Table
 ) -> Iterator[tuple[list[str], list[_Table]]]:
-    """Yield each static list of requirements in the project, with the lock's copy of it."""
+    """Pair each requirement list in `pyproject.toml` with the version recorded in `uv.lock`.
+
+    Lists that are declared as `dynamic` are skipped.
+    """
     own = lock["package"]
     manifest = lock.get("manifest", {})
     metadata = own.get("metadata", {})
-    groups = _by_name(project.get("dependency-groups", {}))
+    groups = _with_canonical_names(project.get("dependency-groups", {}))
     locked_groups = metadata.get("requires-dev") or manifest.get("dependency-groups", {})
-    has_copies = own or locked_groups  # Without [project], an old uv has merged the groups.
+    # Compare the dependency groups only if the lock file lists them separately.  Old versions of uv
+    # merge all groups into one list if `pyproject.toml` has no [project] table.
+    has_copies = own or locked_groups
     for name in {*groups, *locked_groups, "dev"} if has_copies else ():
-        lines = [*_lines_of(name, groups)]
+        lines = [*_dependency_group_lines(name, groups)]
         if name == "dev":
             lines += settings.get("dev-dependencies", [])
         yield lines, locked_groups.get(name, [])
@@ -281,29 +321,35 @@ def _lists(
         return
     lines = table.get("dependencies", [])
     locked = metadata.get("requires-dist", [])
-    # A build backend may replace the project's own name with the packages of its extras.
+    # Compare the main dependencies separately from the extras.  Skip this if the project depends on
+    # itself, as in `myproject[extra]`, since a build backend may expand that into other packages.
     if all(canonicalize_name(Requirement(line).name) != own["name"] for line in lines):
-        plain = [line for line in lines if not _extras_in(line)]
-        yield plain, [entry for entry in locked if not _extras_in(entry.get("marker", ""))]
+        plain = [line for line in lines if not _extras_in_marker(line)]
+        yield plain, [entry for entry in locked if not _extras_in_marker(entry.get("marker", ""))]
     if "optional-dependencies" not in dynamic:
         extras = table.get("optional-dependencies", {}).values()
         yield [*lines, *(line for extra in extras for line in extra)], locked
 
 
-def _by_name(table: _Table) -> _Table:
+def _with_canonical_names(table: _Table) -> _Table:
+    """Return the table with its keys normalised like package names: `My_Pkg` becomes `my-pkg`."""
     return {canonicalize_name(name): value for name, value in table.items()}
 
 
-def _lines_of(group: str, groups: _Table) -> Iterator[str]:
+def _dependency_group_lines(group: str, groups: _Table) -> Iterator[str]:
+    """Yield the requirements of one of `[dependency-groups]`, and of the groups it includes."""
     for entry in groups.get(canonicalize_name(group), []):
         if isinstance(entry, str):
             yield entry
         else:
-            yield from _lines_of(entry["include-group"], groups)
+            yield from _dependency_group_lines(entry["include-group"], groups)
 
 
-def _machines(lock: _Table) -> list[_Machine]:
-    """Return each usual platform with each Python that the lock is for."""
+def _marker_environments(lock: _Table) -> list[_Machine]:
+    """Return the test cases for dependency markers: each common platform with each Python.
+
+    Only the Python versions that the lock file supports are included.
+    """
     allowed = SpecifierSet(lock["requires-python"])
     versions = [f"3.{minor}.99" for minor in range(8, 17)]
     versions += (bound.version.removesuffix(".*") for bound in allowed)
@@ -314,52 +360,59 @@ def _machines(lock: _Table) -> list[_Machine]:
     ]
 
 
-def _differences(
+def _changed_requirements(
     lines: list[str], locked: list[_Table], settings: _Table, machines: list[_Machine]
 ) -> Iterator[str]:
-    """Yield the name of each requirement that the other side lacks on one of the machines."""
+    """Yield the requirements, by name, that differ between the project (`lines`) and its lock."""
     found: dict[tuple[Any, ...], set[int]] = {}
     for entry in locked:
-        found.setdefault(_key(entry), set()).update(_where(entry.get("marker", ""), machines))
+        found.setdefault(_requirement_key(entry), set()).update(
+            _matching_environments(entry.get("marker", ""), machines)
+        )
     unexplained = {key: {*places} for key, places in found.items()}
     for requirement in map(Requirement, lines):
-        wanted = _where(str(requirement.marker or ""), machines)
+        wanted = _matching_environments(str(requirement.marker or ""), machines)
         missing = {*wanted}
-        keys = found.keys() & map(_key, _possible_entries(requirement, settings))
+        keys = found.keys() & map(_requirement_key, _possible_lock_entries(requirement, settings))
         if keys and re.search(_READ_OTHERWISE, str(requirement.marker)):
             wanted, missing = {*range(len(machines))}, set()
         for key in keys:
             missing -= found[key]
             unexplained[key] -= wanted
-        # A group's own `requires-python` narrows the markers of its packages.
+        # If the project has `[tool.uv.dependency-groups]`, accept a package that is locked for only
+        # some Python versions.  That table can give a group a narrower `requires-python`.
         is_narrowed = "dependency-groups" in settings and bool(keys)
         if missing and not is_narrowed:
             yield canonicalize_name(requirement.name)
     yield from (key[0] for key, places in unexplained.items() if places)
 
 
-def _extras_in(marker: str) -> list[str]:
+def _extras_in_marker(marker: str) -> list[str]:
+    """Return the extras that a dependency marker tests for, as in `extra == "gpu"`."""
     return re.findall(r"""extra *== *['"]([^'"]+)""", marker)
 
 
-def _where(marker: str, machines: list[_Machine]) -> set[int]:
-    """Return the indexes of the machines on which a marker holds, with some extra or without."""
+def _matching_environments(marker: str, machines: list[_Machine]) -> set[int]:
+    """Return the indexes of the `machines` that satisfy a marker such as `os_name == 'posix'`.
+
+    A machine matches if the marker holds for it with any one extra, or with none.
+    """
     if re.fullmatch(r"(extra == '[^']+')?", marker):
         return {*range(len(machines))}
     parsed = Marker(marker)
     return {
         index
-        for extra in ("", *_extras_in(marker))
+        for extra in ("", *_extras_in_marker(marker))
         for index, machine in enumerate(machines)
         if parsed.evaluate({**machine, "extra": extra})
     }
 
 
-def _possible_entries(requirement: Requirement, settings: _Table) -> Iterator[_Table]:
-    """Yield what uv may write for a requirement, depending on which of its sources applies."""
+def _possible_lock_entries(requirement: Requirement, settings: _Table) -> Iterator[_Table]:
+    """Yield each entry that uv could write to `uv.lock` for this requirement, one per source."""
     name = canonicalize_name(requirement.name)
     entry = {"name": name, "extras": requirement.extras, "specifier": str(requirement.specifier)}
-    sources = _by_name(settings.get("sources", {})).get(name, [])
+    sources = _with_canonical_names(settings.get("sources", {})).get(name, [])
     if isinstance(sources, dict):
         sources = [sources]
     indexes = {index.get("name"): index["url"] for index in settings.get("index", [])}
@@ -371,7 +424,7 @@ def _possible_entries(requirement: Requirement, settings: _Table) -> Iterator[_T
         yield {**entry, "git" if url.startswith("git+") else "url": url}
 
 
-def _key(entry: _Table) -> tuple[Any, ...]:
+def _requirement_key(entry: _Table) -> tuple[Any, ...]:
     """Return the name, extras and origin of a requirement, without regard to their spelling."""
     package = entry["name"], frozenset(map(canonicalize_name, entry.get("extras", ())))
     if "git" in entry:

@@ -12,7 +12,7 @@ from cluster_reconciler.executors.kinds.key import (
     Key,
     PathText,
     Texts,
-    declared,
+    declared_keys,
 )
 from cluster_reconciler.messages import (
     NODES_MAX,
@@ -21,7 +21,7 @@ from cluster_reconciler.messages import (
     ReadyCheck,
     SwarmJoinTemplate,
 )
-from cluster_reconciler.messages.boot import expected_signal, expected_time
+from cluster_reconciler.messages.boot import duration_hint_if_invalid, signal_hint_if_invalid
 from cluster_reconciler.messages.lifecycle import WRITTEN, Prune, RestartOn, RestartPolicy
 from cluster_reconciler.messages.matrix import Rows
 
@@ -49,9 +49,13 @@ class GroupKeys(TypedDict, total=False):
     sends it to a different field.
     """
 
-    run_id: Annotated[int | None, Key("If given, it must be the run_id of the file.")]
+    run_id: Annotated[
+        int | None, Key("The id of the run.  If set, it must equal the top-level run_id.")
+    ]
     group_id: Annotated[str, Key("The name of the group.  Default: the name of its table.")]
-    role: Annotated[str, Key("A label for your own programs.  Default: the name of the group.")]
+    role: Annotated[
+        str, Key("A label that your own programs can read.  Default: the name of the group.")
+    ]
     count: Annotated[
         int, Key("The number of nodes.  Default: 1.", bounds=(0, NODES_MAX), replaces=False)
     ]
@@ -61,28 +65,32 @@ class GroupKeys(TypedDict, total=False):
         | Sequence[Mapping[str, _Value]]
         | PathText,
         Key(
-            "In place of count: one task for each combination of these lists, for each table "
-            "of a list, or for each row of a CSV file.  In place of a list, "
-            '`{ files = "texts/*.txt" }` gives each file a task.  '
-            "The command gets the values as variables.",
+            "The settings of a sweep, used instead of `count`.  A table of lists makes one task "
+            "per combination, and a list of tables or a CSV file makes one task per row.  A "
+            'variable set to `{ files = "texts/*.txt" }` makes one task per file.  The command '
+            "gets its values as environment variables.",
             replaces=False,
         ),
     ]
     samples: Annotated[
         int | None,
         Key(
-            "How many rows to draw from the ranges in matrix, such as `{ uniform = [0, 0.5] }`.",
+            "How many rows to draw from the ranges in `matrix`, such as `{ uniform = [0, 0.5] }`.",
             bounds=(1, SAMPLES_MAX),
             replaces=False,
         ),
     ]
     sample_seed: Annotated[
-        int | None, Key("Another number draws other samples.  Default: 0.", replaces=False)
+        int | None,
+        Key(
+            "The random seed for `samples`.  Change it to draw other rows.  Default: 0.",
+            replaces=False,
+        ),
     ]
     row_files: Annotated[
         tuple[str, ...] | Sequence[str],
         Key(
-            "The variables of matrix whose values are paths.  Each task gets only the files and "
+            "The variables of `matrix` whose values are paths.  Each task gets only the files and "
             "folders that its row names, and is stale only if those change.",
             to="boot.lifecycle.row_files",
             hint='such as row_files = ["image", "mask"]',
@@ -98,19 +106,28 @@ class GroupKeys(TypedDict, total=False):
     provider: Annotated[
         str | Sequence[str | _Table],
         Key(
-            "A name from [providers], or a kind.  Or a list of them, in order of preference.  "
-            f"Default: `--provider`, or else {DEFAULT}."
+            'Where the nodes run: a name from [providers], a kind such as "docker", or a list of '
+            f"these in order of preference.  Default: `--provider`, or else {DEFAULT}."
         ),
     ]
-    shape: Annotated[DesiredNodeShape | _Table, Key("The machine that each node needs.")]
-    boot: Annotated[BootSpec | _Table, Key("Further details of what runs on each node.")]
-    swarm_join: Annotated[SwarmJoinTemplate | _Table, Key("Another swarm for the nodes to join.")]
+    shape: Annotated[
+        DesiredNodeShape | _Table,
+        Key("The requirements for each node's machine, such as its image and disk size."),
+    ]
+    boot: Annotated[
+        BootSpec | _Table,
+        Key("Advanced settings for what runs on each node, such as log files to follow."),
+    ]
+    swarm_join: Annotated[
+        SwarmJoinTemplate | _Table,
+        Key("The swarm that the nodes join, for programs that track live nodes themselves."),
+    ]
     repair_share: Annotated[
         float,
         Key(
-            "The share of the group that may be replaced at a time when nodes are lost, rounded "
-            "down to at least one node.  Not for jobs, gangs or commands that exit.  "
-            "Default: a third.",
+            "The fraction of the group that may be replaced at a time when nodes are lost, "
+            "rounded down, but at least one node.  The limit does not apply to jobs, gangs or "
+            "commands that exit.  Default: a third.",
             bounds=(0, 1),
             replaces=False,
         ),
@@ -127,9 +144,9 @@ class GroupKeys(TypedDict, total=False):
     min_healthy_time: Annotated[
         Duration | None,
         Key(
-            "How long a new node must stay ready before a rolling update goes on.  If it is "
-            "written, `apply` waits for it too.  Default: 5s.",
-            expected=partial(expected_time, "min_healthy_time"),
+            "How long a new node must stay ready before a rolling update continues.  If you set "
+            "this key, `apply` also waits for this time.  Default: 5s.",
+            expected=partial(duration_hint_if_invalid, "min_healthy_time"),
             replaces=False,
         ),
     ]
@@ -148,27 +165,28 @@ class GroupKeys(TypedDict, total=False):
     replace_after: Annotated[
         Duration | None,
         Key(
-            "On SSH hosts: start a node elsewhere once its host has been silent for so long, "
-            "although it may still run there.  Default: only when it has certainly stopped.",
-            expected=partial(expected_time, "replace_after"),
+            "How long an SSH host may be unreachable before its node is started elsewhere, at the "
+            "risk of running twice.  Default: only once the node has certainly stopped.",
+            expected=partial(duration_hint_if_invalid, "replace_after"),
             replaces=False,
         ),
     ]
     gather_timeout: Annotated[
         Duration | None,
         Key(
-            "How long a gang may hold machines while it lacks others.  Default: 15m.",
-            expected=partial(expected_time, "gather_timeout"),
+            "How long a gang may hold some of its machines while it waits for the rest.  Default: "
+            "15m.",
+            expected=partial(duration_hint_if_invalid, "gather_timeout"),
             replaces=False,
         ),
     ]
     idle_timeout: Annotated[
         Duration | None,
         Key(
-            "With reuse: how long a machine without a task is kept for the next `up`.  "
-            "Default: 0.  With open_matrix: how long it and the run wait for rows, by "
-            "default 10m.",
-            expected=partial(expected_time, "idle_timeout"),
+            "With `reuse`: how long an idle machine is kept for the next `up`.  With open_matrix: "
+            "how long idle machines and the run wait for new rows.  Default: 0, or 10m with "
+            "open_matrix.",
+            expected=partial(duration_hint_if_invalid, "idle_timeout"),
             replaces=False,
         ),
     ]
@@ -185,8 +203,9 @@ class GroupKeys(TypedDict, total=False):
     env: Annotated[
         dict[str, str] | Mapping[str, PathText | int],
         Key(
-            'Variables of the command.  "env:NAME" and "file:PATH" name a secret, "plain-env:NAME" '
-            'passes a variable on unmasked, and what follows "literal:" stays as it is.',
+            'The command\'s environment variables.  The values "env:NAME" and "file:PATH" read '
+            'a secret, "plain-env:NAME" passes on a variable unmasked, and "literal:TEXT" passes '
+            "TEXT unchanged.",
             to="boot.env",
         ),
     ]
@@ -196,6 +215,15 @@ class GroupKeys(TypedDict, total=False):
             "One or more .env files on this machine, which are read at each start.  `env` "
             "overrides their variables.",
             to="boot.env_file",
+        ),
+    ]
+    copy_exclude: Annotated[
+        Texts,
+        Key(
+            "Patterns, as in `.gitignore`, for files that are left out of `copy`, even if Git "
+            "tracks them.  Edits of those files make no result stale.",
+            to="boot.copy_exclude",
+            replaces=False,
         ),
     ]
     verify: Annotated[
@@ -208,7 +236,8 @@ class GroupKeys(TypedDict, total=False):
     ready: Annotated[
         ReadyCheck | _Table | None,
         Key(
-            "When a node counts as running: exactly one of port, http, command and output.",
+            "The health check that decides when a node counts as running.  Set exactly one of "
+            "`port`, `http`, `command` and `output`.",
             to="boot.ready",
             hint=READY_HINT,
         ),
@@ -218,16 +247,17 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "The grace period between SIGTERM and SIGKILL.  Default: 10s.",
             to="boot.stop_time",
-            expected=partial(expected_time, "stop_time"),
+            expected=partial(duration_hint_if_invalid, "stop_time"),
         ),
     ]
     stop_signal: Annotated[
         str,
         Key(
-            'The signal for the main process of the command, such as "SIGQUIT"; the others get '
-            "TERM when that has ended.  Default: TERM for all at once.",
+            'The signal that stops the command\'s main process, such as "SIGQUIT".  The other '
+            "processes get SIGTERM once the main process has exited.  Default: SIGTERM to all "
+            "processes at once.",
             to="boot.stop_signal",
-            expected=expected_signal,
+            expected=signal_hint_if_invalid,
             hint='such as stop_signal = "SIGINT"',
         ),
     ]
@@ -242,9 +272,9 @@ class GroupKeys(TypedDict, total=False):
     verify_time: Annotated[
         Duration | None,
         Key(
-            "The time limit of each verify command.  Default: 30m.",
+            "The time limit of each `verify` command.  Default: 30m.",
             to="boot.verify_time",
-            expected=partial(expected_time, "verify_time"),
+            expected=partial(duration_hint_if_invalid, "verify_time"),
         ),
     ]
     shell: Annotated[
@@ -257,8 +287,9 @@ class GroupKeys(TypedDict, total=False):
     restart: Annotated[
         str,
         Key(
-            'With "on-failure" or "never" the group is a job, which ends.  Default: "always", '
-            'or "on-failure" with a `matrix`.',
+            'When a command that exits is restarted.  "always" makes the group a service, and '
+            '"on-failure" or "never" makes it a job.  Default: "always", or "on-failure" with a '
+            "`matrix`.",
             choices=get_args(RestartPolicy),
             to="boot.lifecycle.restart",
         ),
@@ -266,10 +297,11 @@ class GroupKeys(TypedDict, total=False):
     restart_on: Annotated[
         str,
         Key(
-            "Where the command starts again.  On the same machine, its files stay.  Default: "
-            '"same-machine" for a job, on a built-in cloud or scheduler, and with `setup`, '
-            "`requirements`, `install`, `time_limit`, `together`, `inputs`, `outputs` or `after`; "
-            'else "new-machine", as also for a gang with `checkpoints`.',
+            'Where a command is restarted.  "same-machine" keeps the node\'s files.  It is the '
+            "default for jobs, on built-in clouds and schedulers, and for groups with `setup`, "
+            "`requirements`, `install`, `time_limit`, `together`, `inputs`, `outputs` or "
+            '`after`.  Other groups, and gangs with `checkpoints`, default to "new-machine".  '
+            "Default: depends on the group.",
             choices=get_args(RestartOn),
             to="boot.lifecycle.restart_on",
         ),
@@ -277,7 +309,7 @@ class GroupKeys(TypedDict, total=False):
     retries: Annotated[
         int,
         Key(
-            'How often a job with restart = "on-failure" is tried again.  Default: 3.',
+            'How many times a failed job with restart = "on-failure" is retried.  Default: 3.',
             bounds=(0, 1_000_000),
             to="boot.lifecycle.retries",
             replaces=False,
@@ -286,8 +318,8 @@ class GroupKeys(TypedDict, total=False):
     final_exit_codes: Annotated[
         tuple[int, ...],
         Key(
-            "A job whose command exits with one of these codes has failed for good.  It is not "
-            "tried again, and its host is not suspected.",
+            "Exit codes that fail a job permanently.  The job is not retried, and the failure "
+            "does not count against its host.",
             bounds=(1, 255),
             to="boot.lifecycle.final_exit_codes",
             replaces=False,
@@ -296,8 +328,8 @@ class GroupKeys(TypedDict, total=False):
     max_failures: Annotated[
         int | None,
         Key(
-            "Once so many tasks of the group have failed for good, those that have not begun are "
-            "skipped.  Default: no limit.",
+            "Once this many tasks of the group have failed permanently, the tasks that have not "
+            "started are skipped.  Default: no limit.",
             bounds=(1, 1_000_000),
             to="boot.lifecycle.max_failures",
             replaces=False,
@@ -306,8 +338,9 @@ class GroupKeys(TypedDict, total=False):
     requirements: Annotated[
         PathText,
         Key(
-            "A requirements.txt, a pyproject.toml (with its uv.lock), or conda's environment.yml.  "
-            "Each host builds an environment from it once, which comes first on the PATH.",
+            "The file that lists the packages to install: a requirements.txt, a pyproject.toml "
+            "(with its uv.lock), or conda's environment.yml.  Each host builds the environment "
+            "once, and nodes have it first on their PATH.",
             to="boot.lifecycle.requirements",
             is_path=True,
             hint='such as requirements = "requirements.txt"',
@@ -316,8 +349,9 @@ class GroupKeys(TypedDict, total=False):
     install: Annotated[
         Texts | str | PathText,
         Key(
-            "A package in the folder of `copy`, or a list of them, with optional extras.  Each "
-            "node installs its own copy, as with `pip install -e`, over a shared environment.",
+            "Your own packages to install, as paths in the `copy` folder with optional extras, "
+            'such as ".[train]".  Each node installs its own copy, as with `pip install -e`, on '
+            "top of a shared environment.",
             to="boot.lifecycle.install",
             hint='such as install = "." or install = ".[train]"',
         ),
@@ -332,17 +366,17 @@ class GroupKeys(TypedDict, total=False):
     setup_time: Annotated[
         Duration | None,
         Key(
-            "The time limit of `setup`, with `requirements` and `install`.  Default: 1h.",
+            "The time limit of `setup`, including `requirements` and `install`.  Default: 1h.",
             to="boot.lifecycle.setup_time",
             replaces=False,
-            expected=partial(expected_time, "setup_time"),
+            expected=partial(duration_hint_if_invalid, "setup_time"),
         ),
     ]
     inputs: Annotated[
         dict[str, str] | Mapping[str, PathText],
         Key(
-            "Files and folders on this machine, each under its name in the working folder.  A "
-            "machine gets them once, before `setup`.",
+            "Local files and folders to send to each machine once, before `setup`.  For example, "
+            '`{ data = "~/sets/cifar" }` arrives as `data` in the working folder.',
             to="boot.lifecycle.inputs",
             hint='such as inputs = { data = "~/sets/cifar" }',
         ),
@@ -350,8 +384,8 @@ class GroupKeys(TypedDict, total=False):
     results_file: Annotated[
         PathText,
         Key(
-            "A name in the working folder, under which the group gets the table of the jobs in "
-            "`after`, as `results --json` has it.",
+            "The name of a file to create in the node's working folder.  The file holds the "
+            "results of the jobs in `after`, in the format of `results --json`.",
             to="boot.lifecycle.results_file",
             hint='such as results_file = "trials.json"',
         ),
@@ -359,31 +393,34 @@ class GroupKeys(TypedDict, total=False):
     task_inputs: Annotated[
         dict[str, str] | Mapping[str, PathText],
         Key(
-            "Reserved for `ClusterExecutor`, which sends each task its call with this key.",
+            "Reserved for `ClusterExecutor`, which uses this key to send each task its function "
+            "call.",
             to="boot.lifecycle.task_inputs",
         ),
     ]
     time_limit: Annotated[
         Duration | None,
         Key(
-            "A command that runs for longer is stopped, and has failed.  Default: none.",
+            "How long the command may run before it is stopped and counts as failed.  Default: "
+            "none.",
             to="boot.lifecycle.time_limit",
-            expected=partial(expected_time, "time_limit"),
+            expected=partial(duration_hint_if_invalid, "time_limit"),
         ),
     ]
     silence_limit: Annotated[
         Duration | None,
         Key(
-            "A job that for so long prints nothing, and changes neither `summary` nor "
-            "`checkpoints`, is stopped, and has failed.  Default: none.",
+            "How long a job may go without printing anything or changing its `summary` or "
+            "`checkpoints`.  The job is then stopped and counts as failed.  Default: none.",
             to="boot.lifecycle.silence_limit",
-            expected=partial(expected_time, "silence_limit"),
+            expected=partial(duration_hint_if_invalid, "silence_limit"),
         ),
     ]
     together: Annotated[
         bool,
         Key(
-            "The nodes start, fail and restart as one, and get RANK, WORLD_SIZE and MASTER_ADDR.",
+            "Makes the group a gang: its nodes start, fail and restart together, and get RANK, "
+            "WORLD_SIZE and MASTER_ADDR.",
             to="boot.lifecycle.together",
         ),
     ]
@@ -399,8 +436,8 @@ class GroupKeys(TypedDict, total=False):
     checkpoints: Annotated[
         Texts | str | PathText,
         Key(
-            "Outputs that are also copied while the command runs.  After a lost machine, the "
-            "newest copy is put back.",
+            "Outputs that are also copied while the command runs.  If a machine is lost, the "
+            "newest copy is restored on its replacement.",
             to="boot.lifecycle.checkpoints",
             replaces=False,
         ),
@@ -408,17 +445,19 @@ class GroupKeys(TypedDict, total=False):
     checkpoint_every: Annotated[
         Duration | None,
         Key(
-            "The age of the copied `checkpoints` at which newer ones are copied.  Default: 10m.",
+            "How old the last copy of the `checkpoints` must be before newer ones are copied.  "
+            "Default: 10m.",
             to="boot.lifecycle.checkpoint_every",
             replaces=False,
-            expected=partial(expected_time, "checkpoint_every"),
+            expected=partial(duration_hint_if_invalid, "checkpoint_every"),
         ),
     ]
     summary: Annotated[
         PathText,
         Key(
-            "A path or glob of the files in which a job reports its numbers: JSON, JSON Lines, CSV "
-            "or TensorBoard's.  They are fetched like outputs, and `results` shows the numbers.",
+            "A path or glob of the JSON, JSON Lines, CSV or TensorBoard files to which a job "
+            "writes its metrics.  The files are fetched like outputs, and `results` shows the "
+            "metrics.",
             to="boot.lifecycle.summary",
             replaces=False,
             hint='such as summary = "metrics.json"',
@@ -427,8 +466,8 @@ class GroupKeys(TypedDict, total=False):
     scalars: Annotated[
         dict[str, str] | Mapping[str, str],
         Key(
-            "Patterns for the numbers that a job prints, by name, for `results`.  `{}` stands for "
-            "the number, and the name `step` sets the axis of the curves.",
+            "Patterns that read metrics from a job's printed lines, such as `{ loss = \"val loss "
+            '{}" }`.  `{}` marks the number.  A metric named `step` is the x-axis of the curves.',
             to="boot.lifecycle.scalars",
             replaces=False,
             hint='such as scalars = { loss = "val loss {}" }',
@@ -437,7 +476,8 @@ class GroupKeys(TypedDict, total=False):
     prune: Annotated[
         Prune | _Table | None,
         Key(
-            "Stops a trial of a sweep if at least half of the trials were better at its step.",
+            "Stops a trial of a sweep early if at least half of the trials were better at the "
+            "same training step.",
             to="boot.lifecycle.prune",
             replaces=False,
             hint='such as prune = { minimize = "val_loss", after = 1000 }',
@@ -446,14 +486,16 @@ class GroupKeys(TypedDict, total=False):
     reuse: Annotated[
         bool,
         Key(
-            "The tasks of a job take turns on at most `parallel` machines, each set up once.",
+            "Runs a job's tasks one after another on at most `parallel` machines, so that each "
+            "machine is set up only once.",
             to="boot.lifecycle.reuse",
         ),
     ]
     outputs_to: Annotated[
         PathText,
         Key(
-            f"The folder that gets each node's outputs in a subfolder.  Default: {OUTPUTS_TO}.",
+            "The folder to which outputs are fetched, with a subfolder for each node.  Default: "
+            f"{OUTPUTS_TO}.",
             to="boot.lifecycle.outputs_to",
             replaces=False,
             is_path=True,
@@ -462,9 +504,9 @@ class GroupKeys(TypedDict, total=False):
     require_outputs: Annotated[
         bool,
         Key(
-            "A job that exits with 0 has failed for good if a name in `outputs` is missing, or if "
-            'none of them matches anything.  With "written", only files that a try has written '
-            "count.",
+            "Fails a job permanently if it exits with 0 but a path named in `outputs` is missing, "
+            'or `outputs` matches nothing at all.  With "written", only files that one of the '
+            "job's tries has written count.",
             word=WRITTEN,
             to="boot.lifecycle.require_outputs",
             replaces=False,
@@ -473,16 +515,16 @@ class GroupKeys(TypedDict, total=False):
     fetch_timeout: Annotated[
         Duration | None,
         Key(
-            "After this long without progress, a machine is removed without its outputs.  "
-            "Default: 1h.",
+            "How long a fetch may make no progress before it is abandoned and the machine is "
+            "released.  Default: 1h.",
             to="boot.lifecycle.fetch_timeout",
             replaces=False,
-            expected=partial(expected_time, "fetch_timeout"),
+            expected=partial(duration_hint_if_invalid, "fetch_timeout"),
         ),
     ]
 
 
-class EntryKeys(TypedDict, total=False):
+class ProviderEntryKeys(TypedDict, total=False):
     """Declares the keys of an entry in a job's list of providers."""
 
     name: Annotated[str, Key("A name from [providers], or a kind.")]
@@ -497,29 +539,33 @@ class EntryKeys(TypedDict, total=False):
         Duration | None,
         Key(
             "How long tasks must have waited for a machine before this provider is asked.",
-            expected=partial(expected_time, "wait"),
+            expected=partial(duration_hint_if_invalid, "wait"),
         ),
     ]
     failover: Annotated[
         bool,
-        Key("This provider also takes the tasks that have used up their tries on another."),
+        Key(
+            "Whether this provider also takes tasks that have used up their tries on another "
+            "provider, or a service's nodes that keep failing on one."
+        ),
     ]
     stay: Annotated[
         Duration | None,
         Key(
-            "How long a service's nodes stay here before one tries the earlier providers again.",
-            expected=partial(expected_time, "stay"),
+            "How long a service's nodes stay on this provider before trying to move to an earlier "
+            "one.",
+            expected=partial(duration_hint_if_invalid, "stay"),
         ),
     ]
 
 
-ENTRY_KEYS = declared(EntryKeys)
+ENTRY_KEYS = declared_keys(ProviderEntryKeys)
 LONG_FORMS = "shape", "boot"
 """The common keys of a group that an entry may replace, as it may those of its provider's kind."""
-GROUP_KEYS = declared(GroupKeys)
+GROUP_KEYS = declared_keys(GroupKeys)
 SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
 """The group keys that are shorthand for a nested setting, such as `env` for `boot.env`."""
-LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.destination}
+LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.path_in_spec}
 """The group keys that set the field of the same name in `boot.lifecycle`."""
 PROVIDER_DEFAULTS = {
     name: GROUP_KEYS[name] for name in ("requirements", "setup", "setup_time", "env")

@@ -35,7 +35,8 @@ _PATH_AFTER_HOST = (
 )
 
 
-def _expected_timeout(value: timedelta) -> str | None:
+def _timeout_problem(value: timedelta) -> str | None:
+    """Return None if the timeout is valid, or else a description of what is expected."""
     return None if timedelta(0) < value <= TIMEOUT_MAX else "a duration above 0, and at most 1m"
 
 
@@ -43,11 +44,16 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
     """`[notify]`: a webhook or a command that gets the notifications of a run."""
 
     url: Annotated[str, Key('A webhook: "env:NAME", "file:PATH", or the URL itself.')] = ""
-    command: Annotated[str, Key("A shell command line, which gets the JSON on stdin.")] = ""
-    on: Annotated[tuple[str, ...], Key("The events that it gets.  Default: all.")] = ()
+    command: Annotated[
+        str, Key("A shell command line, which gets the notification as JSON on stdin.")
+    ] = ""
+    on: Annotated[tuple[str, ...], Key("The events to send to this target.  Default: all.")] = ()
     timeout: Annotated[
         timedelta,
-        Key("The time limit of one try, at most 1m.  Default: 10s.", expected=_expected_timeout),
+        Key(
+            "The time limit of one delivery attempt, at most 1m.  Default: 10s.",
+            expected=_timeout_problem,
+        ),
     ] = timedelta(seconds=10)
 
     @property
@@ -56,23 +62,24 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
 
         It stays the same when the target is saved to disk with its URL redacted.
         """
-        stored = self.stored()
+        stored = self.redacted_copy()
         return stored.url or stored.command
 
     @property
-    def is_hidden(self) -> bool:
+    def is_redacted(self) -> bool:
         """Return whether the URL or command was replaced by a digest to keep it secret."""
         return (self.url or self.command).startswith(MASK)
 
-    def stored(self) -> "NotifyTarget":
+    def redacted_copy(self) -> "NotifyTarget":
         """Return a copy that is safe to store or show: text with a URL is replaced by a digest."""
-        return replace(self, url=_hidden(self.url), command=_hidden(self.command))
+        return replace(self, url=_mask_if_url(self.url), command=_mask_if_url(self.command))
 
 
 Written = tuple[str | NotifyTarget, ...] | str | NotifyTarget
 
 
-def _hidden(text: str) -> str:
+def _mask_if_url(text: str) -> str:
+    """Replace a text that contains a URL, which may be secret, by a mask and a short hash."""
     digest = blake2b(text.encode(errors="replace"), digest_size=4).hexdigest()
     return MASK + digest if "://" in text else text
 
@@ -82,17 +89,18 @@ def is_webhook(text: str) -> bool:
     return begins_like_reference(text) or bool(re.match(_LIKE_WEBHOOK, text.strip(), re.VERBOSE))
 
 
-def targets_of(written: Written) -> dict[Path, NotifyTarget]:
+def notify_targets_by_path(written: Written) -> dict[Path, NotifyTarget]:
     """Return every entry of `notify` as a `NotifyTarget`, by its key path in the file."""
 
-    def long(entry: str | NotifyTarget) -> NotifyTarget:
+    def to_target(entry: str | NotifyTarget) -> NotifyTarget:
+        """Convert an item of `notify` to a `NotifyTarget`.  A string is a webhook or a command."""
         if isinstance(entry, NotifyTarget):
             return entry
         return NotifyTarget(url=entry) if is_webhook(entry) else NotifyTarget(command=entry)
 
     if isinstance(written, tuple):
-        return {("notify", number): long(entry) for number, entry in enumerate(written)}
-    return {("notify",): long(written)}
+        return {("notify", number): to_target(entry) for number, entry in enumerate(written)}
+    return {("notify",): to_target(written)}
 
 
 def is_url(text: str) -> bool:
@@ -100,7 +108,7 @@ def is_url(text: str) -> bool:
     return bool(re.fullmatch(r"(?i)https?://(?![/?#:])[!-~]+", text, re.ASCII))
 
 
-def without_urls(text: str) -> str:
+def mask_urls(text: str) -> str:
     """Mask the URLs in a text, because any part of a webhook URL may be secret.
 
     In a URL without a scheme, only the path is masked.

@@ -27,79 +27,81 @@ _ARITHMETIC = Context(
 
 
 class Uniform(Struct, frozen=True):
-    """Gives every number from `low` to `high` the same chance."""
+    """A range for random search that draws numbers uniformly from `low` to `high`."""
 
     low: Decimal
     high: Decimal
 
     def value_for(self, ticket: int) -> str:
-        """Return the value that a ticket stands for."""
+        """Scale `ticket`, a random integer below `_TICKETS`, to a value in this range."""
         width = self.high - self.low
         exact = self.low + width * ticket / _TICKETS
-        return _text_of(_rounded(exact, width / _STEPS, self.low, self.high))
+        return _format_float(_round_within_range(exact, width / _STEPS, self.low, self.high))
 
 
 class LogUniform(Struct, frozen=True, dict=True):
-    """Gives every order of magnitude from `low` to `high` the same chance."""
+    """A range for random search from `low` to `high`, in which the logarithm is uniform."""
 
     low: Decimal
     high: Decimal
 
     @cached_property
-    def _width(self) -> Decimal:
+    def _logarithmic_width(self) -> Decimal:
+        """Return the width of the range on a logarithmic scale, ln(high) - ln(low)."""
         return (self.high / self.low).ln()
 
     def value_for(self, ticket: int) -> str:
-        """Return the value that a ticket stands for."""
-        exact = self.low * (self._width * ticket / _TICKETS).exp()
-        step = exact * min(self._width / _STEPS, _RELATIVE_STEP_MAX)
-        return _text_of(_rounded(exact, step, self.low, self.high))
+        """Scale `ticket`, a random integer below `_TICKETS`, to a value in this range."""
+        exact = self.low * (self._logarithmic_width * ticket / _TICKETS).exp()
+        step = exact * min(self._logarithmic_width / _STEPS, _RELATIVE_STEP_MAX)
+        return _format_float(_round_within_range(exact, step, self.low, self.high))
 
 
-class Integers(Struct, frozen=True):
-    """Gives every integer from `low` to `high` the same chance, including both."""
+class IntegerRange(Struct, frozen=True):
+    """A range for random search that draws integers uniformly from `low` to `high`, inclusive."""
 
     low: int
     high: int
 
     def value_for(self, ticket: int) -> str:
-        """Return the value that a ticket stands for."""
+        """Scale `ticket`, a random integer below `_TICKETS`, to a value in this range."""
         return str(self.low + (self.high - self.low + 1) * ticket // _TICKETS)
 
 
-class Choice(Struct, frozen=True):
-    """Gives every entry of a list the same chance."""
+class ChoiceRange(Struct, frozen=True):
+    """A list of values for random search, from which each is drawn with the same chance."""
 
     values: tuple[str, ...]
 
     def value_for(self, ticket: int) -> str:
-        """Return the value that a ticket stands for."""
+        """Pick one of the values by `ticket`, a random integer below `_TICKETS`."""
         return self.values[len(self.values) * ticket // _TICKETS]
 
 
-Range = Uniform | LogUniform | Integers | Choice
+Range = Uniform | LogUniform | IntegerRange | ChoiceRange
 
 
-def draw(ranges: Mapping[str, Range], samples: int, seed: int) -> list[Row]:
-    """Return the distinct rows among the first `samples`, in the order of their first appearance.
+def sample_rows(ranges: Mapping[str, Range], samples: int, seed: int) -> list[Row]:
+    """Draw `samples` random rows from the `ranges`, and return them in order, without duplicates.
 
     A value depends only on the seed, its name, its range and the number of its sample.
     """
     with localcontext(_ARITHMETIC):
         columns = [
-            [values.value_for(_ticket(seed, name, number)) for number in range(samples)]
+            [values.value_for(_seeded_random_int(seed, name, number)) for number in range(samples)]
             for name, values in ranges.items()
         ]
     distinct = dict.fromkeys(zip(*columns, strict=True))
     return [dict(zip(ranges, values, strict=True)) for values in distinct]
 
 
-def _ticket(seed: int, name: str, number: int) -> int:
+def _seeded_random_int(seed: int, name: str, number: int) -> int:
+    """Return a reproducible random 128-bit integer for sample `number` of the variable `name`."""
     digest = sha256(f"{seed} {name} {number}".encode(errors="backslashreplace")).digest()
     return int.from_bytes(digest[:16], "big")
 
 
-def _rounded(exact: Decimal, step: Decimal, low: Decimal, high: Decimal) -> Decimal:
+def _round_within_range(exact: Decimal, step: Decimal, low: Decimal, high: Decimal) -> Decimal:
     """Round to the largest power of ten below `step`, without leaving the range."""
     if low == high:
         return low
@@ -107,7 +109,7 @@ def _rounded(exact: Decimal, step: Decimal, low: Decimal, high: Decimal) -> Deci
     return min(max(exact.quantize(unit), low), high)
 
 
-def _text_of(number: Decimal) -> str:
+def _format_float(number: Decimal) -> str:
     """Write a number so that programs read it as a float.
 
     YAML 1.1 needs the point for that, and `argparse` takes `-1.5e-5` for an option.

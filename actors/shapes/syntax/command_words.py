@@ -1,4 +1,4 @@
-"""Quotes the words of a command for a shell, and tells which are code for another program."""
+"""Quotes a command's words for a shell, and detects those that are code for another program."""
 
 import os
 import re
@@ -22,7 +22,7 @@ _FILTERS: dict[str, dict[str, int]] = {
 """The programs whose first operand is code, and how many values their options take."""
 
 
-def expandable(word: str, names: str = r"[A-Za-z_]\w*") -> str:
+def quote_except_variables(word: str, names: str = r"[A-Za-z_]\w*") -> str:
     """Quote `word` for a shell, except for the variables that match the expression `names`."""
     parts = re.split(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})", word)
     # `split` puts the variables at the odd positions.
@@ -32,16 +32,20 @@ def expandable(word: str, names: str = r"[A-Za-z_]\w*") -> str:
     return "".join(pieces) or "''"
 
 
-def is_code(word: str, before: Sequence[str]) -> bool:
-    """Return whether `word` is code, in which `$` has its own meaning, after the words `before`."""
+def is_inline_script(word: str, before: Sequence[str]) -> bool:
+    """Return whether the argument `word` is a script, as after `python -c` or `awk`.
+
+    `before` has the preceding words of the command.  In a script, `$` has its own meaning.
+    """
     for index in reversed(range(len(before))):
         options = _FILTERS.get(os.path.basename(before[index]))
         if options is not None:
-            return _is_filters_code(word, before[index + 1 :], options)
+            return _is_awk_or_sed_script(word, before[index + 1 :], options)
     return bool(re.search(_BEFORE_CODE, " ".join(before)))
 
 
-def _is_filters_code(word: str, arguments: Sequence[str], options: dict[str, int]) -> bool:
+def _is_awk_or_sed_script(word: str, arguments: Sequence[str], options: dict[str, int]) -> bool:
+    """Return whether `word`, after `arguments`, is the script of a tool such as `awk` or `sed`."""
     if word.startswith("-"):
         return word.startswith(("-e", "--expression="))
     if arguments and re.fullmatch(r"-[a-zE]*e|--expression", arguments[-1]):

@@ -11,13 +11,14 @@ _TOKEN = re.compile(
 _ESCAPE = re.compile(r"\\(?:x..|.)")
 
 
-def newer_forms(text: str) -> Iterator[tuple[int, str]]:
+def newer_syntax_warnings(text: str) -> Iterator[tuple[int, str]]:
     """Yield an offset and a warning for each use of TOML 1.1 syntax in a valid text."""
-    for at, form, advice in _forms(text):
+    for at, form, advice in _find_newer_syntax(text):
         yield at, f"{form} is TOML 1.1, which Python before 3.15 refuses; {advice}"
 
 
-def _forms(text: str) -> Iterator[tuple[int, str, str]]:
+def _find_newer_syntax(text: str) -> Iterator[tuple[int, str, str]]:
+    """Yield (offset, description, advice) for each use of syntax that TOML 1.1 introduced."""
     opened: list[int] = []
     reported: set[int] = set()
     last = 0

@@ -9,7 +9,7 @@ import re
 import yaml
 from msgspec import Struct
 
-from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, name_of
+from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, character_name
 from cluster_reconciler.executors.kinds.key import Path
 
 _POSITIONS_MAX = 200_000
@@ -20,8 +20,8 @@ Nested aliases could otherwise exhaust the memory.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 """PyYAML's C loader, which is ten times as fast, or its Python loader as a fallback."""
 
-_PLAIN = type("_Plain", (_LOADER,), {"yaml_implicit_resolvers": {}, "DEFAULT_SCALAR_TAG": ""})
-"""A YAML loader that leaves scalars as text, so that `_plain` decides their types."""
+_TEXT_LOADER = type("_Plain", (_LOADER,), {"yaml_implicit_resolvers": {}, "DEFAULT_SCALAR_TAG": ""})
+"""A YAML loader that leaves scalars as text, so that `_parse_scalar` decides their types."""
 
 _TAGS = {"", *(f"tag:yaml.org,2002:{kind}" for kind in ("str", "seq", "map"))}
 _WORDS = {"": None, "~": None, "null": None, "true": True, "false": False}
@@ -40,38 +40,42 @@ def read_yaml(document: Document, text: str) -> Broken | None:
 
     Raises RecursionError if aliases expand to too many entries.
     """
-    broken = _read(document, text)
+    broken = _parse_yaml(document, text)
     if broken is None or not _ODD_BREAK.search(text):
         return broken
-    # Unusual line breaks may cause an error lines later.  Blame them if parsing gets further
-    # without them.
-    without = _read(document, _ODD_BREAK.sub(" ", text))
+    # The text has unusual line-break characters, which can cause an error several lines later.
+    # Parse it again with spaces in their place.  If that gets further, report those characters.
+    without = _parse_yaml(document, _ODD_BREAK.sub(" ", text))
     if without is None or without[1] > broken[1]:
         positions = document.positions
         for odd in _ODD_BREAK.finditer(text):
             document.positions = {(): odd.start()}
-            found, hint = f"a {name_of(odd[0])}", "YAML ends the line there, so replace it"
-            document.fault((), "a space or a plain line break", found, hint=hint)
+            found, hint = f"a {character_name(odd[0])}", "YAML ends the line there, so replace it"
+            document.add_fault((), "a space or a plain line break", found, hint=hint)
         document.positions = positions
         return without
     return broken
 
 
-def _read(document: Document, text: str) -> Broken | None:
+def _parse_yaml(document: Document, text: str) -> Broken | None:
+    """Parse YAML into `document`.  Return a syntax error as (message, offset), or None."""
     document.positions = {}
     try:
-        # `compose` returns syntax nodes and creates no objects.
-        root = yaml.compose(text, _PLAIN)
-        document.tree = _Walk(document).value(root, ()) if root is not None else None
+        # `yaml.compose` builds only a syntax tree, so tags in the file cannot create Python
+        # objects.
+        root = yaml.compose(text, _TEXT_LOADER)
+        document.tree = _TreeConverter(document).convert(root, ()) if root is not None else None
     except yaml.reader.ReaderError as error:
         return "a text without control characters", error.position
     except yaml.MarkedYAMLError as error:
         marks = error.context_mark, error.problem_mark
-        return _cause(text, str(error.problem), *(mark.index if mark else 0 for mark in marks))
+        return _locate_mistake(
+            text, str(error.problem), *(mark.index if mark else 0 for mark in marks)
+        )
     return None
 
 
-def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
+def _locate_mistake(text: str, reason: str, begun: int, at: int) -> Broken:
     """Translate a YAML parser error into `(reason, offset)` of the mistake that probably caused it.
 
     The parser may notice a mistake, such as an unclosed quote, only lines later.  `at` is the
@@ -84,7 +88,9 @@ def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
     if "mapping values" in reason and (key := _KEY.search(text, 0, at)):
         return ("could not find", key.start(1)) if key[1] else ("<block end>", key.start(2))
     before = text[:at].rstrip(" ")
-    if before.endswith(("'", '"')):  # A quoted value ends here, and something follows on its line.
+    # Handle an error just after a quote mark.  If the quoted text began on an earlier line, its
+    # closing quote is probably missing there.  Otherwise there is stray text after the value.
+    if before.endswith(("'", '"')):
         opened = before.rfind(before[-1], 0, -1)
         if "\n" in before[opened:]:
             return "Unterminated", opened
@@ -92,7 +98,7 @@ def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
     return reason, at
 
 
-class _Walk(Struct):
+class _TreeConverter(Struct):
     """Converts a parsed YAML tree to dicts, lists and scalars, and records each key's position.
 
     Each use of a YAML alias gets its own copy of the value.
@@ -101,7 +107,11 @@ class _Walk(Struct):
     document: Document
     known: dict[yaml.Node, dict[str, tuple[int, yaml.Node]]] = {}
 
-    def value(self, node: yaml.Node, path: Path) -> object:
+    def convert(self, node: yaml.Node, path: Path) -> object:
+        """Return a YAML element as a Python value, and record its offset in the file.
+
+        `path` has the keys and list indexes that lead to the element.
+        """
         positions = self.document.positions
         positions.setdefault(path, node.start_mark.index)
         if len(positions) > _POSITIONS_MAX:
@@ -109,14 +119,14 @@ class _Walk(Struct):
         if node.tag not in _TAGS:
             raise yaml.MarkedYAMLError(None, None, "a value without a tag", node.start_mark)
         if isinstance(node, yaml.ScalarNode):
-            return node.value if node.style or node.tag else _plain(node.value)
+            return node.value if node.style or node.tag else _parse_scalar(node.value)
         if isinstance(node, yaml.SequenceNode):
-            return [self.value(item, (*path, n)) for n, item in enumerate(node.value)]
-        keys = self._keys(node, path)
+            return [self.convert(item, (*path, n)) for n, item in enumerate(node.value)]
+        keys = self._mapping_entries(node, path)
         positions |= {(*path, key): at for key, (at, _) in keys.items()}
-        return {key: self.value(value, (*path, key)) for key, (_, value) in keys.items()}
+        return {key: self.convert(value, (*path, key)) for key, (_, value) in keys.items()}
 
-    def _keys(self, node: yaml.Node, path: Path) -> dict[str, tuple[int, yaml.Node]]:
+    def _mapping_entries(self, node: yaml.Node, path: Path) -> dict[str, tuple[int, yaml.Node]]:
         """Map each key of a YAML mapping to its offset in the file and its value.
 
         Keys that are inherited through YAML's `<<` merge syntax are included.
@@ -129,19 +139,21 @@ class _Walk(Struct):
             for key, value in node.value:
                 if key.value == "<<" and not key.style:
                     for table in value.value if isinstance(value, yaml.SequenceNode) else [value]:
-                        merged = self._keys(table, path) | merged
+                        merged = self._mapping_entries(table, path) | merged
                 elif not isinstance(key.value, str):
                     raise yaml.MarkedYAMLError(None, None, "a key that is text", key.start_mark)
                 elif key.value in explicit:
                     first = explicit[key.value][0]
-                    self.document.twice((*path, key.value), first, key.start_mark.index)
+                    self.document.report_duplicate_key(
+                        (*path, key.value), first, key.start_mark.index
+                    )
                 else:
                     explicit[key.value] = key.start_mark.index, value
             self.known[node] = merged | explicit
         return self.known[node]
 
 
-def _plain(text: str) -> object:
+def _parse_scalar(text: str) -> object:
     """Convert an unquoted YAML scalar to a number, a boolean or None, or else keep it as text."""
     if _INTEGER.fullmatch(text):
         return int(text, 0)

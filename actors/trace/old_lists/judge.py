@@ -16,16 +16,16 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_setback
+from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_host_failure
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.entries import lacks_machine
-from cluster_reconciler.decider.lives.hosts import STRIKES, Judge
+from cluster_reconciler.decider.lives.hosts import STRIKES, FaultyHostDetector
 from cluster_reconciler.decider.state import ManagedNode, life_of, lifecycle_of
 from cluster_reconciler.messages import EndCause, LogicalNodeId, ProviderKind
 
 
-def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
-    """Return `new` with a failure noted for its provider, if the task has just lost a try."""
+def with_provider_failure(old: ManagedNode, new: ManagedNode) -> ManagedNode:
+    """Return `new` with a failure recorded against its provider, if a try has just failed."""
     life = life_of(new)
     end = life.end
     if end is None or life.tries <= life_of(old).tries:
@@ -34,12 +34,15 @@ def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
         return new
     is_own_exit = end.cause is EndCause.EXIT and not life.is_setup
     if is_own_exit and end.exit_code in lifecycle_of(new).final_exit_codes:
-        return replace(new, life=replace(life, provider_setbacks=()))  # No try may follow.
-    setbacks = with_setback(_evidence(new), end.at).setbacks
+        # This exit code forbids a retry, so forget on which providers the task has failed.
+        # Otherwise the task could get new tries if one of those providers later proves to be
+        # broken.
+        return replace(new, life=replace(life, provider_setbacks=()))
+    setbacks = with_host_failure(_life_with_provider_as_host(new), end.at).setbacks
     return replace(new, life=replace(life, provider_setbacks=setbacks))
 
 
-def may_be_evidence(old: ManagedNode, new: ManagedNode) -> bool:
+def is_evidence_about_provider(old: ManagedNode, new: ManagedNode) -> bool:
     """Return whether this change of a task may show that its provider works or is broken."""
     was = life_of(old)
     now = life_of(new)
@@ -49,20 +52,25 @@ def may_be_evidence(old: ManagedNode, new: ManagedNode) -> bool:
     return was.began_at != now.began_at or was.has_succeeded != now.has_succeeded
 
 
-def _evidence(task: ManagedNode) -> Life:
-    """Return the task's life as it would be if each provider were one host."""
+def _life_with_provider_as_host(task: ManagedNode) -> Life:
+    """Return the task's command state with the provider's name in the `host` field.
+
+    This lets `FaultyHostDetector` detect faulty providers as if they were hosts.
+    """
     life = life_of(task)
     host = task.record.desired.provider if life.began_at else ""
     return replace(life, host=host, setbacks=life.provider_setbacks)
 
 
-class ProviderJudge:
-    """Watches on which providers the tasks of one job fail and succeed."""
+class FaultyProviderDetector:
+    """Detects broken providers from where the tasks of one job fail and succeed."""
 
     def __init__(self, tasks: Collection[ManagedNode], unusable: Iterable[ProviderKind]) -> None:
         self.unusable = {*unusable}
         """The providers that have given a task too many unusable machines."""
-        self._judge = Judge({task.record.logical_node_id: _evidence(task) for task in tasks})
+        self._judge = FaultyHostDetector(
+            {task.record.logical_node_id: _life_with_provider_as_host(task) for task in tasks}
+        )
         self._refunded: dict[LogicalNodeId, Life] = {}
         """The tasks that have been given another try, and have no machine for it yet."""
         self._proven: set[str] = set()
@@ -70,28 +78,35 @@ class ProviderJudge:
         self._failed_at: dict[LogicalNodeId, datetime] = {}
         """The time of failure of each task that is allowed only one try."""
         for task in tasks:
-            self._note_refund(task)
-            self._note_end(task)
+            self._track_refunded_task(task)
+            self._record_task_end(task)
 
-    def note(self, old: ManagedNode, new: ManagedNode) -> None:
+    def record_task_change(self, old: ManagedNode, new: ManagedNode) -> None:
         """Update the providers' failures and successes after a task has changed."""
         name = new.record.logical_node_id
-        self._judge.note(name, _evidence(old), _evidence(new))
+        self._judge.record_job_change(
+            name, _life_with_provider_as_host(old), _life_with_provider_as_host(new)
+        )
         self._judge.due.add(name)
-        self._note_refund(new)
+        self._track_refunded_task(new)
         if not life_of(old).has_succeeded:
-            self._note_end(new)
+            self._record_task_end(new)
         if life_of(new).has_succeeded and not life_of(old).has_succeeded:
             self.unusable.discard(new.record.desired.provider)
 
-    def _note_refund(self, task: ManagedNode) -> None:
+    def _track_refunded_task(self, task: ManagedNode) -> None:
+        """Record whether the task needs a machine to repeat a try that was refunded.
+
+        A refunded try failed because of its provider, so it does not count against `retries`.
+        """
         life = life_of(task)
         if life.returned and life.result is None and (life.leaves or lacks_machine(task)):
-            self._refunded[task.record.logical_node_id] = _evidence(task)
+            self._refunded[task.record.logical_node_id] = _life_with_provider_as_host(task)
         else:
             self._refunded.pop(task.record.logical_node_id, None)
 
-    def _note_end(self, task: ManagedNode) -> None:
+    def _record_task_end(self, task: ManagedNode) -> None:
+        """Record where and when the task succeeded, or when it failed if it has no retries."""
         life = life_of(task)
         if life.end is not None and life.has_succeeded:
             self._proven.add(task.record.desired.provider)
@@ -102,44 +117,58 @@ class ProviderJudge:
     def _has_second_chance(self, provider: str) -> bool:
         """Return whether a provider that has worked before is tried again in spite of its failures.
 
-        A task with one try never shows elsewhere that its own values were at fault.  But the next
-        success shows that the sweep is past such rows, so only a failure after that is final.
+        A task without retries may have failed because of its own matrix row, and no retry elsewhere
+        can show that.  So the provider is used again once any task has succeeded.  If a task fails
+        on the provider after that success, the second chance is over.
         """
-        tasks = self._judge.witnesses(provider)
+        tasks = self._judge.jobs_blaming_host(provider)
         failures = sorted(self._failed_at[task] for task in tasks if task in self._failed_at)
         if provider not in self._proven or len(failures) < STRIKES:
             return False
         following = bisect(self._successes, failures[STRIKES - 1])
         return following < len(self._successes) and failures[-1] < self._successes[following]
 
-    def _blamed(self, names: Iterable[str]) -> frozenset[ProviderKind]:
+    def _without_retried_providers(self, names: Iterable[str]) -> frozenset[ProviderKind]:
+        """Return the named providers, except those that are tried again despite their failures.
+
+        Such a provider has worked before, and its failures may be the fault of the tasks.
+        """
         return frozenset(ProviderKind(name) for name in names if not self._has_second_chance(name))
 
-    def refunds(
+    def refund_provider_failures(
         self, nodes: Mapping[LogicalNodeId, ManagedNode], wanted: Collection[LogicalNodeId]
     ) -> Iterator[ManagedNode]:
-        """Yield the new state of each task that gets tries back, to use on another provider."""
+        """Yield updated tasks whose failures on broken providers no longer count as tries."""
         due = sorted(name for name in self._judge.due if name in wanted)
         self._judge.due.clear()
         for task in filter(None, map(nodes.get, due)):
             life = life_of(task)
-            if revised := self._judge.revised(task, _evidence(task), obeys_zero_retries=True):
+            if revised := self._judge.refund_tries(
+                task, _life_with_provider_as_host(task), obeys_zero_retries=True
+            ):
                 yield replace(task, life=replace(revised, host=life.host, setbacks=life.setbacks))
 
-    def failing(self) -> frozenset[ProviderKind]:
-        """Return the providers that should get no more tasks."""
-        return self._blamed(self._judge.standings()) | self.unusable
+    def failing_providers(self) -> frozenset[ProviderKind]:
+        """Return the providers that seem broken, judging by failed tasks or unusable machines."""
+        return self._without_retried_providers(self._judge.faulty_hosts()) | self.unusable
 
-    def doubted(self) -> frozenset[ProviderKind]:
-        """Return the providers that would be `failing` if another were known to work."""
-        return self._blamed(self._judge.doubted())
+    def providers_with_task_failures(self) -> frozenset[ProviderKind]:
+        """Return the providers on which tasks keep failing, even if the tasks may be at fault."""
+        return self._without_retried_providers(self._judge.failing_hosts())
 
-    def suspect(self, wanted: Collection[LogicalNodeId]) -> frozenset[ProviderKind]:
-        """Return the providers to avoid while a task that failed there waits to try elsewhere."""
+    def providers_avoided_until_retry(
+        self, wanted: Collection[LogicalNodeId]
+    ) -> frozenset[ProviderKind]:
+        """Return the providers to avoid for now, because a task failed there and awaits its
+        retry.
+        """
         lives = (life for name, life in self._refunded.items() if name in wanted)
         names = (name for life in lives for name in self._judge.suspect_hosts(life))
         return frozenset(map(ProviderKind, names))
 
-    def witnesses(self, provider: ProviderKind) -> Collection[LogicalNodeId]:
-        """Return the tasks whose failures make `provider` `failing`, or none if it is unusable."""
-        return () if provider in self.unusable else self._judge.witnesses(provider)
+    def failed_tasks_on(self, provider: ProviderKind) -> Collection[LogicalNodeId]:
+        """Return the tasks whose failures count against `provider`.
+
+        The result is empty if the provider is blocked for supplying unusable machines.
+        """
+        return () if provider in self.unusable else self._judge.jobs_blaming_host(provider)

@@ -9,6 +9,7 @@ import { BOX, crossing, isInside, isPlaced, layOut, nearest } from "./lines.js";
 import { COLOURS, distinct, GOALS, grid, REPEAT, selector, STATE_COLOURS } from "./plot.js";
 import { go, route } from "./route.js";
 import { currentRow, hoveredRow, hoverRow, selectRow } from "./rows.js";
+import { variedOf } from "./settings.js";
 import { plain } from "./terminal.js";
 import { empty, nodeBadge, percent, shownState, toggle } from "./widgets.js";
 
@@ -80,7 +81,7 @@ export function curves(status, table, data, nodes) {
 function draw(table, data, nodes) {
   const { scale, outliers } = route();
   const { left, up, hasOutliers, lines: placed } = layOut(data, { isLog: scale ? scale === "log" : undefined, showsOutliers: Boolean(outliers) });
-  const colours = colouring(table);
+  const colours = colouring(table, data, nodes);
   const byNode = new Map(placed.map((line) => [line.node, line])), stale = new Set(table.stale);
   const lines = table.rows.filter((row) => byNode.has(row.node) && nodes.has(row.node)).map((row) => {
     const line = byNode.get(row.node), { state, has_old_code, has_old_command } = nodes.get(row.node);
@@ -113,11 +114,15 @@ function settingsOf({ varied, labels }, row, { isExact = false } = {}) {
   return plain(varied.filter((name) => row[name] != null).map((name) => `${name}=${textOf(name)}`).join(" "));
 }
 
-/** Colours come from all rows, so that a line keeps its colour when other jobs begin. */
-function colouring(table) {
-  const { rows, varied, labels } = table;
+/** Colours come from all rows of the plotted groups, so that a line keeps its colour when other jobs begin. */
+function colouring(table, data, nodes) {
+  const groupOf = ({ node }) => nodes.get(node)?.group;
+  const plotted = new Set(data.curves.map(groupOf));
+  const rows = table.rows.filter((row) => plotted.has(groupOf(row)));
+  const { settings, labels } = table, varied = variedOf({ rows, settings });
+  const coloursAll = (name) => rows.every((row) => row[name] != null || !settings.some((other) => row[other] != null));
   const options = ["node", "state", ...varied];
-  const usual = (rows.length > COLOURS.length && varied.find((name) => !REPEAT.test(name))) || "node";
+  const usual = (rows.length > COLOURS.length && varied.find((name) => !REPEAT.test(name) && coloursAll(name))) || "node";
   const name = options.includes(route().colour) ? route().colour : usual;
   const samples = new Map(rows.map((row) => [row[name], row]));
   const levels = distinct([...samples.keys()].filter((value) => value != null));

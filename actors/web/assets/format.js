@@ -54,3 +54,6 @@ export function some(names, most = 3) {
 
 /** A task's row of its matrix. */
 export const valuesOf = (node) => Object.entries(node.values ?? {}).map(([name, value]) => `${name}=${value}`).join(" ");
+
+/** The text as one argument of a shell command. */
+export const quoted = (text) => (/^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);

@@ -33,7 +33,9 @@ function about(group) {
   if (!group.provider) return "being removed";
   const size = counted(group.count, group.is_job && !group.together ? "job" : "node");
   const differs = group.count === group.count_in_file ? "" : ` (${group.count_in_file} in the file)`;
-  const where = group.providers?.length ? counted(group.providers.length, "provider") : group.provider;
+  // A resumed run may keep results from another provider.
+  const used = [...new Set(group.nodes.map((node) => node.provider).filter(Boolean))].join(", ");
+  const where = group.providers?.length ? counted(group.providers.length, "provider") : used || group.provider;
   return `${group.together ? "gang of " : ""}${size}${differs} · ${where}`;
 }
 

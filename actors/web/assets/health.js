@@ -1,6 +1,6 @@
 // Judges a run's status: how each node is doing, and which nodes share a cause.
 
-import { secondsBetween, span } from "./format.js";
+import { quoted, secondsBetween, span } from "./format.js";
 import { plain } from "./terminal.js";
 
 /** The tones with their words, most urgent first. */
@@ -82,21 +82,32 @@ function whyOf(node, now) {
   if (node.tone === "idle") return [`no work for ${span(node.usage?.idle_for ?? 0)}`, silenceOf(node)].filter(Boolean).join(", ");
   if (node.waits_for) return `waits for ${waitOf(node, now)}`;
   if (node.unwritten_outputs?.length && !node.missing_outputs.length) return `wrote nothing to ${node.unwritten_outputs.join(", ")}`;
-  return node.missing_outputs.length ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
+  return node.missing_outputs.length && !node.pruned ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
 }
 
-/** Where a task of a list has failed, and what may follow, in the words of `status`. */
-function failoverOf({ failover }) {
+/** Where a node of a list has failed, and what may follow, in the words of `status`. */
+export function failoverOf({ failover, is_job: isJob }) {
   if (!failover) return "";
   const { failed_on: failedOn, awaits, revives_on: revivesOn, needs_key_on: needsKeyOn, capped_on: cappedOn } = failover;
+  const advice = needsKeyOn.length && `\`failover = true\` for ${needsKeyOn[0]} in the provider list would let it run there`;
+  if (!isJob) {
+    const suggestsResume = !awaits.length && !cappedOn.length && (failedOn.length > 1 || !advice);
+    return [
+      `has failed repeatedly on ${failedOn.join(", ")}`,
+      awaits.length && `fails over to ${awaits.join(" or ")} once that provider's wait and capacity allow it`,
+      cappedOn.length && `fails over to ${cappedOn.join(" or ")} only after another node has stayed ready there`,
+      suggestsResume && `\`hosts resume ${quoted(failedOn.at(-1))}\` forgets the failures there, which can delay a move back`,
+      advice,
+    ].filter(Boolean).join("; ");
+  }
   return [
     failedOn.length && `has failed on ${failedOn.join(", ")}`,
     awaits.length && `goes only to ${awaits.join(" or ")}`,
-    awaits.length && failedOn.length && `\`hosts resume ${failedOn[0]}\` lets it go back`,
-    awaits.length && "`cancel` gives it up",
+    awaits.length && failedOn.length && `\`hosts resume ${quoted(failedOn[0])}\` lets the task return there`,
+    awaits.length && "`cancel` abandons the task",
     revivesOn.length && `runs again if a task succeeds on ${revivesOn.join(" or ")}`,
     !revivesOn.length && cappedOn.length && `was not tried on ${cappedOn.join(", ")}, where others only failed`,
-    needsKeyOn.length && `\`failover = true\` in the entry ${needsKeyOn[0]} would let it run there`,
+    advice,
   ].filter(Boolean).join("; ");
 }
 

@@ -1,6 +1,6 @@
 // What the user must know about a run as a whole.
 
-import { counted, dollars, secondsBetween, sentence, span } from "./format.js";
+import { counted, dollars, quoted, secondsBetween, sentence, span } from "./format.js";
 import { notice } from "./widgets.js";
 
 const SILENCES = {
@@ -56,5 +56,3 @@ const afterEnd = (run) =>
   run.succeeded + run.cancelled < run.jobs && run.file
     ? ["To run only the jobs that are left:", `cluster-reconciler up -d --resume ${quoted(run.file)}`]
     : ["Its results and logs remain."];
-
-const quoted = (path) => (/^[\w./-]+$/.test(path) ? path : `'${path.replaceAll("'", "'\\''")}'`);

@@ -81,7 +81,7 @@ function facts(status, node) {
     ["Ports", node.ports.join(", ")],
     ["Outputs", node.outputs],
     ["Checkpoint", known(checkpointAge(node, status), (age) => `${span(age)} ago, in ${node.checkpoint}`)],
-    ["Missing outputs", node.missing_outputs.join(", ")],
+    ["Missing outputs", node.pruned ? "" : node.missing_outputs.join(", ")],
     ...Object.entries(DETAILS).map(([key, title]) => [title, node.details[key]]),
   ];
 }

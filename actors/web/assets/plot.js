@@ -42,9 +42,9 @@ function draw({ rows, settings, leading, numbers }, titleOf, textOf) {
   const differs = (name) => new Set(valuesOf(name)).size > 1;
   const likely = [...own.filter((name) => name === route().sort), ...goals, ...own];
   const y = chosen("y", amounts, likely.find((name) => name === route().sort || (numbers.includes(name) && differs(name))) ?? likely[0]);
-  const kinds = ["state", ...varied.filter((name) => new Set(valuesOf(name)).size <= COLOURS.length)];
-  const colour = chosen("colour", kinds, kinds.slice(1).find((name) => name !== x));
   const points = rows.filter((row) => (settings.includes(x) ? row[x] != null : isNumber(row[x])) && isNumber(row[y]));
+  const kinds = ["state", ...varied.filter((name) => valuesOf(name, points).length && new Set(valuesOf(name)).size <= COLOURS.length)];
+  const colour = chosen("colour", kinds, kinds.slice(1).find((name) => name !== x));
   const classes = distinct(valuesOf(colour, points));
   const colourOf = (value) => (colour === "state" ? STATE_COLOURS[value] : COLOURS[classes.indexOf(value)]) ?? "faint";
   const select = (...parts) => selector(...parts, titleOf);

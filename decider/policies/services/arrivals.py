@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.state import ManagedNode, life_of
 
 
-def with_arrival(node: ManagedNode, now: datetime) -> ManagedNode:
-    """Note when the node has got its machine.  Its time in a queue is no part of its `stay`."""
+def with_arrival_time(node: ManagedNode, now: datetime) -> ManagedNode:
+    """Record when the node got its machine, so that time in a queue does not count as `stay`."""
     life = life_of(node)
     if life.arrived_at is not None or node.record.connection is None:
         return node

@@ -1,4 +1,4 @@
-"""Says how long the repair of a service's node keeps its turn while it waits for room."""
+"""Limits how long a node's repair holds its repair slot while it waits for capacity."""
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
@@ -12,15 +12,19 @@ from cluster_reconciler.decider.revision import Situation
 from cluster_reconciler.decider.state import DESTROYED, ManagedNode, is_live, needs_repair
 from cluster_reconciler.messages import NodeGroupId
 
-REPAIR_PATIENCE = timedelta(minutes=2)
-"""How long a repair may wait for room before it makes way for the next.
+REPAIR_WAIT_MAX = timedelta(minutes=2)
+"""How long a repair may wait for capacity before it makes way for the next.
 
 After a false report of a loss, the node's own place is free, and is taken again much sooner.
 """
 
 
-def with_turn_kept(old: ManagedNode, new: ManagedNode) -> ManagedNode:
-    """Let a repair keep its turn although an entry has refused it, since the next may take it."""
+def keep_repair_slot(old: ManagedNode, new: ManagedNode) -> ManagedNode:
+    """Let a lost node keep its turn to be replaced when one provider refuses it a machine.
+
+    Only a few lost nodes are replaced at a time, and the next provider may have a machine.  `old`
+    and `new` are the node before and after the refusal.
+    """
     if old.under_repair and is_live(new) and lacks_machine(new):
         return replace(new, under_repair=True)
     return new
@@ -29,11 +33,11 @@ def with_turn_kept(old: ManagedNode, new: ManagedNode) -> ManagedNode:
 def stalled_repairs(
     name: NodeGroupId, situation: Situation
 ) -> Iterator[tuple[ManagedNode, datetime]]:
-    """Yield each repair that waits for room while other lost nodes wait for their turn, with the
-    time at which it stops counting against `repair_share`.
+    """Yield each lost node whose replacement (repair) lacks a machine and holds up other repairs.
 
-    A lost node keeps its place and its bill until its turn.  So repairs that find no room, as after
-    the loss of a whole entry, could block the ones that would make room, for ever.
+    Each comes with the time at which it stops counting against `repair_share`.  A lost node keeps
+    its slot and its bill until its turn.  So repairs that find no capacity, as after the loss of a
+    whole provider, could block for ever those that would free some.
     """
     members = map(situation.state.nodes.get, situation.desired.members[name])
     nodes = [node for node in members if node is not None]
@@ -43,11 +47,12 @@ def stalled_repairs(
     for node in nodes:
         if not node.under_repair:
             continue
-        # A repair in a queue keeps its turn from its neighbours, as on that scheduler alone.
+        # Let this repair wait in the scheduler's queue without a timeout if all lost nodes use that
+        # same scheduler.  A group with only one provider has no such timeout either.
         if is_in_scheduler_queue(node) and with_lost_nodes == {node.record.desired.provider}:
             continue
-        if (since := _waits_for_room_since(node)) is not None:
-            yield node, later(since, REPAIR_PATIENCE)
+        if (since := _capacity_wait_start(node)) is not None:
+            yield node, later(since, REPAIR_WAIT_MAX)
 
 
 def _is_coming_up(node: ManagedNode) -> bool:
@@ -56,7 +61,8 @@ def _is_coming_up(node: ManagedNode) -> bool:
     return is_starting and node.retry.last_error_attempt != node.attempt
 
 
-def _waits_for_room_since(node: ManagedNode) -> datetime | None:
+def _capacity_wait_start(node: ManagedNode) -> datetime | None:
+    """Return when the node's wait for a new machine starts, or None if it is not waiting."""
     if node.record.stage is DESTROYED:
         return max(filter(None, (node.record.destroyed_at, node.retry.restart_at)))
     return requested_at(node) if is_live(node) and lacks_machine(node) else None

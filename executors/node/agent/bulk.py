@@ -10,7 +10,12 @@ from _thread import allocate_lock, start_new_thread
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream
-from cluster_reconciler.executors.node.trees.stream import BEAT, END, plain, widen
+from cluster_reconciler.executors.node.trees.stream import (
+    BEAT,
+    END,
+    encode_uncompressed_block,
+    enlarge_pipe,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,9 +27,10 @@ and `FAILED` precedes an error message on standard error.
 """
 
 
-def serve_bulk(request: dict[str, Any], work: Callable[[BulkPeer], object]) -> NoReturn:
+def run_transfer_and_exit(request: dict[str, Any], work: Callable[[BulkPeer], object]) -> NoReturn:
     """Run the transfer function `work`, report any error to the other end, and exit the process."""
-    gc.disable()  # Collections would walk the list of files again and again, and find nothing.
+    # Turn off garbage collection, which would rescan the file list and free nothing.
+    gc.disable()
     try:
         work(BulkPeer(request["silence"]))
     except (OSError, ImportError, RecursionError, BadStream) as error:
@@ -43,15 +49,15 @@ class BulkPeer:
 
     def __init__(self, silence: float) -> None:
         self._silence, self._writing = silence, allocate_lock()
-        widen(0)
+        enlarge_pipe(0)
         self.write(BEGIN)
-        start_new_thread(self._beat, ())
+        start_new_thread(self._send_heartbeats, ())
 
-    def pieces(self) -> Iterator[bytes]:
+    def read_pieces(self) -> Iterator[bytes]:
         """Yield the bytes that the other end sends, and exit the process at the end of the
         input."""
         while True:
-            self._wait([0], [])
+            self._wait_for_io_or_exit([0], [])
             with suppress(BlockingIOError):
                 yield os.read(0, PIECE_BYTES) or os._exit(0)
 
@@ -62,7 +68,7 @@ class BulkPeer:
         rest = memoryview(block)
         with self._writing:
             while rest:
-                self._wait([], [1])
+                self._wait_for_io_or_exit([], [1])
                 with suppress(BlockingIOError):
                     rest = rest[os.write(1, rest) :]
 
@@ -71,15 +77,16 @@ class BulkPeer:
         forwards the blocks can thus find their end without understanding them.
         """
         for block in blocks:
-            self.write(plain(block))
+            self.write(encode_uncompressed_block(block))
         self.write(END)
 
-    def _wait(self, reads: list[int], writes: list[int]) -> None:
-        # After a cut link nobody is there, and sshd may not notice that for hours.
+    def _wait_for_io_or_exit(self, reads: list[int], writes: list[int]) -> None:
+        """Wait until one of these descriptors is ready, or exit the process after a timeout."""
+        # Exit after a long silence, because sshd may take hours to notice a broken connection.
         if not any(select.select(reads, writes, [], 6 * self._silence)):
             os._exit(0)
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         with suppress(OSError):
             while True:
                 time.sleep(self._silence / 5)

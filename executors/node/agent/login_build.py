@@ -9,26 +9,27 @@ import os
 import shutil
 import tempfile
 
-from cluster_reconciler.executors.node.agent.stored_start import add_machine
-from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.keeper.main import keep, read_spec
+from cluster_reconciler.executors.node.agent.stored_start import add_machine_settings
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
+from cluster_reconciler.executors.node.keeper.main import read_spec, supervise_node
 from cluster_reconciler.executors.node.shared_directories import SharedDirectories
 
 
 def main() -> None:
-    """Build the environment of the spec on standard input, which has the provider's `state_dir`."""
+    """Build a job's Python environment on the login node, from settings on standard input."""
     spec, rest = read_spec()
     try:
         directories = SharedDirectories(spec["environment"]["state_dir"] or None)
         directories.make_root()
         spec["folder"] = tempfile.mkdtemp(prefix="cluster-reconciler-build-")
     except OSError as error:
-        os.write(1, b"\n" + encoded({"t": "refused", "reason": str(error)}))
+        os.write(1, b"\n" + encode_json_line({"t": "refused", "reason": str(error)}))
         return
-    add_machine(spec, directories)
+    add_machine_settings(spec, directories)
     if not os.path.isdir(os.path.expanduser(spec.get("workdir", ""))):
-        spec.pop("workdir", None)  # Only the compute nodes need to have it.
+        # Build without the `workdir`, which needs to exist only on the compute nodes.
+        spec.pop("workdir", None)
     try:
-        keep(spec, rest)
+        supervise_node(spec, rest)
     finally:
         shutil.rmtree(spec["folder"], ignore_errors=True)

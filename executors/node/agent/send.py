@@ -4,7 +4,7 @@ The protocol extends that of `trees/stream.py` with sections before and after th
 
     a line of JSON about the outputs   ->
     the list                           ->
-    the files that are `_recent`       ->
+    the recently modified files        ->
                                        <-   some files, if the request has `compares`
     a `Digest` of each of these        ->
 """
@@ -16,22 +16,22 @@ import os
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.checkpoints import verdict
+from cluster_reconciler.executors.node.checkpoints import completeness_report
 from cluster_reconciler.executors.node.directories import START_FILE
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
-from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.machine import read_record
-from cluster_reconciler.executors.node.trees.listing import TooLarge, packed
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
+from cluster_reconciler.executors.node.machine import read_json_object
+from cluster_reconciler.executors.node.trees.listing import TooLarge, pack_entries
 from cluster_reconciler.executors.node.trees.stream import (
     SectionReader,
     TransferProgress,
-    content,
-    digests,
-    naming,
-    section,
-    wanted_in,
+    decode_wanted_files,
+    encode_content,
+    encode_digests,
+    encode_indexes,
+    encode_section,
 )
-from cluster_reconciler.executors.node.written import Before, Expected
+from cluster_reconciler.executors.node.written import ExpectedOutputs, OutputBaseline
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.files import Outputs
     from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
-COARSE_NS = 2 * 10**9
+TIMESTAMP_RESOLUTION_NS = 2 * 10**9
 """The coarsest resolution of file timestamps.  Changes this close may get the same timestamp."""
 SMALL_BYTES_MAX, SMALL_PATHS_MAX = 128 * 1024, 200
 """The maximum size and file count of outputs that are sent without opening a separate connection.
@@ -52,11 +52,14 @@ At 1 Mbit/s, they block the main connection for less than two seconds.
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: BulkPeer) -> None:
     """List the requested outputs and send them to `peer`.  Raises OSError and BadStream."""
     listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
-    about, tree = _about(folder, work, request, outputs), outputs.tree(as_it_is=request["as_it_is"])
+    about, tree = (
+        _outputs_metadata(folder, work, request, outputs),
+        outputs.tree(as_it_is=request["as_it_is"]),
+    )
     send_tree(peer, request, about, outputs, listed_at, tree)
 
 
-def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, str]:
+def pack_outputs_if_small(folder: str, work: str, request: dict[str, Any]) -> dict[str, str]:
     """Pack the node's output files into a single reply, if they are small enough.
 
     Return {"stream": ...} with the data in base64, in the format of `send_outputs`.  Return {} if
@@ -64,12 +67,14 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
     """
     listed_at, paths = time.time(), iter(range(SMALL_PATHS_MAX))
 
-    def count(_path: str) -> None:
-        if next(paths, None) is None:  # A long list must not be made twice.
+    def enforce_path_limit(_path: str) -> None:
+        # Abort the listing once there are too many files for one reply.  The reconciler then starts
+        # a normal download, which makes its own listing.
+        if next(paths, None) is None:
             raise TooLarge
 
     try:
-        outputs = outputs_to_fetch(folder, work, request["paths"], count)
+        outputs = outputs_to_fetch(folder, work, request["paths"], enforce_path_limit)
     except TooLarge:
         return {}
     if (
@@ -78,12 +83,14 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
     ):
         return {}
     tree = outputs.tree(as_it_is=request["as_it_is"])
-    head = _head(_about(folder, work, request, outputs), outputs, listed_at)
-    stream = b"".join([*head, *content(tree, all_of(tree.entries), TransferProgress())])
+    head = _header_sections(_outputs_metadata(folder, work, request, outputs), outputs, listed_at)
+    stream = b"".join(
+        [*head, *encode_content(tree, select_all_files(tree.entries), TransferProgress())]
+    )
     return {"stream": base64.b64encode(stream).decode()}
 
 
-def all_of(entries: Iterable[Entry]) -> dict[int, int]:
+def select_all_files(entries: Iterable[Entry]) -> dict[int, int]:
     """Select all non-empty files in `entries` to be sent in full.
 
     The result has the form {index in `entries`: offset to start from}, with every offset 0.
@@ -91,28 +98,41 @@ def all_of(entries: Iterable[Entry]) -> dict[int, int]:
     return {index: 0 for index, entry in enumerate(entries) if entry.size}
 
 
-def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) -> dict[str, Any]:
+def _outputs_metadata(
+    folder: str, work: str, request: dict[str, Any], outputs: Outputs
+) -> dict[str, Any]:
+    """Return the report sent with a job's outputs, such as which are missing or unreadable."""
     about: dict[str, Any] = {
         "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
-        "unreadable": _some(outputs.unreadable),
-        "large_links": _some(outputs.large_links),
-        "unchanged": [*_some(dict.fromkeys(outputs.unchanged))],
-        "absent_at_start": [*_some(dict.fromkeys(outputs.absent_at_start))],
+        "unreadable": _first_paths_for_report(outputs.unreadable),
+        "large_links": _first_paths_for_report(outputs.large_links),
+        "unchanged": [*_first_paths_for_report(dict.fromkeys(outputs.unchanged))],
+        "absent_at_start": [*_first_paths_for_report(dict.fromkeys(outputs.absent_at_start))],
         "is_cut": True,
         "may_be_whole": True,
     }
     if "expected" in request:
-        unwritten = Before(folder, work).unwritten(Expected(*request["expected"]), outputs.missing)
+        unwritten = OutputBaseline(folder, work).unwritten_outputs(
+            ExpectedOutputs(*request["expected"]), outputs.missing
+        )
         about["unwritten"] = [n for n, path in enumerate(request["paths"]) if path in unwritten]
-    with suppress(OSError):  # A failed check must not prevent the fetch.
-        about.update(verdict(folder, work, read_record(folder, START_FILE).get("stop_time", 0)))
+    # Check for half-written checkpoints, but fetch the outputs even if that check fails.
+    with suppress(OSError):
+        about.update(
+            completeness_report(
+                folder, work, read_json_object(folder, START_FILE).get("stop_time", 0)
+            )
+        )
     return about
 
 
-def _head(about: dict[str, Any], outputs: Outputs, listed_at: float) -> Iterator[bytes]:
-    yield from section([encoded(about)])
-    yield from section(packed(outputs.entries))
-    yield from naming(_recent(outputs.tree(as_it_is=False), int(listed_at * 1e9)))
+def _header_sections(about: dict[str, Any], outputs: Outputs, listed_at: float) -> Iterator[bytes]:
+    """Yield what precedes the files in a download: metadata, the file list and recent changes."""
+    yield from encode_section([encode_json_line(about)])
+    yield from encode_section(pack_entries(outputs.entries))
+    yield from encode_indexes(
+        _recently_modified_file_indexes(outputs.tree(as_it_is=False), int(listed_at * 1e9))
+    )
 
 
 def send_tree(
@@ -138,20 +158,21 @@ def send_tree(
     """
 
     def write(blocks: Iterable[bytes]) -> None:
+        """Send the blocks to `peer`, checking before each that the download may continue."""
         for block in blocks:
             go_on()
             peer.write(block)
 
-    reader = SectionReader(peer.pieces())
-    write(_head(about, outputs, listed_at))
+    reader = SectionReader(peer.read_pieces())
+    write(_header_sections(about, outputs, listed_at))
     if request["compares"]:
-        write(digests(tree, wanted_in(reader.section(), tree.entries)))
-    wanted = wanted_in(reader.section(), tree.entries)
+        write(encode_digests(tree, decode_wanted_files(reader.read_section(), tree.entries)))
+    wanted = decode_wanted_files(reader.read_section(), tree.entries)
     prepare(wanted)
-    write(content(tree, wanted, TransferProgress()))
+    write(encode_content(tree, wanted, TransferProgress()))
 
 
-def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
+def _recently_modified_file_indexes(tree: Tree, listed_ns: int) -> Iterator[int]:
     """Yield the index of each file in `tree` that was modified shortly before `listed_ns`, the time
     at which the files were listed.
 
@@ -159,10 +180,11 @@ def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
     changing.
     """
     for index, entry in enumerate(tree.entries):
-        if entry.size and tree.sources[entry.key].version[-1] > listed_ns - COARSE_NS:
+        if entry.size and tree.sources[entry.key].version[-1] > listed_ns - TIMESTAMP_RESOLUTION_NS:
             yield index
 
 
-def _some(by_path: dict[str, Any]) -> dict[str, Any]:
+def _first_paths_for_report(by_path: dict[str, Any]) -> dict[str, Any]:
+    """Return the first few entries of `by_path`, with their paths converted to valid Unicode."""
     first_items = list(by_path.items())[: NAMED_MAX + 1]
     return {os.fsencode(path).decode("utf-8", "replace"): fact for path, fact in first_items}

@@ -14,8 +14,13 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.agent.send import send_tree
-from cluster_reconciler.executors.node.checkpoints import at_rest, is_log
-from cluster_reconciler.executors.node.trees.listing import Source, Tree, content_of, room_for
+from cluster_reconciler.executors.node.checkpoints import is_log, wait_until_written
+from cluster_reconciler.executors.node.trees.listing import (
+    FileSource,
+    Tree,
+    disk_bytes_needed,
+    read_file_pieces,
+)
 from cluster_reconciler.executors.node.trees.stream import free_bytes, write_at
 
 TYPE_CHECKING = False
@@ -26,7 +31,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.files import Outputs
 
 WHOLE = b"whole"
-RESERVED_DESCRIPTORS, ROOM_S = 64, 0.5
+RESERVED_DESCRIPTORS, DISK_CHECK_INTERVAL_S = 64, 0.5
 
 
 def send_checkpoints(
@@ -40,20 +45,27 @@ def send_checkpoints(
     raises OSError.  A failed transfer raises OSError or BadStream.
     """
 
-    def check() -> None:
+    def raise_if_command_ended() -> None:
         if not runs():
-            raise OSError("its command has ended")
+            raise OSError("cannot copy the checkpoints: the job's command has ended")
 
-    scan = at_rest(work, request["paths"], request["patience"], request["quiet"], check, folder)
+    scan = wait_until_written(
+        work,
+        request["paths"],
+        request["patience"],
+        request["quiet"],
+        raise_if_command_ended,
+        folder,
+    )
     for path, why in scan.outputs.unreadable.items():
         raise OSError(f"{path[:200]!r} cannot be read: {why}")
     if scan.is_disk_full():
         raise OSError(
-            f"its disk is full, so {scan.newest[:200]!r} may be cut short; make room there "
-            "(`gc --disk`)"
+            f"the node's disk is full, so {scan.newest[:200]!r} may be truncated; free disk space "
+            "there, for example by running `gc --disk`"
         )
     outputs = scan.outputs
-    if empty := scan.empty_save():
+    if empty := scan.empty_checkpoint_folder():
         others = (
             entry for entry in outputs.entries if not f"{entry.path}/".startswith(f"{empty}/")
         )
@@ -67,10 +79,10 @@ def send_checkpoints(
         outputs,
         scan.at,
         open_files.tree,
-        prepare=open_files.freeze,
-        go_on=open_files.make_way,
+        prepare=open_files.make_temporary_copies,
+        go_on=open_files.abort_if_disk_low,
     )
-    check()
+    raise_if_command_ended()
     peer.send_section([WHOLE])
 
 
@@ -91,17 +103,21 @@ class _OpenCheckpoints:
         open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_DESCRIPTORS
         for entry in (entry for entry in outputs.entries if entry.size):
             path, version = outputs.sources[entry.key]
-            # A rename or a removal changes the ctime.
-            self.tree.sources[entry.key] = Source(path, () if is_log(entry.path) else version[:-1])
+            # Drop the ctime, the last item of `version`, from the check for changes during the
+            # transfer.  A harmless rename or removal would change the ctime too.
+            self.tree.sources[entry.key] = FileSource(
+                path, () if is_log(entry.path) else version[:-1]
+            )
             if len(self._descriptors) < open_files_max and os.path.exists("/proc/self/fd"):
-                self._hold(entry.key, os.open(path, os.O_RDONLY), self.tree.sources[entry.key])
+                self._hold_open(entry.key, os.open(path, os.O_RDONLY), self.tree.sources[entry.key])
 
-    def _hold(self, key: str, descriptor: int, source: Source) -> None:
-        source.check(descriptor)
+    def _hold_open(self, key: str, descriptor: int, source: FileSource) -> None:
+        """Keep a checkpoint file's descriptor, and make the transfer read through it."""
+        source.check_unchanged(descriptor)
         self._descriptors[key] = descriptor
-        self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
+        self.tree.sources[key] = FileSource(f"/proc/self/fd/{descriptor}", source.version)
 
-    def make_way(self) -> None:
+    def abort_if_disk_low(self) -> None:
         """Raise OSError to abort the transfer if the command's next checkpoint may not fit on the
         disk.
 
@@ -113,10 +129,13 @@ class _OpenCheckpoints:
         stats = map(os.fstat, self._descriptors.values())
         deleted_bytes = sum(512 * info.st_blocks for info in stats if not info.st_nlink)
         if deleted_bytes and deleted_bytes > free_bytes(self._folder):
-            raise OSError("its disk has no room for a save beside this copy; give it a larger one")
-        self._look_at = now + max(ROOM_S, 10 * (time.monotonic() - now))
+            raise OSError(
+                "the node's disk has too little space to save a new checkpoint while the previous "
+                "one is being downloaded; give the node a larger disk"
+            )
+        self._look_at = now + max(DISK_CHECK_INTERVAL_S, 10 * (time.monotonic() - now))
 
-    def freeze(self, indexes: Iterable[int]) -> None:
+    def make_temporary_copies(self, indexes: Iterable[int]) -> None:
         """Make temporary copies of the checkpoint files with these indexes, so that the command may
         overwrite the originals during the transfer.
 
@@ -125,18 +144,20 @@ class _OpenCheckpoints:
         entries = [self.tree.entries[index] for index in indexes]
         for key in self._descriptors.keys() - {entry.key for entry in entries}:
             os.close(self._descriptors.pop(key))
-        if free_bytes(self._folder) < 3 * room_for(entries):
+        if free_bytes(self._folder) < 3 * disk_bytes_needed(entries):
             return
         for entry in (entry for entry in entries if entry.key in self._descriptors):
             path = os.path.join(self._folder, f"checkpoint.{os.getpid()}")
             copy = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             os.unlink(path)
             try:
-                for offset, piece in content_of(entry, self.tree.sources[entry.key]):
+                for offset, piece in read_file_pieces(entry, self.tree.sources[entry.key]):
                     write_at(copy, offset, piece)
                 os.ftruncate(copy, entry.size)
-            except OSError:  # Perhaps a quota.  The transfer itself reports a changed file.
+            except OSError:
+                # The disk quota might be used up, so stop copying and send the remaining originals.
+                # If the error came from a file that changed, the transfer reports that later.
                 os.close(copy)
                 return
             os.close(self._descriptors[entry.key])
-            self._hold(entry.key, copy, Source(path))
+            self._hold_open(entry.key, copy, FileSource(path))

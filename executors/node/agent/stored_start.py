@@ -26,39 +26,42 @@ from cluster_reconciler.executors.node.directories import (
     START_FILE,
     NodeDirectories,
 )
-from cluster_reconciler.executors.node.files import has_unfetched, note_start
-from cluster_reconciler.executors.node.keeper.gang import add_gang_hosts
+from cluster_reconciler.executors.node.files import has_unfetched_results, mark_outputs_unfetched
+from cluster_reconciler.executors.node.keeper.gang import set_gang_address_variables
 from cluster_reconciler.executors.node.keeper.life import (
     LIFE_FILE,
     STATE_FILE,
-    begin,
-    fence,
-    finish,
-    new_end,
-    read_life,
+    begin_life,
+    block_starts_up_to,
+    new_end_record,
+    read_life_record,
+    record_end,
 )
-from cluster_reconciler.executors.node.keeper.logs import replace_file, write_atomically
-from cluster_reconciler.executors.node.keeper.main import keep
+from cluster_reconciler.executors.node.keeper.logs import try_write_atomically, write_atomically
+from cluster_reconciler.executors.node.keeper.main import supervise_node
 from cluster_reconciler.executors.node.keeper.presence import (
-    OF_KEEPER,
+    KEEPER_PRESENCE,
     SHARED_FILE,
     UNWRITABLE,
     VARIABLE,
-    Presence,
-    machine_code,
+    MachineKeepAlive,
+    machine_exit_code,
 )
-from cluster_reconciler.executors.node.keeper.timer import hold_result
-from cluster_reconciler.executors.node.keeper.wall_time import last_stop, plan_stop
+from cluster_reconciler.executors.node.keeper.timer import protect_unfetched_results
+from cluster_reconciler.executors.node.keeper.wall_time import (
+    run_seconds_within_wall_time,
+    schedule_wall_time_stop,
+)
 from cluster_reconciler.executors.node.machine import (
     boot_id,
-    catch_up,
     inherited_variables,
     is_locked,
+    wait_until_visible,
 )
-from cluster_reconciler.executors.node.task_directories import forget_setup
-from cluster_reconciler.executors.node.trees.shared_code import deliver_deferred
+from cluster_reconciler.executors.node.task_directories import forget_setup_file_list
+from cluster_reconciler.executors.node.trees.shared_code import copy_deferred_code
 from cluster_reconciler.executors.node.workdirs import use_workdir
-from cluster_reconciler.executors.node.written import note_before
+from cluster_reconciler.executors.node.written import record_output_baseline
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -83,28 +86,37 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     is_setup = request["is_setup"]
     folder = directories.folder(name)
     spec.update(folder=folder, is_setup=is_setup)
-    add_machine(spec, directories)
-    add_gang_hosts(spec)
+    add_machine_settings(spec, directories)
+    set_gang_address_variables(spec)
     directories.write(name, START_FILE, request["start"])
     recipe = spec.get("recipe", "")
     logs = [path for paths in spec["sources"].values() for path in paths]
 
-    def note(*, is_setup: bool = False) -> None:
-        note_before(folder, directories.work(name), request["outputs"], recipe, is_setup=is_setup)
-        note_start(folder, request["outputs"], is_setup=is_setup, logs=logs)
+    def record_start(*, is_setup: bool = False) -> None:
+        """Record the state of the files before the command starts, to tell later what it wrote."""
+        record_output_baseline(
+            folder, directories.working_folder(name), request["outputs"], recipe, is_setup=is_setup
+        )
+        mark_outputs_unfetched(folder, request["outputs"], is_setup=is_setup, logs=logs)
 
-    note(is_setup=is_setup or "setup" in spec)
+    record_start(is_setup=is_setup or "setup" in spec)
     if is_setup:
-        forget_setup(folder)
+        forget_setup_file_list(folder)
     elif request.get("result_waits"):
-        hold_result(request["result_waits"])
-    OF_KEEPER.after_setup = note
-    OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
+        protect_unfetched_results(request["result_waits"])
+    KEEPER_PRESENCE.after_setup = record_start
+    KEEPER_PRESENCE.has_outputs = partial(
+        has_unfetched_results, folder, directories.working_folder(name)
+    )
     return spec  # type: ignore[no-any-return]
 
 
-def add_machine(spec: Spec, directories: NodeDirectories) -> None:
-    """Add this machine's variables, and its Python and folder for environments, to the spec."""
+def add_machine_settings(spec: Spec, directories: NodeDirectories) -> None:
+    """Complete a keeper's `spec` with the settings that depend on this machine.
+
+    These are the inherited environment variables, and the Python and the folder with which Python
+    environments are built.
+    """
     spec["env"] = {**inherited_variables(), **spec["env"]}
     if "environment" in spec:
         spec["environment"]["state_dir"] = os.path.dirname(directories.root)
@@ -112,46 +124,50 @@ def add_machine(spec: Spec, directories: NodeDirectories) -> None:
 
 
 def _base_python() -> str:
-    """Return the Python from which this machine builds environments.
+    """Return the Python interpreter from which this machine builds environments.
 
-    If this process is not the login's `python3`, that one is too old, or the user has named another
-    in the provider's `python`.  Otherwise the node's own PATH and shell choose.
+    Normally that is just "python3", so that the node's own PATH and shell choose it.  If this
+    process runs on another interpreter, return that one: either `python3` is too old, or the user
+    has set the provider's `python`.
     """
-    import shutil  # noqa: PLC0415  # slow
+    import shutil  # noqa: PLC0415  # slow to import
 
     return "python3" if shutil.which("python3") == sys.executable else sys.executable
 
 
-def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:
+def create_queued_directory(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:
     """Create the directory of a node that still waits in a scheduler's queue.  Raises OSError."""
     directories.claim(name, tags, None)
     directories.release(name)
     write_atomically(os.path.join(directories.folder(name), DUE), b"")
 
 
-def store(folder: str, data: bytes) -> None:
+def store_start_request(folder: str, data: bytes) -> None:
     """Save the start request `data` in the folder of a node whose scheduler job is still queued.
     The job can then start the node even if no reconciler is running.
 
     Does nothing if the job has already started.  Raises OSError.
     """
-    if not has_begun(folder):
+    if not has_left_scheduler_queue(folder):
         write_atomically(os.path.join(folder, SHARED_FILE), b"")
         write_atomically(os.path.join(folder, STORED), data, sync=True)
 
 
-def has_begun(folder: str) -> bool:
+def has_left_scheduler_queue(folder: str) -> bool:
     """Return whether the node's `folder` shows any sign that its scheduler job has left the queue
     and started.
     """
     signs = {TAKEN, BYPASSED, LIFE_FILE}
-    with suppress(OSError):  # A shared disk may list a name that it still remembers as missing.
+    # Try `listdir` first, because on a network file system `lexists` can report a new file as
+    # missing, from an outdated cache.
+    with suppress(OSError):
         if signs.intersection(os.listdir(folder)):
             return True
     return any(os.path.lexists(os.path.join(folder, name)) for name in signs)
 
 
-def _unlink(folder: str) -> bool:
+def _delete_stored_start(folder: str) -> bool:
+    """Delete the start request saved for a queued node, and return whether there was one."""
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(folder, STORED))
         return True
@@ -171,19 +187,24 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
     """
     fault = ""
     try:
-        _unlink(folder)  # First, because that also works above a quota.
-        catch_up(folder)
-        fence(folder, life)
+        # Delete the saved start request first.  Deleting works even if the disk quota is exceeded,
+        # whereas `block_starts_up_to` writes a file and might fail.
+        _delete_stored_start(folder)
+        wait_until_visible(folder)
+        block_starts_up_to(folder, life)
     except OSError as error:
         fault = f"{folder} cannot be written: {error.strerror}"
-    record = read_life(folder)
+    record = read_life_record(folder)
     latest_life = {"life": record["number"], "digest": record["digest"]} if record else {}
     is_claimed = os.path.exists(os.path.join(folder, RECORD_FILE))
-    is_unused, has_end = is_claimed and not has_begun(folder), bool(record and record["end"])
+    is_unused, has_end = (
+        is_claimed and not has_left_scheduler_queue(folder),
+        bool(record and record["end"]),
+    )
     return {"is_unused": is_unused, "has_end": has_end, "fault": fault, **latest_life}
 
 
-def bypass(folder: str) -> bool:
+def bypass_stored_start(folder: str) -> bool:
     """Withdraw the start request saved in a node's `folder`, and mark the node as no longer queued.
 
     Call this on the login host once the reconciler can reach the node's machine directly.
@@ -191,11 +212,11 @@ def bypass(folder: str) -> bool:
     Return whether the request was still there.  If so, the machine has no access to `folder`, or it
     would have taken the request when it started.
     """
-    replace_file(os.path.join(folder, BYPASSED), b"")
-    return _unlink(folder)
+    try_write_atomically(os.path.join(folder, BYPASSED), b"")
+    return _delete_stored_start(folder)
 
 
-def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
+def correct_queued_outcome(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of the node status `outcome`, corrected for a node that waited in a scheduler's
     queue.
 
@@ -205,19 +226,19 @@ def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
     - If the job has started but saved no state yet, "is_quiet" (inactive) becomes False.
     """
 
-    def has(name: str) -> bool:
+    def has_file(name: str) -> bool:
         return os.path.lexists(os.path.join(folder, name))
 
-    is_elsewhere = has(BYPASSED) and not (has(TAKEN) or has(LIFE_FILE))
+    is_elsewhere = has_file(BYPASSED) and not (has_file(TAKEN) or has_file(LIFE_FILE))
     return {
         **outcome,
         "exists": outcome["exists"] and not is_elsewhere,
-        "is_quiet": outcome["is_quiet"] and (has(STATE_FILE) or not has(TAKEN)),
-        "has_stored_start": has(DUE),
+        "is_quiet": outcome["is_quiet"] and (has_file(STATE_FILE) or not has_file(TAKEN)),
+        "has_stored_start": has_file(DUE),
     }
 
 
-def is_starting(folder: str) -> bool:
+def is_starting_by_itself(folder: str) -> bool:
     """Return whether the node in `folder` is already starting by itself, from a request that was
     saved while its job was queued.
 
@@ -225,8 +246,8 @@ def is_starting(folder: str) -> bool:
     request that has not been used yet, so that the node cannot start twice.
     """
     try:
-        if _unlink(folder):
-            _begin_allocation(folder)
+        if _delete_stored_start(folder):
+            _reset_machine_age(folder)
     except OSError as error:
         advice = "set state_dir to a folder that compute nodes can write"
         raise OSError(f"{folder} cannot be written: {error.strerror}; {advice}") from None
@@ -237,7 +258,7 @@ def is_starting(folder: str) -> bool:
     return False
 
 
-def _begin_allocation(folder: str) -> None:
+def _reset_machine_age(folder: str) -> None:
     """Start counting the machine's age from now, so that time in the scheduler's queue is left out.
     The age is measured from the mtime of a file in `folder`, which this touches.
     """
@@ -260,15 +281,21 @@ def main() -> NoReturn:
     directories, spec = NodeDirectories(None), request["spec"]
     directories.root = request["root"]
     folder = directories.folder(request["name"])
-    if directories.has_lived(request["name"]):
+    if directories.has_started_command(request["name"]):
         os._exit(0)
-    Presence.address = os.environ.pop(VARIABLE, "")
-    if not os.path.lexists(os.path.join(folder, TAKEN)):  # The job could not rename its start.
-        OF_KEEPER.give_back(0.0, UNWRITABLE)
+    MachineKeepAlive.address = os.environ.pop(VARIABLE, "")
+    # The Slurm job's script should have renamed the start request to `TAKEN` by now.  If that file
+    # is missing, the node's folder is not writable, so give up.
+    if not os.path.lexists(os.path.join(folder, TAKEN)):
+        KEEPER_PRESENCE.release_machine(0.0, UNWRITABLE)
         os._exit(0)
-    _begin_allocation(folder)
-    with suppress(ValueError):  # The machine has no wall time.
-        plan_stop(folder, last_stop(float(ends) - time.time(), spec["stop_time"]))
+    _reset_machine_age(folder)
+    # Schedule the command to stop before the machine's wall time ends.  Without a wall time, `ends`
+    # is not a number, and the ValueError skips this step.
+    with suppress(ValueError):
+        schedule_wall_time_stop(
+            folder, run_seconds_within_wall_time(float(ends) - time.time(), spec["stop_time"])
+        )
     address = {"CLUSTER_RECONCILER_ADDRESS": socket.gethostname()}
     spec.update(env={**address, **spec["env"], **private["env"]}, secrets=private["secrets"])
     request["start"]["boot"] = boot_id()
@@ -278,15 +305,19 @@ def main() -> NoReturn:
     try:
         if "workdir" in spec:
             use_workdir(folder, spec["workdir"], spec["in_place"])
-        with directories.in_use(request["name"]):
-            deliver_deferred(folder, directories.work(request["name"]))
-            os.utime(os.path.join(folder, TAKEN))  # The delivery may have taken long.
+        with directories.lock_files(request["name"]):
+            copy_deferred_code(folder, directories.working_folder(request["name"]))
+            # Touch the `TAKEN` file to restart the startup timeout, since copying the code may have
+            # taken long.  A reconciler stops waiting once that file is `STARTING_S` seconds old.
+            os.utime(os.path.join(folder, TAKEN))
         spec = prepare_keeper(directories, request)
     except OSError as error:
-        end = new_end(spec["life"]["number"], "start", f"the command cannot be started: {error}")
-        if begin(folder, spec["life"]) is None:
-            finish(folder, end)
-        OF_KEEPER.give_back(0.0, machine_code(end))
+        end = new_end_record(
+            spec["life"]["number"], "start", f"the command cannot be started: {error}"
+        )
+        if begin_life(folder, spec["life"]) is None:
+            record_end(folder, end)
+        KEEPER_PRESENCE.release_machine(0.0, machine_exit_code(end))
     else:
-        keep(spec, b"")
+        supervise_node(spec, b"")
     os._exit(0)

@@ -8,39 +8,42 @@ the other nodes; see `trees/shared_code.py`.
 from __future__ import annotations
 
 import base64
-import fcntl
 import os
 import time
 from _thread import start_new_thread
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.machine import is_locked
-from cluster_reconciler.executors.node.trees.cache import Cache, empty, locked
+from cluster_reconciler.executors.node.agent.caches import (
+    cache_path,
+    caches_kept_after_runs,
+    lock_cache_for_upload,
+)
+from cluster_reconciler.executors.node.trees.cache import UploadCache, clear_cache
 from cluster_reconciler.executors.node.trees.delivery import (
     copy_file,
     deliver,
-    delivered,
+    delivered_version,
     unchanged_files,
 )
-from cluster_reconciler.executors.node.trees.listing import BadStream, Source, unpacked
+from cluster_reconciler.executors.node.trees.listing import FileSource, unpack_entries
 from cluster_reconciler.executors.node.trees.shared_code import SharedCode
 from cluster_reconciler.executors.node.trees.stream import (
     END,
     SectionReader,
     TransferProgress,
-    plain,
+    encode_uncompressed_block,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Iterable
+    from typing import Any, Callable, Iterable, Iterator
 
     from cluster_reconciler.executors.node.agent.bulk import BulkPeer
     from cluster_reconciler.executors.node.directories import NodeDirectories
     from cluster_reconciler.executors.node.trees.listing import Entry
     from cluster_reconciler.executors.node.trees.stream import Receiver
 
-CACHES, INCOMING, HELD = "cache", "incoming", "held"
+INCOMING = "incoming"
 PROGRESS_S = 0.5
 
 
@@ -54,6 +57,8 @@ class Upload:
     - "kind": whether the files are code or inputs.
     - "version": an id for this exact set of files.
     - "cache": the name of a file cache to share with other nodes, or "" for none.
+    - "keep_cache": the seconds for which that cache stays after the run.
+    - "sender": an id of the uploading computer if the cache stays, or else "".
     - "shared_code" (optional): the run's name, if its nodes share one copy of the code.
     - "may_defer": the node is still queued, so copying the shared code can wait until it starts.
     """
@@ -64,59 +69,96 @@ class Upload:
         self._making = ""
         self._is_receiving = False
 
-    def take_inline(self) -> dict[str, str]:
-        """Receive a small upload that came inside the request itself, as base64 in its "stream"
-        field.
+    def receive_parts(
+        self, parts: Iterable[dict[str, Any]], answer: Callable[[dict[str, Any]], object]
+    ) -> None:
+        """Receive a small upload from requests that each have a part of it, as base64 in "data".
 
-        Return {} if the upload is complete.  Otherwise return {"wanted": ...} with an encoded list
-        of the files that still have to be sent.
+        Each part is answered when the next is needed, and the last when all files are delivered.
+        The "reply" to the last part of the listing names the files that have to be sent.
         """
-        answer: list[bytes] = []
-        try:
-            self._take([base64.b64decode(self._request["stream"])], answer.append)
-        except BadStream:
-            return {"wanted": base64.b64encode(b"".join(answer)).decode()}
-        return {}
+        reply = bytearray()
+        part_id = None
 
-    def take_from(self, peer: BulkPeer) -> None:
+        def acknowledge() -> None:
+            """Answer the current part of the upload with the reply bytes collected so far."""
+            answer({"id": part_id, "reply": base64.b64encode(reply).decode()})
+            reply.clear()
+
+        def decoded_parts() -> Iterator[bytes]:
+            """Yield the bytes of each part, and answer that part when the next one is needed."""
+            nonlocal part_id
+            for part in parts:
+                part_id = part["id"]
+                yield base64.b64decode(part["data"])
+                if reply == END:
+                    # No file needs to be uploaded, so the sender's next part would be only an end
+                    # marker.  Yield that marker here, to save a round trip.
+                    yield END
+                acknowledge()
+
+        self._receive_and_deliver(decoded_parts(), reply.extend)
+        acknowledge()
+
+    def receive_from_peer(self, peer: BulkPeer) -> None:
         """Receive the upload from `peer`, and send progress reports until all files are
         delivered."""
         start_new_thread(self._report_progress, (peer,))
-        self._take(peer.pieces(), peer.write)
+        self._receive_and_deliver(peer.read_pieces(), peer.write)
         self._is_receiving = False
         peer.write(END)
 
-    def _take(self, pieces: Iterable[bytes], write: Callable[[bytes], None]) -> None:
+    def _receive_and_deliver(self, pieces: Iterable[bytes], write: Callable[[bytes], None]) -> None:
+        """Receive the missing files into the cache, and then put them in the working folder."""
         name, kind, shared = (self._request[key] for key in ("name", "kind", "cache"))
-        folder, work = self._directories.folder(name), self._directories.work(name)
+        folder, work = self._directories.folder(name), self._directories.working_folder(name)
         cache_folder = (
-            cache_of(self._directories, shared) if shared else os.path.join(folder, INCOMING)
+            cache_path(self._directories, shared) if shared else os.path.join(folder, INCOMING)
         )
         reader = SectionReader(pieces)
-        entries = unpacked(reader.section())
-        with self._directories.in_use(name), locked(cache_folder):
+        entries = unpack_entries(reader.read_section())
+        keep_seconds, sender = self._request["keep_cache"], self._request["sender"]
+        with self._directories.lock_files(name), lock_cache_for_upload(cache_folder, keep_seconds):
             run = self._request.get("shared_code")
             code = SharedCode(self._directories.root, run, entries) if run else None
             present = unchanged_files(folder, work, kind).union(code.present if code else ())
-            files = Cache(cache_folder, entries, present, is_shared=bool(shared))
-            self._receive(files.receiver(self._progress), reader, write)
+            files = UploadCache(
+                cache_folder, entries, present, is_shared=bool(shared), sender=sender
+            )
+            idle = caches_kept_after_runs(self._directories) if shared else []
+            self._receive_missing_files(
+                files.evict_and_open_receiver(self._progress, idle), reader, write
+            )
 
-            def make(entry: Entry, source: Source, full: str) -> None:
+            def place_in_working_folder(entry: Entry, source: FileSource, full: str) -> None:
+                """Create the uploaded file at `full`, from the shared code or the cache."""
                 self._making = full
                 if code and (code.is_used or entry in code.present):
-                    code.take(entry, source.path)
-                    copy_file(entry, Source(code.path_of(entry)), full)
+                    code.store_file(entry, source.path)
+                    copy_file(entry, FileSource(code.path_of(entry)), full)
                 else:
-                    files.make(entry, source, full)
+                    files.place_file(entry, source, full)
 
-            if code and code.is_used and self._request["may_defer"] and not delivered(folder):
-                code.defer(files.tree, folder, self._request["version"])
+            if (
+                code
+                and code.is_used
+                and self._request["may_defer"]
+                and not delivered_version(folder)
+            ):
+                code.stage_for_queued_node(files.tree, folder, self._request["version"])
             else:
-                deliver(files.tree, folder, work, self._request["version"], kind, make=make)
+                deliver(
+                    files.tree,
+                    folder,
+                    work,
+                    self._request["version"],
+                    kind,
+                    make=place_in_working_folder,
+                )
             if not shared:
-                empty(cache_folder)
+                clear_cache(cache_folder)
 
-    def _receive(
+    def _receive_missing_files(
         self, receiver: Receiver, reader: SectionReader, write: Callable[[bytes], None]
     ) -> None:
         """Ask the sender for the files that are not yet on this machine, and receive them.
@@ -127,7 +169,7 @@ class Upload:
         for block in receiver.request():
             write(block)
         self._is_receiving = True
-        receiver.receive(reader.section())
+        receiver.receive(reader.read_section())
         for error in receiver.failed.values():
             raise error
 
@@ -146,57 +188,5 @@ class Upload:
                     written_bytes = os.lstat(self._making).st_size
                 progress = self._progress.size, self._making, written_bytes
                 if self._is_receiving and progress != reported:
-                    peer.write(plain(b"."))
+                    peer.write(encode_uncompressed_block(b"."))
                     reported = progress
-
-
-def cache_of(directories: NodeDirectories, run: str) -> str:
-    """Return the path of the upload cache that the nodes of `run` share."""
-    return os.path.join(directories.folder(CACHES), run)
-
-
-class Caches:
-    """Locks and cleans up this host's caches of uploaded files.  There is one cache per run.
-
-    A cache is deleted only when no process has it locked and its run has no node left on the host.
-    So files need not be uploaded again between two tasks, or after the reconciler restarts.
-    """
-
-    def __init__(self) -> None:
-        self._held: dict[str, int] = {}
-
-    def hold(self, directories: NodeDirectories, run: str) -> None:
-        """Create the run's cache of uploaded files if necessary, and lock it against removal.
-        Raises OSError.
-        """
-        if run and run not in self._held:
-            folder = cache_of(directories, run)
-            os.makedirs(folder, 0o700, exist_ok=True)
-            self._held[run] = os.open(os.path.join(folder, HELD), os.O_RDWR | os.O_CREAT, 0o600)
-            fcntl.flock(self._held[run], fcntl.LOCK_SH)
-
-    def leave(self, directories: NodeDirectories) -> None:
-        """Unlock the upload caches that this process uses, and delete every unused cache on the
-        host, including those that killed reconcilers left behind.
-        """
-        for descriptor in self._held.values():
-            os.close(descriptor)
-        with suppress(OSError):
-            runs = os.listdir(directories.folder(CACHES))
-            used = {
-                run_of(entry["tags"]) for entry in directories.listing().values() if entry["taken"]
-            }
-            for folder in (cache_of(directories, run) for run in runs if run not in used):
-                with suppress(OSError), locked(folder, waits=False):
-                    if not is_locked(os.path.join(folder, HELD), even_shared=True):
-                        empty(folder)
-                        for name in os.listdir(folder):
-                            os.unlink(os.path.join(folder, name))
-                with suppress(OSError):  # Only now: NFS keeps an open file under another name.
-                    os.rmdir(folder)
-            os.rmdir(directories.folder(CACHES))
-
-
-def run_of(tags: dict[str, str]) -> str:
-    """Return the name of a run's upload cache, "OWNER-RUN", from the tags of one of its nodes."""
-    return "-".join(str(tags.get(f"cluster-reconciler-{key}")) for key in ("owner", "run"))

@@ -11,9 +11,9 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from cluster_reconciler.executors.node.gpus.ledger import VISIBLE, uuids_in
-from cluster_reconciler.executors.node.gpus.nvidia_smi import ask_here, loads
-from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, read
+from cluster_reconciler.executors.node.gpus.ledger import VISIBLE, assigned_gpu_uuids
+from cluster_reconciler.executors.node.gpus.nvidia_smi import read_gpu_usage, run_nvidia_smi_locally
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, read_proc
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 
 TYPE_CHECKING = False
@@ -35,6 +35,8 @@ _DRIVERS = "/dev/nvidiactl", "/dev/kfd"
 
 
 class _ProcessUsage(NamedTuple):
+    """One process's CPU time, memory and parent, as read from /proc."""
+
     parent: int
     ticks: int
     ticks_of_ended: int
@@ -47,7 +49,9 @@ class _ProcessUsage(NamedTuple):
     """Whether the process ignores SIGCHLD, so that the CPU time of its exited children is lost."""
 
 
-def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: bool) -> Message:
+def measure_node_usage(
+    keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: bool
+) -> Message:
     """Measure the CPU, memory and GPU usage of nodes on this host.
 
     Args:
@@ -58,18 +62,21 @@ def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: 
     The result has CPU and memory per node under "nodes", and usage per GPU under "loads" if that
     could be measured.  A node's "uuids" lists which GPUs it owns, where None means all.
     """
-    answer: Message = {"at": time.monotonic(), "nodes": _of_processes(keepers)}
-    # Slurm may show a job the devices of other jobs, but names only its own.
+    answer: Message = {"at": time.monotonic(), "nodes": _cpu_and_memory_by_node(keepers)}
+    # Count only the GPUs in CUDA_VISIBLE_DEVICES.  If that variable is unset in a Slurm job, count
+    # no GPUs, because the host's GPUs might belong to other jobs.
     limit = os.environ.get(VISIBLE, "") if {VISIBLE, "SLURM_JOB_ID"} & os.environ.keys() else None
     nodes = answer["nodes"]
     for folder, node in nodes.items():
-        node["uuids"] = uuids_in(folder) or (None if is_alone and limit != "" else [])
+        node["uuids"] = assigned_gpu_uuids(folder) or (None if is_alone and limit != "" else [])
     if gpu_seconds and any(node["uuids"] != [] for node in nodes.values()):
         try:
-            gpu_loads = loads(partial(ask_here, seconds=gpu_seconds))
+            gpu_loads = read_gpu_usage(partial(run_nvidia_smi_locally, seconds=gpu_seconds))
         except TimeoutError:
             return {**answer, "hangs": True}
-        gpu_loads = [load for load in gpu_loads if not is_alone or _is_within(limit, *load[:2])]
+        gpu_loads = [
+            load for load in gpu_loads if not is_alone or _is_gpu_visible(limit, *load[:2])
+        ]
         if gpu_loads or not (limit or _may_have_gpus()):
             answer["loads"] = gpu_loads
     return answer
@@ -80,14 +87,15 @@ def _may_have_gpus() -> bool:
     return any(map(os.path.exists, (*_DRIVERS, *programs)))
 
 
-def _is_within(limit: str | None, uuid: str, index: str) -> bool:
+def _is_gpu_visible(limit: str | None, uuid: str, index: str) -> bool:
+    """Return whether `limit`, a CUDA_VISIBLE_DEVICES value, lists this GPU.  None allows all."""
     words = [word.strip() for word in (index if limit is None else limit).split(",")]
     return index in words or any(
         word.startswith("GPU-") and uuid.startswith(word) for word in words
     )
 
 
-def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
+def _cpu_and_memory_by_node(keepers: Mapping[str, int | None]) -> dict[str, Message]:
     """Return the CPU time and memory of each node, keyed by the node's folder.
 
     A node's processes are the descendants of its supervisor (keeper), and all processes whose
@@ -100,19 +108,21 @@ def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
     alive = {
         folder: pid
         for folder, pid in keepers.items()
-        if pid and pid in processes and _is_in(pid, folder)
+        if pid and pid in processes and _has_cwd(pid, folder)
     }
     members = {
         folder: _with_descendants(children.get(pid, ()), children) for folder, pid in alive.items()
     }
     known = {pid for pids in members.values() for pid in pids}
-    for pid in alive.values():  # A keeper and its parents may have the mark too.
+    # The search below assigns unknown processes to nodes by their `LEASE_VARIABLE`.  Keepers and
+    # their ancestors can have that variable too, so mark them as known to exclude them.
+    for pid in alive.values():
         while pid in processes and pid not in known:
             known.add(pid)
             pid = processes[pid].parent  # noqa: PLW2901
     marks = {os.fsencode(f"{LEASE_VARIABLE}={folder}"): folder for folder in keepers}
     for pid in (pid for pid in processes.keys() - known if processes[pid].resident):
-        for mark in marks.keys() & read(pid, "environ").split(b"\0"):
+        for mark in marks.keys() & read_proc(pid, "environ").split(b"\0"):
             members.setdefault(marks[mark], set()).update(_with_descendants([pid], children))
     usage, tick = {}, os.sysconf("SC_CLK_TCK")
     for folder, pids in members.items():
@@ -122,7 +132,9 @@ def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
             keeper = processes[alive[folder]]
             ticks += keeper.ticks_of_ended
             age = max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - keeper.started / tick)
-        memory = _memory({pid: processes[pid].resident for pid in pids if processes[pid].resident})
+        memory = _estimate_memory(
+            {pid: processes[pid].resident for pid in pids if processes[pid].resident}
+        )
         seconds = None if any(processes[pid].loses_children for pid in pids) else ticks / tick
         runs = any(processes[pid].is_running for pid in pids)
         usage[folder] = {"cpu_seconds": seconds, "memory": memory, "age": age, "computes": runs}
@@ -132,8 +144,10 @@ def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
 def _all_processes() -> dict[int, _ProcessUsage]:
     processes, page = {}, os.sysconf("SC_PAGE_SIZE")
     for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
-        with suppress(OSError, IndexError):  # It has just ended.
-            file = os.open(f"/proc/{name}/stat", os.O_RDONLY)  # `open` takes twice as long.
+        # Skip a process that has exited since /proc was listed.
+        with suppress(OSError, IndexError):
+            # Use `os.open`, because the built-in `open` takes twice as long.
+            file = os.open(f"/proc/{name}/stat", os.O_RDONLY)
             try:
                 fields = os.read(file, 1024).rpartition(b")")[2].split(None, 31)
             finally:
@@ -148,7 +162,7 @@ def _all_processes() -> dict[int, _ProcessUsage]:
     return processes
 
 
-def _is_in(pid: int, folder: str) -> bool:
+def _has_cwd(pid: int, folder: str) -> bool:
     """Return whether the process's working directory is `folder`.
 
     This distinguishes a node's supervisor from a later process with the same pid.
@@ -167,7 +181,7 @@ def _with_descendants(pids: Iterable[int], children: Mapping[int, list[int]]) ->
     return visited
 
 
-def _memory(resident: Mapping[int, int]) -> int:
+def _estimate_memory(resident: Mapping[int, int]) -> int:
     """Estimate the total memory of some processes in bytes, counting shared pages only once.
     `resident` maps each pid to its resident size.
 
@@ -182,7 +196,7 @@ def _memory(resident: Mapping[int, int]) -> int:
         size = resident[pid]
         if rank < 2 or walked + size <= WALKED_BYTES_MAX:
             walked += size
-            if match := re.search(_PSS, read(pid, "smaps_rollup")):
+            if match := re.search(_PSS, read_proc(pid, "smaps_rollup")):
                 share = int(match[1]) * 1024 / size
         total += size * min(share, 1.0)
     return round(total)

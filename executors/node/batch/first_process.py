@@ -78,7 +78,7 @@ class FirstProcess:
         os.set_blocking(wake, False)
         _signal.set_wakeup_fd(wake)
         for number in (_signal.SIGCHLD, _signal.SIGUSR1, _signal.SIGUSR2):
-            _signal.signal(number, lambda *_: None)  # `scancel --signal` may send the last two.
+            _signal.signal(number, lambda *_: None)  # `scancel --signal` may send USR1 or USR2.
         for number in (_signal.SIGTERM, _signal.SIGINT, _signal.SIGHUP):
             _signal.signal(number, self.end)
         while (seconds := self.time_left()) > 0:
@@ -191,7 +191,7 @@ class FirstProcess:
         try:
             for number, stream in enumerate(streams):
                 os.dup2(stream, number)
-            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them.
+            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores these; reset them.
                 _signal.signal(number, _signal.SIG_DFL)
             os.environ[VARIABLE] = self.address
             os.execvp(words[0], words)  # noqa: S606

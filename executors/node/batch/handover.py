@@ -36,7 +36,7 @@ def connect(name: str) -> "_socket.socket | None":
     return None
 
 
-def hand_over(name: str, words: "list[str]") -> "int | str":
+def ask_main_process_to_run(name: str, words: "list[str]") -> "int | str":
     """Ask the main process of the job or pod `name` to run the command `words`.  Return the
     command's exit code, or an error message.
     """
@@ -55,4 +55,4 @@ def hand_over(name: str, words: "list[str]") -> "int | str":
 
 
 if __name__ == "__main__":
-    sys.exit(hand_over(sys.argv[1], sys.argv[2:]))
+    sys.exit(ask_main_process_to_run(sys.argv[1], sys.argv[2:]))

@@ -25,8 +25,8 @@ GREETING = b"\ncluster-reconciler relays\n"
 of login scripts.
 """
 HEADER = struct.Struct("!IBI")
-"""The header of a relay frame: the id of the relayed program that the frame belongs to, the `Frame`
-type, and the length of the data.
+"""The header of a relay frame: the id of the relayed program that the frame belongs to, the
+`RelayFrame` type, and the length of the data.
 """
 PIECE_BYTES = 64 * 1024
 TURN_BYTES = 16 * 1024
@@ -40,7 +40,7 @@ writes 1 kB at a time, and forwarding each piece separately wastes CPU time.
 SILENCE_S, END_S = 60.0, 1.0
 
 
-class Frame(IntEnum):
+class RelayFrame(IntEnum):
     """The message types for running several remote programs over one connection.
 
     An empty input or output message ends that stream.
@@ -70,7 +70,7 @@ class Frame(IntEnum):
     """
 
 
-def framed(number: int, kind: Frame, data: bytes = b"") -> bytes:
+def encode_frame(number: int, kind: RelayFrame, data: bytes = b"") -> bytes:
     """Encode one message for a connection that several child programs share.  `number` says which
     program the message is to or from.
     """
@@ -96,7 +96,8 @@ def main() -> NoReturn:
     """Run programs on this host for the reconciler, which is connected to standard input and
     output.
     """
-    with suppress(OSError, ValueError):  # Each program needs three descriptors.
+    # Raise the limit on open files, because each relayed program needs three descriptors.
+    with suppress(OSError, ValueError):
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
     loop = asyncio.new_event_loop()
@@ -108,8 +109,8 @@ def main() -> NoReturn:
     os._exit(0)
 
 
-class _Writer:
-    """Writes to a pipe without waiting."""
+class _NonBlockingWriter:
+    """Writes to a pipe without blocking, and buffers what the pipe cannot take yet."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pipe: IO[bytes]) -> None:
         self._loop, self._pipe, self.unsent, self._closes = loop, pipe, bytearray(), False
@@ -118,6 +119,7 @@ class _Writer:
         os.set_blocking(pipe.fileno(), False)
 
     def write(self, data: bytes = b"") -> None:
+        """Add `data` to the buffer, write what the pipe takes now, and schedule the rest."""
         if self._pipe.closed:
             return
         self.unsent += data
@@ -128,18 +130,20 @@ class _Writer:
         except OSError:
             self.unsent.clear()
         if self.unsent:
-            self._loop.add_writer(self._pipe.fileno(), self._go_on)
+            self._loop.add_writer(self._pipe.fileno(), self._on_writable)
         elif self._closes:
             self._loop.remove_writer(self._pipe.fileno())
             self._pipe.close()
 
-    def _go_on(self) -> None:
+    def _on_writable(self) -> None:
+        """Write buffered data, and run the waiting callbacks while the buffer stays empty."""
         self._loop.remove_writer(self._pipe.fileno())
         self.write()
         while self.waiting and not self.unsent:
             self.waiting.popleft()()
 
     def close(self, *, at_once: bool) -> None:
+        """Close the pipe once the buffer is written, or with `at_once`, discard the buffer."""
         self._closes = True
         if at_once:
             self.unsent.clear()
@@ -147,8 +151,10 @@ class _Writer:
 
 
 class _RelayedProgram:
+    """A child process whose standard streams are forwarded over the relay's connection."""
+
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, up: _Writer, number: int, data: bytes
+        self, loop: asyncio.AbstractEventLoop, up: _NonBlockingWriter, number: int, data: bytes
     ) -> None:
         order, pipe = json.loads(data), subprocess.PIPE
         env = {
@@ -160,14 +166,15 @@ class _RelayedProgram:
         assert process.stdin and process.stdout and process.stderr, "they are pipes"  # noqa: PT018
         self._loop, self._up, self._number, self._room = loop, up, number, 0
         self._stdout, self._stderr = process.stdout, process.stderr
-        self.input, self._is_paused = _Writer(loop, process.stdin), False
-        loop.add_reader(self._stderr.fileno(), self._pass_on, self._stderr, PIECE_BYTES)
-        self.add_room(order["room"])
+        self.input, self._is_paused = _NonBlockingWriter(loop, process.stdin), False
+        loop.add_reader(self._stderr.fileno(), self._forward_output, self._stderr, PIECE_BYTES)
+        self.grow_send_window(order["room"])
 
-    def add_room(self, size: int) -> None:
+    def grow_send_window(self, size: int) -> None:
+        """Allow `size` more bytes of the program's stdout to be forwarded, for flow control."""
         self._room += size
         if self._room > 0 and not (self._is_paused or self._stdout.closed):
-            self._loop.add_reader(self._stdout.fileno(), self._has_printed)
+            self._loop.add_reader(self._stdout.fileno(), self._on_stdout_readable)
 
     def kill(self) -> None:
         if self.process.returncode is None:
@@ -178,30 +185,36 @@ class _RelayedProgram:
         self._close(self._stderr)
 
     def report_end(self) -> None:
+        """Send the reconciler the exit code, if the program has exited and stdout is closed."""
         if self.process.returncode is not None and self._stdout.closed:
-            self._up.write(framed(self._number, Frame.EXIT, b"%d" % self.process.returncode))
+            self._up.write(
+                encode_frame(self._number, RelayFrame.EXIT, b"%d" % self.process.returncode)
+            )
 
-    def _has_printed(self) -> None:
+    def _on_stdout_readable(self) -> None:
+        """Forward the program's new output, or queue for a turn if the connection is busy."""
         self._loop.remove_reader(self._stdout.fileno())
         self._is_paused = True
         if self._up.unsent or self._up.waiting:
-            self._up.waiting.append(lambda: self._take_turn(TURN_BYTES))
+            self._up.waiting.append(lambda: self._forward_stdout(TURN_BYTES))
         else:
-            self._take_turn(PIECE_BYTES)
+            self._forward_stdout(PIECE_BYTES)
 
-    def _take_turn(self, size: int) -> None:
+    def _forward_stdout(self, size: int) -> None:
+        """Send up to `size` bytes of stdout to the reconciler, and schedule the next read."""
         if not self._stdout.closed:
-            self._room -= (taken := self._pass_on(self._stdout, size))
-            self._loop.call_later(GATHER_S * (taken < TURN_BYTES), self._resume)
+            self._room -= (taken := self._forward_output(self._stdout, size))
+            self._loop.call_later(GATHER_S * (taken < TURN_BYTES), self._resume_reading)
 
-    def _resume(self) -> None:
+    def _resume_reading(self) -> None:
         self._is_paused = False
-        self.add_room(0)
+        self.grow_send_window(0)
 
-    def _pass_on(self, pipe: IO[bytes], size: int) -> int:
+    def _forward_output(self, pipe: IO[bytes], size: int) -> int:
+        """Send up to `size` bytes from `pipe` to the reconciler, and return how many were read."""
         data = os.read(pipe.fileno(), size)
-        kind = Frame.STDOUT if pipe is self._stdout else Frame.STDERR
-        self._up.write(framed(self._number, kind, data))
+        kind = RelayFrame.STDOUT if pipe is self._stdout else RelayFrame.STDERR
+        self._up.write(encode_frame(self._number, kind, data))
         if not data:
             self._close(pipe)
             self.report_end()
@@ -221,15 +234,15 @@ class Relay:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop, self._up = loop, _Writer(loop, open(1, "wb", 0))  # noqa: SIM115
+        self._loop, self._up = loop, _NonBlockingWriter(loop, open(1, "wb", 0))  # noqa: SIM115
         self._programs: dict[int, _RelayedProgram] = {}
         self._running: set[_RelayedProgram] = set()
         self._unread, self._same_input = bytearray(), b""
         self._silence = loop.call_later(SILENCE_S, loop.stop)
-        loop.add_signal_handler(signal.SIGCHLD, self._collect)
+        loop.add_signal_handler(signal.SIGCHLD, self._reap_programs)
         for number in (signal.SIGHUP, signal.SIGTERM):
             loop.add_signal_handler(number, loop.stop)
-        loop.add_reader(0, self._read)
+        loop.add_reader(0, self._read_frames)
         self._up.write(GREETING)
 
     def end_all(self) -> None:
@@ -244,10 +257,12 @@ class Relay:
                 program.process.wait(max(0, until - time.monotonic()))
             program.kill()
 
-    def _read(self) -> None:
+    def _read_frames(self) -> None:
         try:
             data = os.read(0, 4 * PIECE_BYTES)
-        except BlockingIOError:  # It may be the same socket as standard output.
+        except BlockingIOError:
+            # No data has arrived yet.  We made stdout non-blocking, which also affects stdin if
+            # both are the same socket.
             return
         except OSError:
             data = b""
@@ -257,36 +272,38 @@ class Relay:
         self._silence = self._loop.call_later(SILENCE_S, self._loop.stop)
         self._unread += data
         for frame in take_frames(self._unread):
-            self._carry_out(*frame)
+            self._handle_frame(*frame)
 
-    def _carry_out(self, number: int, kind: int, data: bytes) -> None:
-        if kind == Frame.SAME_INPUT:
+    def _handle_frame(self, number: int, kind: int, data: bytes) -> None:
+        """Carry out one message from the reconciler, such as to start or kill program `number`."""
+        if kind == RelayFrame.SAME_INPUT:
             data = self._same_input = data or self._same_input
-        if kind == Frame.PING:
-            self._up.write(framed(number, Frame.PING))
-        elif kind == Frame.START:
-            self._start(number, data)
+        if kind == RelayFrame.PING:
+            self._up.write(encode_frame(number, RelayFrame.PING))
+        elif kind == RelayFrame.START:
+            self._start_program(number, data)
         elif (program := self._programs.get(number)) is None:
             return
-        elif kind == Frame.ROOM:
-            program.add_room(int(data))
-        elif kind == Frame.KILL:
+        elif kind == RelayFrame.ROOM:
+            program.grow_send_window(int(data))
+        elif kind == RelayFrame.KILL:
             self._programs.pop(number).kill()
         elif data:
             program.input.write(data)
         else:
             program.input.close(at_once=False)
 
-    def _start(self, number: int, data: bytes) -> None:
+    def _start_program(self, number: int, data: bytes) -> None:
+        """Start the program that the JSON `data` describes, and report success or the errno."""
         try:
             self._programs[number] = _RelayedProgram(self._loop, self._up, number, data)
         except OSError as error:
-            self._up.write(framed(number, Frame.START, str(error.errno).encode()))
+            self._up.write(encode_frame(number, RelayFrame.START, str(error.errno).encode()))
         else:
             self._running.add(self._programs[number])
-            self._up.write(framed(number, Frame.START))
+            self._up.write(encode_frame(number, RelayFrame.START))
 
-    def _collect(self) -> None:
+    def _reap_programs(self) -> None:
         for program in [program for program in self._running if program.process.poll() is not None]:
             self._running.remove(program)
             program.report_end()

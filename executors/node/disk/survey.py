@@ -1,4 +1,4 @@
-"""Finds and measures our items in a state directory.  What has no name of ours is no item."""
+"""Finds and measures our items in a state directory.  Files with unknown names are ignored."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections import Counter
 from contextlib import suppress
 from glob import escape, glob
 
-from cluster_reconciler.executors.node.disk.verdict import Item, Kind
+from cluster_reconciler.executors.node.disk.verdict import FoundDiskItem, ItemKind
 from cluster_reconciler.executors.node.environments.marker import BUILT_FILE, USED_FILE
-from cluster_reconciler.executors.node.machine import is_locked, read_record
+from cluster_reconciler.executors.node.machine import is_locked, read_json_object
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,45 +29,59 @@ _RUN = r"[0-9a-f]{12}-\d+"
 _LEFTOVER = rf"{re.escape(REMOVED)}[0-9a-f]{{12}}"
 _CACHES = "host-*/cache", "machines/code"
 _PLACES = (
-    ("environments/tools/*", "uv|micromamba|mamba", Kind.INSTALLER),
-    ("environments/tools/*", r"python-.*\.[0-9a-f]{8}", Kind.PYTHON),
-    ("environments/tools", "python", Kind.PYTHON),
-    ("environments", ENVIRONMENT.pattern, Kind.ENVIRONMENT),
-    *((folder, _RUN, Kind.CACHE) for folder in _CACHES),
-    *((at, _LEFTOVER, Kind.LEFTOVER) for at in ("environments", "environments/tools/*", *_CACHES)),
-    *((folder, r"[^.].*", Kind.KEPT) for folder in ("unfetched", "host-*/kept", "machines/kept")),
-    ("", "unfetched-run-.*", Kind.KEPT),
-    ("", "ended|ended-runs", Kind.LOGS),
-    ("host-*", "ended", Kind.LOGS),
-    ("", r"runs|results|run-\d+|job-.*", Kind.RUN),
-    ("controller", "mirror|releases", Kind.RUN),
-    ("controllers", "home", Kind.RUN),
-    *((folder, "cr-.*", Kind.RUN) for folder in ("host-*", "machines")),
+    ("environments/tools/*", "uv|micromamba|mamba", ItemKind.INSTALLER),
+    ("environments/tools/*", r"python-.*\.[0-9a-f]{8}", ItemKind.PYTHON),
+    ("environments/tools", "python", ItemKind.PYTHON),
+    ("environments", ENVIRONMENT.pattern, ItemKind.ENVIRONMENT),
+    *((folder, _RUN, ItemKind.CACHE) for folder in _CACHES),
+    *(
+        (at, _LEFTOVER, ItemKind.LEFTOVER)
+        for at in ("environments", "environments/tools/*", *_CACHES)
+    ),
+    *(
+        (folder, r"[^.].*", ItemKind.KEPT)
+        for folder in ("unfetched", "host-*/kept", "machines/kept")
+    ),
+    ("", "unfetched-run-.*", ItemKind.KEPT),
+    ("", "ended|ended-runs", ItemKind.LOGS),
+    ("host-*", "ended", ItemKind.LOGS),
+    ("", r"runs|results|run-\d+|job-.*", ItemKind.RUN),
+    ("controller", "mirror|releases", ItemKind.RUN),
+    ("controllers", "home", ItemKind.RUN),
+    *((folder, "cr-.*", ItemKind.RUN) for folder in ("host-*", "machines")),
 )
 """The folders in which we keep something, each with the pattern of its names and its kind."""
 
 
-def items_in(root: str) -> list[Item]:
-    """Return the items of the state directory `root`, whose path has no symbolic links."""
-    meter = Meter()
+def find_disk_items(root: str) -> list[FoundDiskItem]:
+    """Find and measure the environments, caches and other items in the state directory `root`.
+
+    The path `root` must contain no symlinks.
+    """
+    meter = DiskUsageMeter()
     items = []
     for base in (root, *sorted(glob(f"{escape(root)}/providers/*"))):
         for folder, names, kind in _PLACES:
-            for path in _paths_in(os.path.join(escape(base), folder), names):
-                with suppress(FileNotFoundError):  # A run has removed it meanwhile.
-                    items.append(_described(meter.measured(kind, path)))
+            for path in _matching_paths(os.path.join(escape(base), folder), names):
+                # Skip an item that a run has removed since it was listed.
+                with suppress(FileNotFoundError):
+                    items.append(_with_signs_of_use(meter.measure_item(kind, path)))
     return items
 
 
-def _paths_in(folders: str, names: str) -> list[str]:
+def _matching_paths(folders: str, names: str) -> list[str]:
+    """Return the paths in `folders` (a glob) whose names match `names` (a regular expression)."""
     paths = (path for start in ("*", ".*") for path in glob(os.path.join(folders, start)))
     return sorted(path for path in paths if re.fullmatch(names, os.path.basename(path)))
 
 
-def _described(item: Item) -> Item:
-    """Add what the item's name and its own files say about its use."""
+def _with_signs_of_use(item: FoundDiskItem) -> FoundDiskItem:
+    """Add to an environment or cache the facts from which `gc --disk` tells if it is in use.
+
+    These include its identifier, its time of last use and the state of its locks.
+    """
     above, name = os.path.split(item.path)
-    if item.kind is Kind.ENVIRONMENT and (parts := ENVIRONMENT.fullmatch(name)):
+    if item.kind is ItemKind.ENVIRONMENT and (parts := ENVIRONMENT.fullmatch(name)):
         item = item._replace(key=parts["digest"], link=os.path.join(above, parts["link"]))
         if not any(os.path.exists(f"{item.path}/{file}") for file in (BUILT_FILE, WITHDRAWN_FILE)):
             item = item._replace(has_unseen_lock=parts["host"] != os.uname().nodename)
@@ -75,39 +89,44 @@ def _described(item: Item) -> Item:
             item = item._replace(last_use=os.path.getmtime(used))
         else:
             item = item._replace(is_of_older_release=True)
-    if item.kind is Kind.CACHE:
+    if item.kind is ItemKind.CACHE:
         item = item._replace(key=name, has_unseen_lock=is_cache_of_other_host(item.path))
-    locks = locks_of(item)
+    locks = lock_files_of(item)
     return item._replace(is_locked=any(is_locked(lock, even_shared=True) for lock in locks))
 
 
 def is_cache_of_other_host(path: str) -> bool:
     """Return whether this is the upload cache of another host that shares the disk."""
     host, caches = os.path.split(os.path.dirname(path))
-    return caches == "cache" and read_record(host, "host.json").get("name") != os.uname().nodename
+    return (
+        caches == "cache" and read_json_object(host, "host.json").get("name") != os.uname().nodename
+    )
 
 
-def locks_of(item: Item) -> list[str]:
-    """Return the files that are locked by whoever builds, fills or holds the item."""
-    if item.kind is Kind.ENVIRONMENT:
+def lock_files_of(item: FoundDiskItem) -> list[str]:
+    """Return the lock files that show whether this environment, installer or cache is in use."""
+    if item.kind is ItemKind.ENVIRONMENT:
         return [f"{item.link}.lock"]
-    if item.kind is Kind.INSTALLER and item.path.endswith("/mamba"):
+    if item.kind is ItemKind.INSTALLER and item.path.endswith("/mamba"):
         return [os.path.normpath(f"{item.path}/../../conda.lock")]
-    if item.kind is Kind.INSTALLER:
+    if item.kind is ItemKind.INSTALLER:
         return [f"{item.path}.lock"]
-    if item.kind is Kind.CACHE and os.path.dirname(item.path).endswith("/cache"):
+    if item.kind is ItemKind.CACHE and os.path.dirname(item.path).endswith("/cache"):
         return [f"{item.path}/lock", f"{item.path}/held"]
     return []
 
 
-class Meter:
-    """Measures items.  A file with several hard links counts for the first item that has it."""
+class DiskUsageMeter:
+    """Measures disk usage for `gc --disk`.  A file with several hard links is counted only once."""
 
     def __init__(self) -> None:
         self._counted: set[tuple[int, int]] = set()
 
-    def measured(self, kind: Kind, path: str) -> Item:
-        """Return the item at `path`, with its last change as its last use.  Raises OSError."""
+    def measure_item(self, kind: ItemKind, path: str) -> FoundDiskItem:
+        """Measure the size of `path`, and return it as a `FoundDiskItem`.  Raises OSError.
+
+        The newest modification time within `path` is taken as its last use.
+        """
         top = os.lstat(path)
         above = os.stat(os.path.dirname(path))
         leads_out = os.path.realpath(path) != path
@@ -124,7 +143,7 @@ class Meter:
             elif inode not in self._counted:
                 links[inode, facts.st_nlink, 512 * facts.st_blocks] += 1
         self._counted.update(inode for inode, _, _ in links)
-        return Item(
+        return FoundDiskItem(
             kind,
             path,
             inode=top.st_ino,
@@ -137,7 +156,7 @@ class Meter:
 
 
 def _walk(path: str, top: os.stat_result) -> Iterator[os.stat_result]:
-    """Yield the facts of `path` and of all that is in it, without following links or mounts."""
+    """Yield the status of `path` and of all that is in it, without following links or mounts."""
     yield top
     folders = [path] if stat.S_ISDIR(top.st_mode) else []
     while folders:

@@ -6,8 +6,8 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Kind(Enum):
-    """What an item is.  Only the first four can ever be removed."""
+class ItemKind(Enum):
+    """The kinds of folders and programs that `gc --disk` finds.  It removes only the first four."""
 
     ENVIRONMENT = "environment"
     CACHE = "cache"
@@ -22,8 +22,8 @@ class Kind(Enum):
     EARLIER = "earlier"
 
 
-class Reason(Enum):
-    """Why an item stays.  The exception is `UNUSED`, with which it may be removed."""
+class KeepReason(Enum):
+    """Why `gc --disk` keeps an item.  `UNUSED` means that there is no reason to keep it."""
 
     UNUSED = "unused"
     IN_USE = "in_use"
@@ -42,10 +42,10 @@ class Reason(Enum):
     UNKNOWN = "unknown"
 
 
-class Item(NamedTuple):
-    """A folder or a program of ours, as it was found."""
+class FoundDiskItem(NamedTuple):
+    """A folder or program that `gc --disk` has found, such as an environment or a cache."""
 
-    kind: Kind
+    kind: ItemKind
     path: str
     inode: int = 0
     size: int = 0
@@ -66,8 +66,8 @@ class Item(NamedTuple):
     """Whether only a lock on another host could tell that it is in use."""
 
 
-class Uses(NamedTuple):
-    """What is known of the users of one state directory."""
+class StateDirectoryUses(NamedTuple):
+    """The runs and nodes that may still need environments or caches, as found by `gc --disk`."""
 
     environments: frozenset[str] = frozenset()
     """The names of the environments that a node's folder or a process names."""
@@ -85,62 +85,71 @@ class Uses(NamedTuple):
     """Whether an environment stays, which may link to an installer or into its cache."""
 
 
-class Verdict(NamedTuple):
-    """A reason, and the run or the error that it is about, if any."""
+class RemovalVerdict(NamedTuple):
+    """Why `gc --disk` keeps or removes an item, with the run or error concerned, if any."""
 
-    reason: Reason
+    reason: KeepReason
     detail: str = ""
 
 
 _NEVER_REMOVED = {
-    Kind.PYTHON: Reason.NEEDED,  # A job's own `uv sync` may have linked to it from anywhere.
-    Kind.KEPT: Reason.ONLY_COPY,
-    Kind.LOGS: Reason.KEPT,
-    Kind.RUN: Reason.KEPT,
-    Kind.CHECKPOINTS: Reason.KEPT,
-    Kind.EARLIER: Reason.UNKNOWN,
+    # Never remove a downloaded Python.  A job may have run `uv sync` in any folder, and the
+    # environment there would link to that Python.
+    ItemKind.PYTHON: KeepReason.NEEDED,
+    ItemKind.KEPT: KeepReason.ONLY_COPY,
+    ItemKind.LOGS: KeepReason.KEPT,
+    ItemKind.RUN: KeepReason.KEPT,
+    ItemKind.CHECKPOINTS: KeepReason.KEPT,
+    ItemKind.EARLIER: KeepReason.UNKNOWN,
 }
 
 
-def judge(item: Item, uses: Uses) -> Verdict:
-    """Return `UNUSED` if the item may be removed, or else why it stays."""
+def decide_keep_or_remove(item: FoundDiskItem, uses: StateDirectoryUses) -> RemovalVerdict:
+    """Return why `gc --disk` must keep an environment, cache or other item, or else `UNUSED`."""
     if item.kind in _NEVER_REMOVED:
-        return Verdict(_NEVER_REMOVED[item.kind])
+        return RemovalVerdict(_NEVER_REMOVED[item.kind])
     if item.is_foreign:
-        return Verdict(Reason.FOREIGN)
+        return RemovalVerdict(KeepReason.FOREIGN)
     if item.leads_out:
-        return Verdict(Reason.LINKED)
-    if item.kind is Kind.LEFTOVER:
-        return Verdict(Reason.UNUSED)
-    return _use_of(item, uses) or _doubt_about(item, uses) or Verdict(Reason.UNUSED)
+        return RemovalVerdict(KeepReason.LINKED)
+    if item.kind is ItemKind.LEFTOVER:
+        return RemovalVerdict(KeepReason.UNUSED)
+    return (
+        _evidence_of_use(item, uses)
+        or _possible_unseen_use(item, uses)
+        or RemovalVerdict(KeepReason.UNUSED)
+    )
 
 
-def _use_of(item: Item, uses: Uses) -> Verdict | None:
-    """Return the evidence that the item is in use, if there is any."""
-    if item.kind is Kind.ENVIRONMENT:
+def _evidence_of_use(item: FoundDiskItem, uses: StateDirectoryUses) -> RemovalVerdict | None:
+    """Return a verdict to keep the item if something is known to use it, or else None."""
+    if item.kind is ItemKind.ENVIRONMENT:
         if runs := sorted(run for digest, run in uses.digests if digest == item.key):
-            return Verdict(Reason.IN_USE, f"run {', '.join(runs)}")
+            return RemovalVerdict(KeepReason.IN_USE, f"run {', '.join(runs)}")
         if any(path.rpartition("/")[2] in uses.environments for path in (item.path, item.link)):
-            return Verdict(Reason.IN_USE)
-    if item.kind is Kind.INSTALLER and (uses.needs_installers or uses.environments or uses.digests):
-        return Verdict(Reason.NEEDED)
+            return RemovalVerdict(KeepReason.IN_USE)
+    if item.kind is ItemKind.INSTALLER and (
+        uses.needs_installers or uses.environments or uses.digests
+    ):
+        return RemovalVerdict(KeepReason.NEEDED)
     if item.has_unseen_lock:
-        return Verdict(Reason.OTHER_HOST)
-    if item.is_locked or (item.kind is Kind.CACHE and item.key in uses.runs):
-        return Verdict(Reason.IN_USE)
+        return RemovalVerdict(KeepReason.OTHER_HOST)
+    if item.is_locked or (item.kind is ItemKind.CACHE and item.key in uses.runs):
+        return RemovalVerdict(KeepReason.IN_USE)
     return None
 
 
-def _doubt_about(item: Item, uses: Uses) -> Verdict | None:
-    """Return why the item may have a user that was not seen, if it may."""
+def _possible_unseen_use(item: FoundDiskItem, uses: StateDirectoryUses) -> RemovalVerdict | None:
+    """Return a reason to keep an environment or cache that may be in use undetected, or None."""
     if item.is_of_older_release:
-        return Verdict(Reason.OLDER)
+        return RemovalVerdict(KeepReason.OLDER)
     if uses.doubt:
-        return Verdict(Reason.UNCHECKED, uses.doubt)
-    if item.kind is Kind.CACHE:  # No other run reads it.
+        return RemovalVerdict(KeepReason.UNCHECKED, uses.doubt)
+    # Skip the remaining checks for an upload cache, which only its own run can use.
+    if item.kind is ItemKind.CACHE:
         return None
     if uses.other_runs:
-        return Verdict(Reason.OTHER_RUN, min(uses.other_runs))
+        return RemovalVerdict(KeepReason.OTHER_RUN, min(uses.other_runs))
     if uses.is_starting:
-        return Verdict(Reason.STARTING)
+        return RemovalVerdict(KeepReason.STARTING)
     return None

@@ -9,7 +9,9 @@ import sys
 OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 NOT_REACHED = "; the package index was not reached"
 _NO_CONNECTION = (
-    # pip only warns, and then fails as if the index lacked the package.  Earlier tries may recover.
+    # Without a network, pip's final error only says that no package was found.  So match the
+    # warning of pip's last retry (`total=0`).  Earlier retries prove nothing, because pip can still
+    # recover.
     r"(?im)Retry\(total=0,.*connection broken by '(?!SSLError)|^(?!.*SSL).*retrying 1 last time"
     r"|tcp connect error|dns error|operation timed out|tunnel error|could(n't| not) resolve host"
     r"|HTTP 000 CONNECTION FAILED|^critical libmamba .*\s*Download error \((5|6|7|28|56)\)"
@@ -19,8 +21,8 @@ _LACKS_A_PYTHON = r"requires-python|No interpreter found|python-build-standalone
 _UNFIT_PYTHON = r"requires a different Python|does not satisfy Python|matching Python \w+ tag"
 
 
-def on_network(output: str) -> str:
-    """Return what to add to the error if the installer has reached no index, or else ""."""
+def network_advice(output: str) -> str:
+    """Return advice if an installer's output shows an unreachable package index, or else ""."""
     if not re.search(_NO_CONNECTION, output):
         return ""
     if "SLURM_JOB_ID" in os.environ:
@@ -30,21 +32,21 @@ def on_network(output: str) -> str:
     return f"{NOT_REACHED}; {remedy}"
 
 
-def on_python_or_network(output: str) -> str:
-    """Return what to add to an error of pip or uv, which may be nothing."""
+def python_or_network_advice(output: str) -> str:
+    """Return advice to append if pip or uv failed over the Python version or the network, or ""."""
     text = " ".join(output.split())  # uv wraps its lines.
     error = re.split(r"(?i)\berror:|\u00d7", text, maxsplit=1)[-1]
     if re.search(_LACKS_A_PYTHON, error):
         return OTHER_PYTHON
-    if re.search(_UNFIT_PYTHON, error) or _has_skipped_a_match(output):
+    if re.search(_UNFIT_PYTHON, error) or _may_need_other_python(output):
         return f"; some versions need another Python than {sys.version.split()[0]}{OTHER_PYTHON}"
-    return on_network(output)
+    return network_advice(output)
 
 
-def _has_skipped_a_match(output: str) -> bool:
-    """Return whether pip may have found no version because of the Python.
+def _may_need_other_python(output: str) -> bool:
+    """Return whether pip may have failed because a package requires another version of Python.
 
-    It lists the skipped versions of all packages together, without their names.
+    This is a guess, since pip lists the versions that it skipped without naming their packages.
     """
     skipped = re.findall(r"(\S+) Requires-Python", output)
     if pin := re.search(r"No matching distribution found for [^\s;]+==([\w.]*\w)", output):

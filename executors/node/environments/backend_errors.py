@@ -18,39 +18,48 @@ compiler's first error is the cause of the rest, whereas Python's last exception
 _LENGTH_MAX = 500
 
 
-def cause_in(lines: list[str]) -> str:
-    """Return the package and the cause, or "" if no backend has failed."""
+def describe_build_failure(lines: list[str]) -> str:
+    """Return "PACKAGE cannot be built: CAUSE" from pip's or uv's output, or else ""."""
     begin = next((n for n, line in enumerate(lines) if re.match(_OUTPUT_BEGINS, line)), None)
     if begin is None:
         return ""
     rest = lines[begin + 1 :]
     end = next((n for n, line in enumerate(rest) if re.match(_OUTPUT_ENDS, line)), None)
-    cause = " ".join(_telling(rest[:end]))
+    cause = " ".join(_lines_with_cause(rest[:end]))
     if cause.startswith(("SyntaxError", "IndentationError", "TabError")):
-        cause += _place(rest[:end])
-    if len(cause) > _LENGTH_MAX:  # Part of a word could be part of a secret, which no mask finds.
+        cause += _error_location(rest[:end])
+    # Cut between words.  Secrets are masked later by exact match, which would miss half a secret.
+    if len(cause) > _LENGTH_MAX:
         cause = cause[:_LENGTH_MAX].rpartition(" ")[0] + " ..."
-    package = _package(" ".join(lines[:begin]))
+    package = _failed_package(" ".join(lines[:begin]))
     return f"{package} cannot be built: {cause}" if package and cause else cause
 
 
-def _telling(output: list[str]) -> list[str]:
+def _lines_with_cause(output: list[str]) -> list[str]:
+    """Return the lines of a failed package build's output that best explain the failure."""
     for pattern, which, count in _CAUSES:
         if found := [n for n, line in enumerate(output) if re.match(pattern, line)]:
             return output[found[which] :][:count]
-    return output[-2:]  # As after `sys.exit("no CUDA")`.
+    # Fall back on the last lines, which hold a plain message such as that of `sys.exit("no CUDA")`.
+    return output[-2:]
 
 
-def _place(output: list[str]) -> str:
-    """Return where a traceback ends.  Setuptools runs `setup.py` as a string."""
+def _error_location(output: list[str]) -> str:
+    """Return the file and line of a traceback's last frame, such as " (setup.py, line 3)".
+
+    Setuptools runs `setup.py` under the name "<string>", which is translated back.
+    """
     for line in reversed(output):
         if frame := re.match(r'File "(.+)", (line \d+)', line):
             return f" ({frame[1].replace('<string>', 'setup.py')}, {frame[2]})"
     return ""
 
 
-def _package(before: str) -> str:
-    """Return the dependency that the installer has last worked on, unless it is a folder."""
+def _failed_package(before: str) -> str:
+    """Return the name of the package that failed to build, from the output `before` the error.
+
+    The result is "" if no name is found, as for a package in a local folder.
+    """
     of_uv = r"Failed to (?:download and )?build `([\w.=+-]+)(?:`| @ (?!file:))"
     of_pip = r"(?:Collecting|Building wheel for|Running setup.py install for|Processing) (\S+)"
     names = re.findall(of_uv, before) or re.findall(of_pip, before)

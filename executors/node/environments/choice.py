@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable
 from configparser import Error, RawConfigParser
 
-from cluster_reconciler.executors.node.environments.installer import text_of
+from cluster_reconciler.executors.node.environments.installer import read_text_or_empty
 
 _PIP_SOURCE = r"PIP_((EXTRA_)?INDEX_URL|FIND_LINKS|NO_INDEX)"
 UV_SOURCE = r"UV_((EXTRA_)?INDEX_URL|(DEFAULT_)?INDEX|FIND_LINKS)"
@@ -42,66 +42,72 @@ _COUNTERPARTS = {
 
 
 def needs_pip(files: dict[str, bytes], flags: str) -> bool:
-    """Return whether only pip does what the files and the settings ask for."""
-    if has_option(files, _REFUSED_BY_UV):
+    """Return whether the requirements files or the user's settings need pip instead of uv."""
+    if requirements_have_option(files, _REFUSED_BY_UV):
         return True
-    if installer := configured(flags):
+    if installer := configured_installer(flags):
         return installer == "pip"
-    return has_option(files, _IGNORED_BY_UV)
+    return requirements_have_option(files, _IGNORED_BY_UV)
 
 
-def has_option(files: dict[str, bytes], option: str) -> bool:
+def requirements_have_option(files: dict[str, bytes], option: str) -> bool:
     """Return whether a requirements file has an option that matches this pattern."""
     texts = (content.decode() for path, content in files.items() if "/" not in path)
     return any(re.search(rf"(?<!\S)({option})[\s=]", text) for text in texts)
 
 
-def settings_for_pip(flags: str) -> dict[str, str]:
-    """Return the variables that give uv's sources and constraints to pip, where pip must run."""
+def pip_variables_from_uv(flags: str) -> dict[str, str]:
+    """Return `PIP_*` variables that give pip the package indexes and constraints set for uv."""
     of_group = flags.split(",")
-    names = [*os.environ] if configured(flags) == "uv" else of_group
+    names = [*os.environ] if configured_installer(flags) == "uv" else of_group
     settings = {}
     for of_pip, of_uv in _COUNTERPARTS.items():
-        values = [value for name in of_uv if name in names for value in _values_of(name)]
+        values = [value for name in of_uv if name in names for value in _split_uv_variable(name)]
         present = os.environ.get(of_pip, "").split()
         if of_pip in of_group or {*values} <= {*present}:
             continue
         settings[of_pip] = values[0] if of_pip == "PIP_INDEX_URL" else " ".join(values + present)
-    if "install" in of_group:  # Other groups keep the sources that earlier releases gave them.
-        settings = {**_sources_of_site(flags), **settings}
+    # Only groups with the key `install` get the settings below.  Other groups must keep getting the
+    # same packages as in earlier releases.
+    if "install" in of_group:
+        # Add the package indexes from this Python installation's own `pip.conf`.
+        settings = {**_sources_from_site_config(flags), **settings}
         if "UV_OFFLINE" in of_group:
-            settings.update(offline_for_pip())
+            settings.update(pip_offline_variables())
     return settings
 
 
-def offline_for_pip() -> dict[str, str]:
-    """Return the variable that keeps pip from the indexes, if uv is told to stay offline."""
+def pip_offline_variables() -> dict[str, str]:
+    """Return the variables that make pip work offline if UV_OFFLINE is on, and otherwise {}."""
     is_offline = os.environ.get("UV_OFFLINE", "").lower() in {"1", "true", "yes", "on"}
     return {"PIP_NO_INDEX": "1"} if is_offline else {}
 
 
-def _sources_of_site(flags: str) -> dict[str, str]:
-    """Return the sources of this Python's pip, if that of a new environment would miss some."""
-    if configured(flags) != "pip" or not names_a_source([_SITE_FILE]):
+def _sources_from_site_config(flags: str) -> dict[str, str]:
+    """Return `PIP_*` variables for the package indexes, if this Python's `pip.conf` names one.
+
+    The pip of a new environment would not read that file.
+    """
+    if configured_installer(flags) != "pip" or not configures_package_source([_SITE_FILE]):
         return {}
-    settings = settings_of_pip().items()
+    settings = read_pip_settings().items()
     variables = {f"PIP_{name.upper().replace('-', '_')}": text for name, text in settings}
     passed = f"{_PIP_SOURCE}|PIP_(CERT|TRUSTED_HOST)"
     return {name: text for name, text in variables.items() if re.fullmatch(passed, name)}
 
 
-def can_uv_follow_pip(flags: str) -> bool:
-    """Return whether `mirrors.for_uv` can pass on all the settings of pip that count."""
-    if configured(flags) == "uv":
+def can_uv_use_pip_settings(flags: str) -> bool:
+    """Return whether all of pip's relevant settings can be translated into variables for uv."""
+    if configured_installer(flags) == "uv":
         return True
-    return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in settings_of_pip())
+    return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in read_pip_settings())
 
 
-def settings_of_pip() -> dict[str, str]:
-    """Return what the files and variables tell `pip install`, by the names of its options."""
+def read_pip_settings() -> dict[str, str]:
+    """Return the options for `pip install` from pip's configuration files and `PIP_*` variables."""
     files = RawConfigParser(strict=False)
     try:
-        files.read(map(os.path.expanduser, reversed(_files_of_pip())), "utf-8")
+        files.read(map(os.path.expanduser, reversed(_pip_config_files())), "utf-8")
     except (Error, UnicodeError):
         return {"unreadable": "1"}
     pairs = [pair for name in ("global", "install") if name in files for pair in files.items(name)]
@@ -109,21 +115,30 @@ def settings_of_pip() -> dict[str, str]:
     return {name.lower().replace("_", "-"): text for name, text in pairs if text}
 
 
-def _values_of(variable: str) -> list[str]:
-    """Split a variable of uv, and drop the names that it may give to indexes."""
+def _split_uv_variable(variable: str) -> list[str]:
+    """Return the values listed in one of uv's environment variables, without `NAME=` prefixes."""
     values = os.environ.get(variable, "").split("," if variable == "UV_FIND_LINKS" else None)
     return [re.sub(r"^[\w.-]+=", "", value) for value in values if value]
 
 
-def configured(flags: str) -> str | None:
-    """Return the installer that has settings.  The group's outrank the host's; uv wins a tie."""
+def configured_installer(flags: str) -> str | None:
+    """Return "uv" or "pip", whichever the user has configured, or None if neither.
+
+    The group's settings take priority over the host's.  At equal priority, uv is chosen.
+    """
     of_group = flags.split(",")
-    files_of_pip = _files_of_pip(as_released="install" not in of_group)
+    files_of_pip = _pip_config_files(as_released="install" not in of_group)
     ranks = (
-        (_is_set(UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
-        (_is_set(_UV_RULE, of_group), _is_set(_PIP_RULE, of_group)),
-        (_is_set(UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
-        (names_a_source(files_of_uv()), names_a_source(files_of_pip)),
+        (
+            _has_matching_variable(UV_SOURCE, of_group),
+            _has_matching_variable(_PIP_SOURCE, of_group),
+        ),
+        (_has_matching_variable(_UV_RULE, of_group), _has_matching_variable(_PIP_RULE, of_group)),
+        (
+            _has_matching_variable(UV_SOURCE, os.environ),
+            _has_matching_variable(_PIP_SOURCE, os.environ),
+        ),
+        (configures_package_source(uv_config_files()), configures_package_source(files_of_pip)),
     )
     for has_uv, has_pip in ranks:
         if has_uv:
@@ -133,25 +148,27 @@ def configured(flags: str) -> str | None:
     return None
 
 
-def _is_set(pattern: str, names: Iterable[str]) -> bool:
+def _has_matching_variable(pattern: str, names: Iterable[str]) -> bool:
+    """Return whether a non-empty environment variable in `names` has a name matching `pattern`."""
     return any(re.fullmatch(pattern, name) and os.environ.get(name) for name in names)
 
 
-def names_a_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
-    """Return whether one of these files of settings says where packages come from."""
-    return any(re.search(pattern, text_of(os.path.expanduser(path))) for path in paths)
+def configures_package_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
+    """Return whether any of these configuration files sets a package source, such as an index."""
+    return any(re.search(pattern, read_text_or_empty(os.path.expanduser(path))) for path in paths)
 
 
-def _files_of_pip(*, as_released: bool = False) -> list[str]:
-    """Return pip's files, each before those that it outranks.
+def _pip_config_files(*, as_released: bool = False) -> list[str]:
+    """Return the paths of pip's configuration files, the highest priority first.
 
-    `as_released` gives those by which 0.7.0 chose, so that a file keeps its installer.
+    With `as_released`, return the files that release 0.7.0 read to choose between pip and uv, so
+    that existing projects keep their installer.
     """
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []
     of_macos = "~/Library/Application Support/pip/pip.conf"
-    of_user, *of_system = _in_xdg_folders("pip/pip.conf")
+    of_user, *of_system = _xdg_config_paths("pip/pip.conf")
     personal = of_user, of_macos, "~/.pip/pip.conf"
     if as_released:
         own = [named, *personal]
@@ -162,16 +179,16 @@ def _files_of_pip(*, as_released: bool = False) -> list[str]:
     return [*own, "/etc/pip.conf", *reversed(of_system)]
 
 
-def files_of_uv() -> list[str]:
+def uv_config_files() -> list[str]:
     """Return the files with uv's settings for the whole host."""
     if named := os.environ.get("UV_CONFIG_FILE"):
         return [named]
     if os.environ.get("UV_NO_CONFIG", "").lower() in {"1", "true"}:
         return []
-    return ["/etc/uv/uv.toml", *_in_xdg_folders("uv/uv.toml")]
+    return ["/etc/uv/uv.toml", *_xdg_config_paths("uv/uv.toml")]
 
 
-def _in_xdg_folders(name: str) -> list[str]:
+def _xdg_config_paths(name: str) -> list[str]:
     of_user = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     of_system = os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg"
     return [f"{folder}/{name}" for folder in (of_user, *of_system.split(":"))]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
-from cluster_reconciler.executors.node.environments.software import normalised
+from cluster_reconciler.executors.node.environments.software import normalise_name
 
 _REQUIREMENT = r"\s*([\w.-]+)\s*(?:\[(.*?)\])?\s*(@\s*\S*[^\s;]|[^;]*)\s*;?(.*)"
 _EXTRA = r"""\bextra\s*==\s*["']([^"']*)["']"""
@@ -16,8 +16,11 @@ _ALWAYS = 'os_name != "none"'
 _NEVER = 'os_name == "none"'
 
 
-class Entry(NamedTuple):
-    """One folder of `install`.  See `protocol.OwnPackage`."""
+class InstallEntry(NamedTuple):
+    """One of the user's package folders that a group lists in its `install` setting.
+
+    The fields are described in `protocol.ProjectPackage`.
+    """
 
     folder: str
     extras: list[str]
@@ -25,8 +28,8 @@ class Entry(NamedTuple):
     is_locked_project: bool = False
 
 
-class Need(NamedTuple):
-    """One dependency of a package."""
+class Dependency(NamedTuple):
+    """A parsed requirement of a Python package, such as "torch>=2"."""
 
     name: str
     extras: tuple[str, ...]
@@ -34,108 +37,127 @@ class Need(NamedTuple):
     """A range, or "@ URL", or ""."""
     marker: str
 
-    def line(self) -> str:
-        """Return it as a line of a requirements file."""
+    def requirement_line(self) -> str:
+        """Return this dependency as a line of a requirements file."""
         extras = f"[{','.join(self.extras)}]" if self.extras else ""
         marker = f" ; {self.marker}" if self.marker else ""
         return f"{self.name}{extras} {self.versions}{marker}\n"
 
 
 class Package(NamedTuple):
-    """What the backend of an entry has said about it."""
+    """The name, version and dependencies of one of the user's packages, listed in `install`."""
 
-    entry: Entry
+    entry: InstallEntry
     name: str
     version: str
     extras: frozenset[str]
-    needs: tuple[Need, ...]
+    needs: tuple[Dependency, ...]
 
 
-class Declared(NamedTuple):
-    """All that the packages of `install` add to the key of an environment."""
+class DeclaredPackages(NamedTuple):
+    """The names and dependencies of the user's packages in a group's `install` setting.
+
+    They determine which shared Python environment the node uses.
+    """
 
     names: frozenset[str] = frozenset()
-    needs: frozenset[Need] = frozenset()
+    needs: frozenset[Dependency] = frozenset()
     versions: tuple[tuple[str, str], ...] = ()
     """Each name with its version.  This is not in the key, since each commit may change it."""
 
 
-def read_package(entry: Entry, metadata: Path) -> Package:
-    """Read the file METADATA of an installed entry."""
+def read_package_metadata(entry: InstallEntry, metadata: Path) -> Package:
+    """Read the name, version, extras and dependencies from an installed package's METADATA file."""
     header = metadata.read_text("utf-8", "replace").partition("\n\n")[0]
 
-    def values(field: str) -> list[str]:
+    def field_values(field: str) -> list[str]:
         return re.findall(rf"(?mi)^{field}: *(.*\S)", header)
 
-    extras = frozenset(map(normalised, values("Provides-Extra")))
-    needs = tuple(map(parsed, values("Requires-Dist")))
-    return Package(entry, normalised(values("Name")[0]), values("Version")[0], extras, needs)
+    extras = frozenset(map(normalise_name, field_values("Provides-Extra")))
+    needs = tuple(map(parse_dependency, field_values("Requires-Dist")))
+    return Package(
+        entry, normalise_name(field_values("Name")[0]), field_values("Version")[0], extras, needs
+    )
 
 
-def declared_by(packages: list[Package], locked: list[Entry]) -> Declared:
-    """Return what the packages need, apart from each other and from what a lock gives them.
+def collect_dependencies(packages: list[Package], locked: list[InstallEntry]) -> DeclaredPackages:
+    """Collect the third-party dependencies of the user's `packages`.  Raises BuildFailed.
 
-    Raises BuildFailed.
+    Dependencies of these packages on each other are omitted.  So are the dependencies of the
+    `locked` entries, which are installed from a lock file.
     """
     by_name = {package.name: package for package in packages}
     asked: list[tuple[str, str, frozenset[str]]] = []
     for package in packages:
         _check_extras(package)
         if package.entry not in locked:
-            extras = "", *map(normalised, package.entry.extras)
+            extras = "", *map(normalise_name, package.entry.extras)
             asked += [(package.name, extra, frozenset()) for extra in extras]
     needs = set()
-    for name, extra, conditions in asked:  # It grows by the extras that they ask of each other.
-        for need in _needs_of(by_name[name], extra):
+    # Collect the dependencies of each requested extra.  The loop appends to `asked` when one of the
+    # user's packages requires an extra of another, as in `my-lib[gpu]`.
+    for name, extra, conditions in asked:
+        for need in _dependencies_of_extra(by_name[name], extra):
             markers = (conditions | {need.marker}) - {""}
             if need.name in by_name:
                 asked.extend({(need.name, more, markers) for more in need.extras} - {*asked})
             else:
-                _check_not_in_the_copy(name, need)
+                _reject_local_dependency(name, need)
                 marker = " and ".join(f"({one})" for one in sorted(markers))
                 needs.add(need._replace(marker=marker))
     versions = tuple((package.name, package.version) for package in packages)
-    return Declared(frozenset(by_name), frozenset(needs), versions)
+    return DeclaredPackages(frozenset(by_name), frozenset(needs), versions)
 
 
-def parsed(line: str) -> Need:
+def parse_dependency(line: str) -> Dependency:
     """Read a dependency such as "torch>=2".  Raises BuildFailed."""
     parts = re.match(_REQUIREMENT, line)
     if not parts:
-        raise BuildFailed(f"the dependency {line!r} cannot be read; correct it")
-    extras = sorted(map(normalised, re.findall(r"[\w.-]+", parts[2] or "")))
+        raise BuildFailed(f"cannot parse the dependency {line!r}")
+    extras = sorted(map(normalise_name, re.findall(r"[\w.-]+", parts[2] or "")))
     versions = parts[3]
-    if not versions.startswith("@"):  # Backends differ in order, spaces and brackets.
+    # Normalise the version range, since build backends differ in order, spaces and brackets.
+    if not versions.startswith("@"):
         versions = ",".join(sorted(re.sub(r"[\s()]", "", versions).split(",")))
-    return Need(normalised(parts[1]), tuple(extras), versions, parts[4].strip())
+    return Dependency(normalise_name(parts[1]), tuple(extras), versions, parts[4].strip())
 
 
-def _needs_of(package: Package, extra: str) -> list[Need]:
-    """Return the needs of one extra, or for "" of none.  Other markers are the installer's."""
+def _dependencies_of_extra(package: Package, extra: str) -> list[Dependency]:
+    """Return the dependencies of one extra, or the base dependencies if `extra` is "".
 
-    def decided(comparison: re.Match[str]) -> str:
-        return _ALWAYS if normalised(comparison[1]) == extra else _NEVER
+    Markers other than `extra` are left for the installer to evaluate.
+    """
+
+    def evaluate_extra_marker(comparison: re.Match[str]) -> str:
+        """Replace a requirement's `extra == "NAME"` test with one that is always true or false."""
+        return _ALWAYS if normalise_name(comparison[1]) == extra else _NEVER
 
     needs = []
     for need in package.needs:
         owners = re.findall(_EXTRA, need.marker) or [""]
-        if extra in map(normalised, owners):
-            marker = re.sub(_EXTRA, decided, need.marker)
+        if extra in map(normalise_name, owners):
+            marker = re.sub(_EXTRA, evaluate_extra_marker, need.marker)
             needs.append(need._replace(marker=re.sub(f"(^| and ){_ALWAYS}$", "", marker)))
     return needs
 
 
 def _check_extras(package: Package) -> None:
+    """Raise BuildFailed if `install` asks for an extra that the user's package does not define."""
     for extra in package.entry.extras:
-        if normalised(extra) not in package.extras:
+        if normalise_name(extra) not in package.extras:
             known = ", ".join(sorted(package.extras)) or "none"
             raise BuildFailed(
                 f"{package.name} has no extra {extra!r} (it has {known}); correct `install`"
             )
 
 
-def _check_not_in_the_copy(name: str, need: Need) -> None:
-    """Keep one task's code out of the shared environment.  Raises BuildFailed."""
+def _reject_local_dependency(name: str, need: Dependency) -> None:
+    """Raise BuildFailed for a dependency on a folder of the node's code, which would put one task's
+    code into the shared environment.
+    """
     copy = Path.cwd().as_uri()[len("file://") :]
     if re.match(rf"@\s*file:(//\w*)?({re.escape(copy)}|{re.escape(os.getcwd())})/", need.versions):
-        raise BuildFailed(f"{name} needs {need.name} from the copy; add its folder to `install`")
+        raise BuildFailed(
+            f"{name} depends on the local package {need.name}; add that package's folder to "
+            "`install`"
+        )

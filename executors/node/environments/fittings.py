@@ -16,23 +16,30 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.environments import uv_script
-from cluster_reconciler.executors.node.environments.marker import BUILT_FILE, BuildFailed, sites_of
+from cluster_reconciler.executors.node.environments.marker import (
+    BUILT_FILE,
+    BuildFailed,
+    site_folders,
+)
 from cluster_reconciler.executors.node.environments.sites import (
     TOOLS_VARIABLE,
     tool_path,
-    uv_folders,
+    uv_search_folders,
 )
 
-# ruff: noqa: PLC0415  # Finding a finished environment must be quick.
+# Import the build code only when needed, so that reusing an existing environment stays fast.
+# ruff: noqa: PLC0415
 
 UV_SETTINGS = "uv-settings"
-"""The flags with which the builder only calls `tell_settings`."""
+"""The flags with which the builder only calls `write_uv_exports`."""
 _RETRY_S = 600
-"""The pause after uv could not be had, so that not every task waits for an index out of reach."""
+"""The pause after uv could not be installed, so that not every task waits for an unreachable index.
+"""
 _ORDER_FILE = "~with-the-login.pth"
 """Python reads such files in the order of their names, and this one must be the last."""
-# PYTHONPATH itself stays, since the host's other Pythons need it.  A relative entry names the
-# node's own code, and one inside the environment is from conda's activation scripts.
+# This script runs when the environment's Python starts.  It moves the folders of the host's
+# PYTHONPATH to the end of `sys.path`, so that they cannot hide the environment's packages or the
+# node's own code.  PYTHONPATH itself stays unchanged, because the host's other Pythons need it.
 _ORDER = """\
 import os, sys
 def folders(variable):
@@ -55,65 +62,93 @@ _SETTINGS = """unset PYTHONNOUSERSITE VIRTUAL_ENV
     {tools} "$python" -E {arguments} "$@" </dev/null 3>&1 >&2"""
 
 
-def fit(folder: str) -> None:
-    """Write those of the files that the environment in `folder` lacks."""
+def add_activation_files(folder: str) -> None:
+    """Add the helper files that jobs need to the Python environment in `folder`, if missing.
+
+    These are wrapper scripts for uv, and a `.pth` file that puts the environment's packages before
+    the host's PYTHONPATH.
+    """
     try:
-        for site in sites_of(folder):
+        for site in site_folders(folder):
             if not os.path.exists(f"{site}/{_ORDER_FILE}"):
-                _write(f"{site}/{_ORDER_FILE}", f"import sys; exec({_ORDER!r}, {{}})\n")
-        _fit_uv(folder)
-    except OSError as error:  # It is still of use on a disk that is full.
+                _write_atomically(f"{site}/{_ORDER_FILE}", f"import sys; exec({_ORDER!r}, {{}})\n")
+        _update_uv_scripts(folder)
+    except OSError as error:
+        # Only warn about a failed write, as on a full disk, because the environment is still
+        # usable.
         effect = "uv may be missing, and the login's PYTHONPATH may hide the environment's packages"
         sys.stderr.write(f"{effect}: {error}\n")
 
 
-def bring_uv(folder: str) -> None:
-    """Give the environment a uv if one can be had.  The job may well do without."""
+def try_install_uv(folder: str) -> None:
+    """Make the `uv` command available in the Python environment `folder`, if possible.
+
+    A failure is only logged, because the job may not need uv.
+    """
     from cluster_reconciler.executors.node.environments import installer, tools
 
     failed = f"{folder}/.uv/failed"
     if os.path.exists(failed) and time.time() - os.path.getmtime(failed) < _RETRY_S:
-        installer.say(f"uv could not be installed a moment ago; to try again now, remove {failed}")
+        installer.log_line(
+            f"continuing without uv, because installing it failed within the last {_RETRY_S // 60} "
+            f"minutes; to retry at the next start, remove {failed}"
+        )
     else:
         os.environ.setdefault("PIP_RETRIES", "1")
         try:
-            tools.provide_uv()
+            tools.find_or_install_uv()
         except (BuildFailed, OSError) as error:
-            installer.say(str(error))
+            installer.log_line(str(error))
             with suppress(OSError):
-                _write(failed, "")
-    fit(folder)
+                _write_atomically(failed, "")
+    add_activation_files(folder)
 
 
-def tell_settings(arguments: tuple[str, ...]) -> None:
-    """Tell `bin/uv` the variables with which our uv follows pip's settings."""
+def write_uv_exports(arguments: tuple[str, ...]) -> None:
+    """Write `export` lines that make uv use pip's settings, such as its package index.
+
+    The environment's wrapper script `bin/uv` reads them from file descriptor 3.
+    """
     from shlex import quote
 
-    env = settings_for(arguments)
+    env = variables_for_uv_call(arguments)
     exports = (f"export {name}={quote(text)}" for name, text in env.items() - os.environ.items())
     os.write(3, os.fsencode("\n".join(exports)))
 
 
-def settings_for(arguments: tuple[str, ...]) -> dict[str, str]:
-    """Return all variables for a job's call of our uv."""
+def variables_for_uv_call(arguments: tuple[str, ...]) -> dict[str, str]:
+    """Return the environment variables for a job's `uv` command with these `arguments`.
+
+    They make the automatically installed uv use pip's settings.
+    """
     from cluster_reconciler.executors.node.environments import installer, mirrors, tools
 
     options = " ".join(arguments)
     for path in filter(os.path.isfile, (word.rpartition("=")[2] for word in arguments)):
-        if "pip" in arguments and path.endswith((".txt", ".in")):  # Other verbs ignore its index.
-            options += f"\n{installer.text_of(path)}"
-        elif path.endswith(".py") and "tool.uv.index" in installer.text_of(path):
+        # A requirements file may contain options such as `--index-url`.  Add its text to `options`
+        # only for `uv pip`, because other uv commands ignore those options.
+        if "pip" in arguments and path.endswith((".txt", ".in")):
+            options += f"\n{installer.read_text_or_empty(path)}"
+        elif path.endswith(".py") and "tool.uv.index" in installer.read_text_or_empty(path):
             options += " --index "
-    env = mirrors.for_uv(str(tools.path_of("uv")), tools.home(), "", options)
+    env = mirrors.uv_env_from_pip_settings(
+        str(tools.tool_install_path("uv")), tools.tools_folder(), "", options
+    )
     must_keep_lock = "--locked" in arguments or env.get("UV_LOCKED") in {"1", "true"}
-    lock = installer.text_of("uv.lock")
+    lock = installer.read_text_or_empty("uv.lock")
     index = env.get("UV_INDEX_URL", "").rpartition("@")[2].rstrip("/")
     if must_keep_lock and lock and index not in lock:
-        del env["UV_INDEX_URL"]  # uv calls a lock of another index outdated.
+        # Do not pass pip's index to uv.  The lock file was made with another index, so `--locked`
+        # would reject it as outdated.
+        del env["UV_INDEX_URL"]
     return env
 
 
-def _fit_uv(folder: str) -> None:
+def _update_uv_scripts(folder: str) -> None:
+    """Point the environment's `uv` and `uvx` wrappers at an installed uv, or else remove them.
+
+    Working wrappers, and a uv that was installed as a package, are left alone.
+    """
     script = f"{folder}/bin/uv"
     link = f"{folder}/.uv/uv"
     if os.path.exists(script):
@@ -121,17 +156,21 @@ def _fit_uv(folder: str) -> None:
             is_a_package = file.read(9) != b"#!/bin/sh"
         if is_a_package or os.path.exists(link):
             return
-    places = (place for place in uv_folders() if not os.path.exists(f"{place}/../{BUILT_FILE}"))
+    places = (
+        place for place in uv_search_folders() if not os.path.exists(f"{place}/../{BUILT_FILE}")
+    )
     for uv in (*(f"{place}/uv" for place in places), tool_path("uv")):
         if os.path.isfile(uv) and os.access(uv, os.X_OK):
-            _write_uv(folder, uv)
+            _write_uv_scripts(folder, uv)
             return
-    if os.path.islink(link):  # Its uv is gone.
+    if os.path.islink(link):
+        # The uv that the link pointed to is gone, so remove its wrapper scripts.
         for path in script, f"{script}x", link:
             os.unlink(path)
 
 
-def _write_uv(folder: str, uv: str) -> None:
+def _write_uv_scripts(folder: str, uv: str) -> None:
+    """Write the environment's `bin/uv` and `bin/uvx` scripts, which wrap the program `uv`."""
     from shlex import join, quote
 
     os.makedirs(f"{folder}/.uv", exist_ok=True)
@@ -139,7 +178,7 @@ def _write_uv(folder: str, uv: str) -> None:
     if uv == tool_path("uv"):
         builder = f"{folder}/.uv/builder.py"
         with open(sys.argv[0], encoding="utf-8") as own:
-            _write(builder, own.read())
+            _write_atomically(builder, own.read())
         settings = _SETTINGS.format(
             python=quote(sys.executable),
             tools=f"{TOOLS_VARIABLE}={quote(os.environ[TOOLS_VARIABLE])}",
@@ -149,13 +188,14 @@ def _write_uv(folder: str, uv: str) -> None:
     os.symlink(os.path.abspath(uv), draft)
     os.replace(draft, f"{folder}/.uv/uv")
     head = _HEAD.format(folder=quote(folder), built_file=BUILT_FILE, settings=settings)
-    _write(f"{folder}/bin/uvx", uv_script.UVX, 0o755)
-    _write(f"{folder}/bin/uv", head + uv_script.UV, 0o755)
+    _write_atomically(f"{folder}/bin/uvx", uv_script.UVX, 0o755)
+    _write_atomically(f"{folder}/bin/uv", head + uv_script.UV, 0o755)
 
 
-def _write(path: str, text: str, mode: int = 0o644) -> None:
+def _write_atomically(path: str, text: str, mode: int = 0o644) -> None:
     os.makedirs(os.path.dirname(path), exist_ok=True)
-    draft = f"{path}.{os.urandom(4).hex()}"  # Nodes may be using the environment.
+    # Replace the file atomically, because nodes may be using the environment.
+    draft = f"{path}.{os.urandom(4).hex()}"
     with open(draft, "wb") as file:
         file.write(os.fsencode(text))
     os.chmod(draft, mode)

@@ -20,86 +20,104 @@ _SOURCES = "sources-of-install.txt"
 _SOURCE_LINE = r"(?m)^ *(?:-i|-f|--(?:extra-)?index-url|--find-links|--no-index|--trusted-host).*\n"
 
 
-class Frontend(NamedTuple):
-    """An installer with its settings."""
+class InstallCommand(NamedTuple):
+    """The install command of pip or uv, with its environment variables."""
 
     words: list[str]
     env: dict[str, str]
     is_uv: bool
 
     def run(self, *options: str, **env: str) -> None:
-        """Install something.  Raises BuildFailed."""
-        advise = advice.on_python_or_network
-        installer.run(*self.words, *options, advise=advise, env={**env, **self.env})
+        """Run the install command with these extra options and variables.  Raises BuildFailed."""
+        advise = advice.python_or_network_advice
+        installer.run_installer(*self.words, *options, advise=advise, env={**env, **self.env})
 
     def version_of_uv(self) -> tuple[int, ...]:
-        """Return the first two numbers of the version.  The installer must be uv."""
-        return tools.version_of([self.words[self.words.index("pip") - 1]], self.env)
+        """Return the major and minor version of the uv that this command runs.  Not for pip."""
+        return tools.major_minor_version([self.words[self.words.index("pip") - 1]], self.env)
 
 
-def lines_for_pip(name: str) -> str:
-    """Return the text of all files in pip's format, of which `name` may be the first."""
+def pip_requirements_text(name: str) -> str:
+    """Return the combined text of the pip requirements files in the current folder.
+
+    `name` is the group's main `requirements` file.  If that is `pyproject.toml`, the result is "".
+    """
     if name == "pyproject.toml":
         return ""
-    files = sorted(installer.files_here().items())
+    files = sorted(installer.read_current_folder().items())
     texts = (text.decode() for path, text in files if not path.endswith(CONDA_SUFFIXES))
     return "\n".join(texts).replace("\\\n", "") + "\n"
 
 
-def for_packages(environment: str, name: str, flags: str) -> Frontend:
-    """Return the environment's pip, which knows what is borrowed or conda's, or else uv."""
-    sources = _sources(name)
-    return _pip(environment, sources, flags) or _uv(environment, sources, flags, tools.provide_uv())
+def installer_preferring_pip(environment: str, name: str, flags: str) -> InstallCommand:
+    """Return the environment's pip, or else uv.  pip is preferred because it sees the packages from
+    conda and those that the machine has preinstalled.
+    """
+    sources = _index_options(name)
+    return _pip_install_command(environment, sources, flags) or _uv_install_command(
+        environment, sources, flags, tools.find_or_install_uv()
+    )
 
 
-def for_layer(environment: str, name: str, flags: str) -> Frontend:
-    """Return uv, which is several times faster, unless only pip can do what is asked."""
-    sources = _sources(name)
+def installer_preferring_uv(environment: str, name: str, flags: str) -> InstallCommand:
+    """Return the command that installs the user's own packages (the `install` setting).
+
+    It uses uv, which is several times faster, unless only pip supports the settings.
+    """
+    sources = _index_options(name)
     is_too_old = any(Path(environment).glob("lib/python3.[67]"))
-    if not is_too_old and (uv := fitting_uv(name, flags)):
-        return _uv(environment, sources, flags, uv)
-    return for_packages(environment, name, flags)
+    if not is_too_old and (uv := find_or_install_usable_uv(name, flags)):
+        return _uv_install_command(environment, sources, flags, uv)
+    return installer_preferring_pip(environment, name, flags)
 
 
-def fitting_uv(name: str, flags: str) -> str | None:
-    """Return the path of uv, if it can be had and can follow all settings."""
-    sources = _sources(name)
-    if "--trusted-host" in sources or not choice.can_uv_follow_pip(flags):
+def find_or_install_usable_uv(name: str, flags: str) -> str | None:
+    """Return the path of uv, installing it if necessary.  Return None if uv is unavailable, or does
+    not support the user's pip settings.
+    """
+    sources = _index_options(name)
+    if "--trusted-host" in sources or not choice.can_uv_use_pip_settings(flags):
         return None
-    if "--no-index" in sources:  # The host may have no network.
+    # `--no-index` suggests that the host has no network, so use uv only if it is installed.
+    if "--no-index" in sources:
         return tools.find_uv()
     try:
-        return tools.provide_uv()
+        return tools.find_or_install_uv()
     except BuildFailed:
-        installer.say("uv cannot be had, so pip is used")
+        installer.log_line("uv is not available; using pip instead")
         return None
 
 
-def _sources(name: str) -> str:
-    return "".join(re.findall(_SOURCE_LINE, lines_for_pip(name)))
+def _index_options(name: str) -> str:
+    """Return the requirements files' lines that choose package sources, such as `--index-url`."""
+    return "".join(re.findall(_SOURCE_LINE, pip_requirements_text(name)))
 
 
-def _pip(environment: str, sources: str, flags: str) -> Frontend | None:
+def _pip_install_command(environment: str, sources: str, flags: str) -> InstallCommand | None:
+    """Return the command that installs with the environment's own pip, or None if it has none."""
     places = ".pip/pip", "lib/*/site-packages/pip"
     pip = next((path for place in places for path in Path(environment).glob(place)), None)
     if not pip:
         return None
     program = [str(pip)] if pip.is_symlink() else ["-m", "pip"]
     words = [f"{environment}/bin/python", *program, *tools.INSTALL]
-    env = {**os.environ, **choice.settings_for_pip(flags), "PIP_REQUIRE_VIRTUALENV": "0"}
-    return _activated(environment, sources, Frontend(words, env, is_uv=False))
+    env = {**os.environ, **choice.pip_variables_from_uv(flags), "PIP_REQUIRE_VIRTUALENV": "0"}
+    return _with_activation(environment, sources, InstallCommand(words, env, is_uv=False))
 
 
-def _uv(environment: str, sources: str, flags: str, uv: str) -> Frontend:
-    env = mirrors.for_uv(uv, tools.home(), flags, sources)
+def _uv_install_command(environment: str, sources: str, flags: str, uv: str) -> InstallCommand:
+    env = mirrors.uv_env_from_pip_settings(uv, tools.tools_folder(), flags, sources)
     for link in filter(None, env.get("UV_FIND_LINKS", "").split(",")):
-        sources += f"--find-links {link}\n"  # uv 0.4.0 would ignore the variable.
+        # Repeat the links as options, because uv 0.4.0 ignores UV_FIND_LINKS.
+        sources += f"--find-links {link}\n"
     words = [uv, "pip", "install", "--python", f"{environment}/bin/python"]
-    return _activated(environment, sources, Frontend(words, env, is_uv=True))
+    return _with_activation(environment, sources, InstallCommand(words, env, is_uv=True))
 
 
-def _activated(environment: str, sources: str, plain: Frontend) -> Frontend:
-    """Add the sources, and what a backend needs to find the environment's compilers."""
+def _with_activation(environment: str, sources: str, plain: InstallCommand) -> InstallCommand:
+    """Return the install command with the index options `sources`, and with the environment
+    activated, so that builds find its compilers.
+    """
     words = [*plain.words]
     if sources:
         Path(_SOURCES).write_text(sources, "utf-8")
@@ -111,4 +129,4 @@ def _activated(environment: str, sources: str, plain: Frontend) -> Frontend:
     with suppress(FileNotFoundError):
         of_conda = json.loads(Path(environment, "conda-meta/state").read_bytes())["env_vars"]
         env = {**of_conda, **env, "CONDA_PREFIX": environment}
-    return Frontend(words, env, plain.is_uv)
+    return InstallCommand(words, env, plain.is_uv)

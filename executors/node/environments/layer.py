@@ -5,19 +5,25 @@ from __future__ import annotations
 import os
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from cluster_reconciler.executors.node.environments import (
+    build_tools,
     frontend,
     installer,
     setuptools_plugin,
     software,
 )
-from cluster_reconciler.executors.node.environments.declared import Entry, Package, read_package
+from cluster_reconciler.executors.node.environments.declared import (
+    InstallEntry,
+    Package,
+    read_package_metadata,
+)
 from cluster_reconciler.executors.node.environments.marker import LAYER_HOOK, BuildFailed
 from cluster_reconciler.executors.node.environments.sites import LAYER_VARIABLE
-from cluster_reconciler.executors.node.environments.workspace import Workspace
+from cluster_reconciler.executors.node.environments.workspace import UvSyncPlan
 
 _HOOK = f'''\
 """Puts the packages of the node's `install` before those of this environment."""
@@ -70,66 +76,78 @@ if os.environ.get("{setuptools_plugin.PLUGIN_VARIABLE}"):
     sys.path.append(os.environ["{setuptools_plugin.PLUGIN_VARIABLE}"])
 '''
 _VERSION_VARIABLES = (
-    "SETUPTOOLS_SCM_PRETEND_VERSION",  # Also for hatch-vcs and flit-scm.
+    # Three tools read this first variable: setuptools-scm, hatch-vcs and flit-scm.
+    "SETUPTOOLS_SCM_PRETEND_VERSION",
     "PDM_BUILD_SCM_VERSION",
     "POETRY_DYNAMIC_VERSIONING_BYPASS",
     "UV_DYNAMIC_VERSIONING_BYPASS",
     "PBR_VERSION",
 )
 _FALLBACK = r"""(?m)^[^#\n]*\bfallback[_-]version["']? *[=:] *["']?(v?\d[\w.+!-]*)"""
-_OLD_SETUPTOOLS = "setuptools>=64,<80"
-"""These make editable wheels, and still have `pkg_resources` and the commands of their time."""
-_TEXT = r""""[^"\n]*"|'[^'\n]*'|\#.*"""
 
 
-class Order(NamedTuple):
-    """What a node with `install` has asked for.  See `main.main`."""
+class InstallRequest(NamedTuple):
+    """The inputs for installing the user's own packages (the `install` setting) on one node.
+
+    `main.main` describes `packed`, `name` and `flags`.
+    """
 
     packed: str
     name: str
     lent: dict[str, str]
     flags: str
-    entries: list[Entry]
-    workspace: Workspace
+    entries: list[InstallEntry]
+    workspace: UvSyncPlan
     layer: str
     copy: str
     """The folder in which the paths of the entries begin."""
 
 
-def prepare(environment: str, names: frozenset[str]) -> None:
-    """Make a new environment use each node's layer, which will have the packages `names`."""
-    site = _site_of(environment)
+def add_layer_hook(environment: str, names: frozenset[str]) -> None:
+    """Add a start-up hook to a new environment, with which each node imports the packages `names`
+    from its own folder (its layer).
+    """
+    site = _site_packages(environment)
     (site / f"{LAYER_HOOK}.py").write_text(_HOOK)
-    (site / "!layer.pth").write_text(f"import {LAYER_HOOK}\n")  # They are read in sorted order.
-    # This one sorts after the file that adds the borrowed packages.
+    # Python reads .pth files in sorted order, so the "!" puts this file first.
+    (site / "!layer.pth").write_text(f"import {LAYER_HOOK}\n")
+    # `add_projects` must run after `~of-the-machine.pth` has added the machine's packages to
+    # `sys.path`.  The name `~projects.pth` sorts after that file.
     (site / "~projects.pth").write_text(f"import {LAYER_HOOK} as h; h.add_projects()\n")
     Path(environment, software.LAYERED_FILE).write_text("\n".join(sorted(names)))
 
 
-def install(order: Order, environment: str, *, may_use_it: bool = True) -> list[Package]:
-    """Make the layer anew, for the Python of `environment`.  Raises BuildFailed.
+def install_user_packages(
+    order: InstallRequest, environment: str, *, may_use_it: bool = True
+) -> list[Package]:
+    """Install the packages of `install` into a fresh folder of the node (its layer), for the Python
+    of `environment`.  Raises BuildFailed.
 
     With `may_use_it`, a backend that fails in isolation is tried with the environment's packages.
     """
     shutil.rmtree(order.layer, ignore_errors=True)
-    site = order.layer / _site_of(environment).relative_to(os.path.realpath(environment))
+    site = order.layer / _site_packages(environment).relative_to(os.path.realpath(environment))
     site.mkdir(parents=True)
-    Path(order.layer, "lib64").symlink_to("lib")  # As in a virtual environment, for Red Hat.
+    # Red Hat's Python uses `lib64`, so link it as a virtual environment does.
+    Path(order.layer, "lib64").symlink_to("lib")
     packages = []
-    with installer.among_files(order.packed, order.name, f"{order.layer}.files"):
-        command = frontend.for_layer(environment, order.name, order.flags)
+    with installer.in_unpacked_folder(order.packed, order.name, f"{order.layer}.files"):
+        command = frontend.installer_preferring_uv(environment, order.name, order.flags)
         for number, entry in enumerate(order.entries):
             folder = os.path.normpath(os.path.join(order.copy, entry.folder))
             if entry in order.workspace.unpackaged:
                 (site / f"folder-{number}.pth").write_bytes(os.fsencode(folder))
                 continue
-            installer.say(f"installing the package in {entry.folder!r}")
+            installer.log_line(f"installing the package in {entry.folder!r}")
             before = set(site.glob("*.dist-info"))
             try:
-                _build(command, order, entry, environment if may_use_it else "")
-                packages.append(read_package(entry, _new_metadata(site, before)))
+                _install_editable(command, order, entry, environment, may_use_it=may_use_it)
+                packages.append(
+                    read_package_metadata(entry, _metadata_of_new_package(site, before))
+                )
             except BuildFailed as error:
-                # Without the task's own folders, equal failures read the same.
+                # Remove the task's own paths, so that the same failure has the same text in every
+                # task.
                 cause = str(error).replace(Path(order.copy).as_uri(), ".").replace(order.copy, ".")
                 raise BuildFailed(f"{entry.folder!r} cannot be installed: {cause}") from None
             line = f"import {LAYER_HOOK} as h; h.projects[{packages[-1].name!a}] = {folder!a}\n"
@@ -137,89 +155,113 @@ def install(order: Order, environment: str, *, may_use_it: bool = True) -> list[
     return packages
 
 
-def _build(command: frontend.Frontend, order: Order, entry: Entry, environment: str) -> None:
+def _install_editable(
+    command: frontend.InstallCommand,
+    order: InstallRequest,
+    entry: InstallEntry,
+    environment: str,
+    *,
+    may_use_it: bool,
+) -> None:
+    """Install one of the user's packages for this node in editable mode, without dependencies.
+
+    With `may_use_it`, a failed build is retried with access to the packages of `environment`.
+    Raises BuildFailed.
+    """
     folder = os.path.normpath(os.path.join(order.copy, entry.folder))
     env = dict.fromkeys(_VERSION_VARIABLES, entry.version or _version_without_git(folder))
-    env.update(setuptools_plugin.offer(folder, _copied_into(entry.folder, order)))
+    env.update(setuptools_plugin.write_plugin(folder, _uploaded_file_names(entry.folder, order)))
     options = ["--no-deps", "--prefix", order.layer, "-e", Path(folder).as_uri()]
     if not command.is_uv:
-        # Otherwise pip would remove the package of that name from the shared environment.
+        # Without `--ignore-installed`, pip would uninstall a package of the same name from the
+        # shared environment.
         options += "--ignore-installed", "--use-pep517", "--no-warn-script-location"
     elif command.version_of_uv() < (0, 7):
-        # Before 0.6.7 it would reuse an earlier build.  The option costs requests to the index.
+        # Force a rebuild, because old versions of uv reuse an earlier build.  Avoid `--reinstall`
+        # on newer versions, since it causes extra requests to the package index.
         options.append("--reinstall")
+    tools = build_tools.BuildTools(command, environment, order.layer, folder)
     try:
-        command.run(*options, **env)
+        if build_tools.backend_that_rebuilds_on_import(folder):
+            tools.install(build_tools.read_build_requirements(folder))
+            tools.build(*options, **env)
+        else:
+            command.run(*options, **env)
         return
     except BuildFailed as error:
-        if not environment:
+        if not may_use_it:
             raise
-        in_isolation = error
-    installer.say("trying again without build isolation, with the packages of the environment")
+        first_error = error
+    installer.log_line(
+        "the package did not build; trying again without build isolation, so that the build can "
+        "use the environment's packages"
+    )
     env[LAYER_VARIABLE] = order.layer
-    env["PYTHONPATH"] = os.path.abspath("build-tools")  # The hook still finds the plugin.
-    has_tools = _fetch_build_tools(command, folder, environment, env["PYTHONPATH"])
+    has_tools = False
+    # Go on if the build tools cannot be installed: the environment's packages may be enough.
+    with suppress(BuildFailed):
+        tools.install(build_tools.missing_build_requirements(folder, environment))
+        has_tools = True
     try:
-        command.run(*options, "--no-build-isolation", **env)
+        tools.build(*options, **env)
     except BuildFailed as error:
-        raise (error if has_tools else in_isolation) from None
+        raise (error if has_tools else first_error) from None
 
 
-def _copied_into(folder: str, order: Order) -> set[str]:
-    """Return the names that `copy` has put into a folder, by the record of `delivery.deliver`."""
-    # On a reused machine the current record is the task's, and not the one beside the layer.
-    paths = installer.text_of(f"{os.path.dirname(order.packed)}/code.list").split("\0")[:-1]
+def _uploaded_file_names(folder: str, order: InstallRequest) -> set[str]:
+    """Return the names of the files and subfolders in `folder` that were uploaded from the group's
+    `copy` folder.
+    """
+    # Read the list of uploaded files from the task's own folder.  A reused machine's folder has a
+    # `code.list` too, but that one is outdated.
+    paths = installer.read_text_or_empty(f"{os.path.dirname(order.packed)}/code.list").split("\0")[
+        :-1
+    ]
     start = "" if folder == "." else f"{folder}/"
     return {path[len(start) :].partition("/")[0] for path in paths if path.startswith(start)}
 
 
 def _version_without_git(folder: str) -> str:
-    """Return the version of an unpacked release, or else the project's fallback."""
-    released = re.findall(r"(?m)^Version: *(\S+)", installer.text_of(f"{folder}/PKG-INFO"))
-    fallbacks = re.findall(_FALLBACK, "\n".join(build_files_in(folder)))
+    """Guess the version of a package whose git history is not available.
+
+    Use the version in PKG-INFO, or else the project's `fallback_version`, or else "0.0.0".
+    """
+    released = re.findall(
+        r"(?m)^Version: *(\S+)", installer.read_text_or_empty(f"{folder}/PKG-INFO")
+    )
+    fallbacks = re.findall(_FALLBACK, "\n".join(read_build_configs(folder)))
     return next(iter(released + fallbacks), "0.0.0")
 
 
-def build_files_in(folder: str) -> list[str]:
-    """Return the texts of the files that may describe the package in a folder."""
+def read_build_configs(folder: str) -> list[str]:
+    """Return the text of the folder's pyproject.toml, setup.cfg and setup.py, or "" for each one
+    that is missing.
+    """
     names = "pyproject.toml", "setup.cfg", "setup.py"
-    return [installer.text_of(f"{folder}/{name}") for name in names]
+    return [installer.read_text_or_empty(f"{folder}/{name}") for name in names]
 
 
-def _fetch_build_tools(command: frontend.Frontend, folder: str, environment: str, to: str) -> bool:
-    """Install what a build without isolation lacks into `to`.  Return whether that has worked."""
-    project = installer.text_of(f"{folder}/pyproject.toml")
-    listed = re.search(rf"""(?m)^ *requires *= *\[((?:{_TEXT}|[^\]"'#])*)""", project)
-    texts = re.findall(_TEXT, listed[1]) if listed else []
-    wanted = [text[1:-1] for text in texts if not text.startswith("#")]
-    present = {*software.importable_versions(environment), "setuptools"}
-    missing = [
-        line
-        for line in wanted or ["wheel"]
-        if software.normalised(re.split(r"[^\w.-]", line)[0]) not in present
-    ]
-    if not wanted or "setuptools" in " ".join(wanted):
-        missing.append(_OLD_SETUPTOOLS)
-    if "hatchling" in " ".join(wanted):
-        missing.append("editables")  # It asks for this only in isolation.
-    shutil.rmtree(to, ignore_errors=True)
-    try:
-        if missing:
-            command.run("--target", to, *missing)
-    except BuildFailed:
-        return False
-    return True
+def _metadata_of_new_package(site: Path, before: set[Path]) -> Path:
+    """Return the METADATA file of the package just installed in `site`.  Raises BuildFailed.
 
-
-def _new_metadata(site: Path, before: set[Path]) -> Path:
+    `before` has the `.dist-info` folders from before that installation.
+    """
     after = set(site.glob("*.dist-info"))
     if any(site.glob("*.egg-link")):
-        raise BuildFailed("pip or setuptools is too old; allow pip 21.3 and setuptools 64")
+        raise BuildFailed(
+            "pip or setuptools is too old for `install`; allow at least pip 21.3 and setuptools "
+            "64 in your requirements"
+        )
     if len({path.name.partition("-")[0] for path in after}) <= len(before):
-        raise BuildFailed("another folder has a package of the same name; list only one of them")
+        raise BuildFailed(
+            "another folder in `install` has a package of the same name; list only one of them"
+        )
     return min(after - before) / "METADATA"
 
 
-def _site_of(environment: str) -> Path:
-    """Return the real folder of the packages.  Conda also has a link from `python3.1`."""
+def _site_packages(environment: str) -> Path:
+    """Return the environment's `site-packages` folder.
+
+    Symlinks are resolved, because conda also makes it reachable through a link named `python3.1`.
+    """
     return next(Path(environment).glob("lib/py*/site-packages")).resolve()

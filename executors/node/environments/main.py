@@ -17,19 +17,26 @@ from __future__ import annotations
 import os
 import sys
 import zlib
+from contextlib import suppress
 
 from cluster_reconciler.executors.node.environments import fittings
-from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete, note_use
+from cluster_reconciler.executors.node.environments.marker import (
+    HIDDEN_FILE,
+    BuildFailed,
+    is_environment_intact,
+    record_environment_use,
+)
 from cluster_reconciler.executors.node.environments.sites import (
     CONDA_SUFFIXES,
     FRAMEWORKS,
     TOOLS_VARIABLE,
     has_cuda_driver,
-    installed,
-    libc,
+    installed_versions,
+    libc_version,
 )
 
-# ruff: noqa: PLC0415  # Finding a finished environment must be quick.
+# Import the build code only when needed, so that reusing an existing environment stays fast.
+# ruff: noqa: PLC0415
 
 _CHOOSES_CONDA_PACKAGES = "CONDA_CHANNEL", "MAMBA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR"
 
@@ -56,71 +63,110 @@ def main(
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
     if flags == fittings.UV_SETTINGS:
-        fittings.tell_settings(hidden)
+        fittings.write_uv_exports(hidden)
         return
     if "bring-uv" in flags:
         with open(result, "rb") as found:
-            fittings.bring_uv(os.fsdecode(found.read()))
+            fittings.try_install_uv(os.fsdecode(found.read()))
         return
-    lent = installed() if "lends" in flags else {}
+    lent = installed_versions() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
         lent = {}
     python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
-    system = os.uname().machine, libc(), sorted(lent.items())
+    system = os.uname().machine, libc_version(), sorted(lent.items())
     host: object = python, system
     if name.endswith(CONDA_SUFFIXES):
         if "conda" not in flags:
-            sys.exit("the node is of a release that knows no conda; use `down`, and then `up`")
-        host = _host_for_conda()
+            sys.exit(
+                "the node was started by a release that does not support conda; use `down`, and "
+                "then `up`"
+            )
+        host = _conda_host_key()
     link = os.path.join(home, f"{digest}-{zlib.crc32(ascii(host).encode()):08x}")
     has_layer = "install" in flags.split(",")
     if digest.startswith("own_") and not has_layer:
-        sys.exit("the node is of a release that knows no `install`; use `down`, and then `up`")
+        sys.exit(
+            "the node was started by a release that does not support `install`; use `down`, and "
+            "then `up`"
+        )
     secrets = [os.environ.get(variable, "") for variable in hidden]
     try:
         os.makedirs(home, 0o700, exist_ok=True)
-        if name == "pyproject.toml.txt":  # It is made of a project without a lock.
+        if name == "pyproject.toml.txt":
+            # The requirements come from a pyproject.toml without a lock file.
             from cluster_reconciler.executors.node.environments import installer, pythons
 
-            wanted = installer.files_in(packed).get("project/pythons", b"").decode()
-            pythons.switch_if_unfit([wanted], is_chosen="chosen" in flags)
+            # Switch to a Python version that the project supports.
+            wanted = installer.read_packed_files(packed).get("project/pythons", b"").decode()
+            pythons.switch_python_if_needed([wanted], is_chosen="chosen" in flags)
         if has_layer:
             from cluster_reconciler.executors.node.environments import own
 
-            with own.replacing(result, secrets):
-                order = own.read_order(packed, name, lent, flags, os.path.dirname(result))
-                folder = own.provide(link, order, secrets)
+            with own.clear_result_and_mask_secrets(result, secrets):
+                order = own.read_install_request(packed, name, lent, flags, os.path.dirname(result))
+                folder = own.install_with_shared_env(link, order, secrets)
         else:
-            folder = _provide(link, packed, name, lent, flags, secrets)
-        note_use(folder)
-        fittings.fit(folder)
+            folder = _find_or_build_environment(link, packed, name, lent, flags, secrets)
+        record_environment_use(folder)
+        fittings.add_activation_files(folder)
         with open(result, "wb") as file:
             file.write(os.fsencode(folder))
     except (BuildFailed, OSError) as error:
         sys.exit(str(error))
+    _update_shadowed_modules_file(folder, os.path.join(os.path.dirname(result), HIDDEN_FILE))
 
 
-def _provide(
+def _update_shadowed_modules_file(environment: str, record: str) -> None:
+    """Save in the file `record` which modules on PYTHONPATH the Python environment overrides.
+    Delete the file if there is no PYTHONPATH.
+    """
+    # Ignore errors, because the file `record` is needed only for a note in the log.
+    with suppress(OSError):
+        if os.environ.get("PYTHONPATH"):
+            from cluster_reconciler.executors.node.environments.hidden import (
+                record_shadowed_modules,
+            )
+
+            record_shadowed_modules(environment, record)
+        else:
+            os.unlink(record)
+
+
+def _find_or_build_environment(
     link: str, packed: str, name: str, lent: dict[str, str], flags: str, secrets: list[str]
 ) -> str:
-    """Return the folder of the environment of a group without `install`.  Raises BuildFailed."""
-    is_of_conda = name.endswith(CONDA_SUFFIXES)
-    if not is_of_conda and not os.path.exists(f"{link}/software.json") and is_complete(link):
-        from cluster_reconciler.executors.node.environments.earlier import take_over
+    """Return the folder of the Python environment for a group's `requirements`, building it if
+    necessary.  Raises BuildFailed.
 
-        take_over(link, packed, name, lent, flags)
-    if not is_complete(link):
+    Groups with the `install` setting use `own.py` instead.
+    """
+    is_of_conda = name.endswith(CONDA_SUFFIXES)
+    if (
+        not is_of_conda
+        and not os.path.exists(f"{link}/software.json")
+        and is_environment_intact(link)
+    ):
+        from cluster_reconciler.executors.node.environments.earlier import adopt_old_environment
+
+        adopt_old_environment(link, packed, name, lent, flags)
+    if not is_environment_intact(link):
         from cluster_reconciler.executors.node.environments import once, shared
 
-        once.build_once(link, lambda at: shared.build(at, packed, name, lent, flags), secrets)
+        once.build_environment_once(
+            link, lambda at: shared.build_from_requirements(at, packed, name, lent, flags), secrets
+        )
     return os.path.realpath(link)
 
 
-def _host_for_conda() -> object:
-    """Return what conda's choice of packages depends on.  The host's Python plays no part."""
+def _conda_host_key() -> object:
+    """Return the properties of this host that affect which packages conda installs.
+
+    Hosts may share a conda environment only if these are equal.  The host's Python does not matter.
+    """
     settings = sorted(
         one for one in os.environ.items() if one[0].startswith(_CHOOSES_CONDA_PACKAGES)
     )
-    # Without a driver it chooses builds for the CPU, which a host with a GPU must not share.
+    # Include whether the host has an NVIDIA driver.  Without one, conda installs CPU-only packages,
+    # and a GPU host must not reuse that environment.
     finds_cuda = "CONDA_OVERRIDE_CUDA" not in os.environ and has_cuda_driver()
-    return os.uname().machine, libc(), settings, finds_cuda
+    return os.uname().machine, libc_version(), settings, finds_cuda

@@ -21,100 +21,136 @@ from cluster_reconciler.executors.node.environments import (
     pythons,
     tools,
 )
-from cluster_reconciler.executors.node.environments.lending import install_and_lend
+from cluster_reconciler.executors.node.environments.lending import install_with_machine_packages
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
 _MAKES_EDITABLE_WHEELS = 21, 3
 
 
-def build(folder: str, name: str, lent: dict[str, str], flags: str, syncs: list[list[str]]) -> None:
-    """Install the file `name` of the current folder into `folder`.  Raises BuildFailed.
+def build_venv(
+    folder: str, name: str, lent: dict[str, str], flags: str, syncs: list[list[str]]
+) -> None:
+    """Create a virtual environment in `folder`, and install the requirements file `name` from the
+    current folder.  Raises BuildFailed.
 
-    A lock is installed once for each list of options in `syncs`.
+    For a project with a lock file, `uv sync` runs once for each list of options in `syncs`.
     """
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
     python = f"{folder}/bin/python"
     uv = tools.find_uv()
     if name == "pyproject.toml":
-        _install_project(folder, tools.provide_uv(), lent, flags, syncs)
+        _build_venv_from_lock(folder, tools.find_or_install_uv(), lent, flags, syncs)
     else:
-        _install_file(folder, name, uv, lent, flags)
+        _build_venv_from_requirements(folder, name, uv, lent, flags)
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
-        with suppress(BuildFailed):  # Debian may lack ensurepip, and `uv pip` works without it.
-            _run(python, "-m", "ensurepip", "--default-pip")
-    _cover_pip(folder, uv)
+        # Try to add pip.  Ignore a failure: Debian may lack ensurepip, and `uv pip` still works.
+        with suppress(BuildFailed):
+            _run_installer(python, "-m", "ensurepip", "--default-pip")
+    _write_pip_shims(folder, uv)
 
 
-def _install_project(
+def _build_venv_from_lock(
     folder: str, uv: str, lent: dict[str, str], flags: str, syncs: list[list[str]]
 ) -> None:
-    for variable in "UV_LOCKED", "UV_NO_SOURCES":  # uv refuses them beside `--frozen`.
+    # Unset these variables, because uv rejects them together with the `--frozen` option used below.
+    for variable in "UV_LOCKED", "UV_NO_SOURCES":
         os.environ.pop(variable, None)
-    if "chosen" in flags or _keeps_this_python(uv, lent, syncs[0]):
-        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+    if "chosen" in flags or _should_use_this_python(uv, lent, syncs[0]):
+        _run_installer(uv, "venv", "--no-project", "--python", sys.executable, folder)
     else:
         lent = {}
-        pythons.make_for_project(uv, folder)
+        pythons.make_project_venv(uv, folder)
 
     def install(usable: dict[str, str]) -> None:
+        """Install the packages in `uv.lock`, except those that the machine supplies (`usable`)."""
         for options in syncs:
-            _sync(uv, f"{folder}/bin/python", [*_sync_options(usable), *options], flags)
+            _install_from_lock(
+                uv, f"{folder}/bin/python", [*_uv_sync_options(usable), *options], flags
+            )
 
-    install_and_lend(folder, lent, install)
+    install_with_machine_packages(folder, lent, install)
 
 
-def _sync(uv: str, python: str, options: list[str], flags: str) -> None:
-    """Install from the lock's URLs, or if they are out of reach, the same files from a mirror."""
+def _install_from_lock(uv: str, python: str, options: list[str], flags: str) -> None:
+    """Install the packages in `uv.lock`.  If their URLs are unreachable, try to get the same files
+    from the machine's configured package index.
+    """
     options = ["--python", python, "--no-install-project", *options]
-    mirrored = mirrors.for_uv(uv, tools.home(), flags)
+    mirrored = mirrors.uv_env_from_pip_settings(uv, tools.tools_folder(), flags)
     try:
-        _run(uv, "sync", *options, env=None if uv == tools.find_uv() else mirrored)
+        _run_installer(uv, "sync", *options, env=None if uv == tools.find_uv() else mirrored)
     except BuildFailed as error:
-        if not choice.configured(flags) or advice.NOT_REACHED not in str(error):
+        if not choice.configured_installer(flags) or advice.NOT_REACHED not in str(error):
             raise
-        installer.say("the URLs of the lock were not reached, so the host's index is tried")
+        installer.log_line(
+            "could not reach the URLs in the lock file; trying the machine's own package index"
+        )
         chosen = (
             one.replace("--no-install-", "--no-emit-") for one in options if one != "--inexact"
         )
         exactly = "--no-deps", "--require-hashes", "-r", "locked.txt"
         try:
-            _run(uv, "export", "--quiet", *chosen, "--output-file", "locked.txt")
-            _run(uv, "pip", "install", "--python", python, *exactly, env=mirrored)
+            _run_installer(uv, "export", "--quiet", *chosen, "--output-file", "locked.txt")
+            _run_installer(uv, "pip", "install", "--python", python, *exactly, env=mirrored)
         except BuildFailed:
-            raise error from None  # It has the advice, and the log has both.
+            # Raise the original error from `uv sync`, which has the advice about the network.
+            raise error from None
 
 
-def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str) -> None:
-    files = installer.files_here()
-    if uv and not lent and not choice.needs_pip(files, flags):  # uv would download what is lent.
-        install = _make_with_uv(folder, uv, files)
+def _build_venv_from_requirements(
+    folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str
+) -> None:
+    files = installer.read_current_folder()
+    # Use pip if the environment reuses the machine's preinstalled packages (`lent`), because uv
+    # would download them again.
+    if uv and not lent and not choice.needs_pip(files, flags):
+        install = _create_venv_with_uv(folder, uv, files)
     else:
         try:
-            pip = make_with_pip(folder, uv)
-            if "install" in flags.split(",") and tools.version_of(pip) < _MAKES_EDITABLE_WHEELS:
-                with suppress(BuildFailed):  # The old one may do, if the index has no other.
-                    frontend.for_packages(folder, name, flags).run("--force-reinstall", "pip")
+            pip = create_venv_with_pip(folder, uv)
+            if (
+                "install" in flags.split(",")
+                and tools.major_minor_version(pip) < _MAKES_EDITABLE_WHEELS
+            ):
+                # This pip is too old to build editable wheels, so try to upgrade it.  If the
+                # upgrade fails, the old pip might still be enough.
+                with suppress(BuildFailed):
+                    frontend.installer_preferring_pip(folder, name, flags).run(
+                        "--force-reinstall", "pip"
+                    )
                     shutil.rmtree(f"{folder}/.pip", ignore_errors=True)
                     pip = [f"{folder}/bin/python", "-m", "pip"]
             install = [*pip, *tools.INSTALL]
         except BuildFailed:
-            # A file that names its own source cannot get a public package by mistake.
-            if not uv or lent or not choice.has_option(files, "--no-index|--index-url|-i"):
+            # pip is unavailable.  Fall back to uv only if the requirements file says which package
+            # index to use.  Otherwise uv might install a package from PyPI instead of a private one
+            # with the same name.
+            if (
+                not uv
+                or lent
+                or not choice.requirements_have_option(files, "--no-index|--index-url|-i")
+            ):
                 raise
-            installer.say("pip is not available, so uv installs from the sources in the file")
+            installer.log_line(
+                "pip is not available; installing with uv instead, from the package sources that "
+                "the requirements file specifies"
+            )
             shutil.rmtree(folder, ignore_errors=True)
-            install = _make_with_uv(folder, uv, files)
-        os.environ.update(choice.settings_for_pip(flags))
-    install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
+            install = _create_venv_with_uv(folder, uv, files)
+        os.environ.update(choice.pip_variables_from_uv(flags))
+    install_with_machine_packages(
+        folder, lent, lambda _: _run_installer(*install, "-r", f"./{name}")
+    )
 
 
-def _run(*words: str, env: dict[str, str] | None = None) -> None:
-    installer.run(*words, advise=advice.on_python_or_network, env=env)
+def _run_installer(*words: str, env: dict[str, str] | None = None) -> None:
+    installer.run_installer(*words, advise=advice.python_or_network_advice, env=env)
 
 
-def _cover_pip(folder: str, uv: str | None) -> None:
-    """Give an environment without pip programs of that name, which work on it or else fail.
+def _write_pip_shims(folder: str, uv: str | None) -> None:
+    """Add `pip` wrapper scripts to an environment that has no pip.  They install into this
+    environment, or fail with a message.
 
     Otherwise `pip install` would find the next pip on the PATH, and change another environment.
     """
@@ -132,57 +168,74 @@ def _cover_pip(folder: str, uv: str | None) -> None:
             program.chmod(0o755)
 
 
-def _keeps_this_python(uv: str, lent: dict[str, str], options: list[str]) -> bool:
-    """Return whether the project in the current folder is to be installed for this Python.
+def _should_use_this_python(uv: str, lent: dict[str, str], options: list[str]) -> bool:
+    """Return whether to build the current folder's project with the running Python interpreter.
 
-    A Python that fits and lends its packages wins over `.python-version`, which saves gigabytes.
+    If that interpreter is compatible and has preinstalled packages to reuse (`lent`), it is
+    preferred over `.python-version`.  That saves gigabytes of downloads.
     """
     if os.path.exists(".python-version") and not lent:
         return False
     trial = uv, "sync", "--dry-run", "--frozen", "--no-install-project", "--python", sys.executable
-    _, *skipped = _sync_options(lent)  # The lock may have no wheel of a lent package for this host.
+    # Skip the preinstalled packages that we will reuse (`lent`).  The dry run could otherwise fail
+    # for lack of a wheel that we do not need.
+    _, *skipped = _uv_sync_options(lent)
     words = *trial, *skipped, *options
     done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     return done.returncode == 0
 
 
-def _make_with_uv(folder: str, uv: str, files: dict[str, bytes]) -> list[str]:
-    """Make an empty environment, and return the command that installs the files into it."""
-    _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
-    options = (one for one in ("--pre", "--require-hashes") if choice.has_option(files, one))
+def _create_venv_with_uv(folder: str, uv: str, files: dict[str, bytes]) -> list[str]:
+    """Create an empty virtual environment in `folder`.  Return a `uv pip install` command for it,
+    with the options that the requirements `files` ask for.
+    """
+    _run_installer(uv, "venv", "--no-project", "--python", sys.executable, folder)
+    options = (
+        one for one in ("--pre", "--require-hashes") if choice.requirements_have_option(files, one)
+    )
     return [uv, "pip", "install", "--python", f"{folder}/bin/python", *options]
 
 
-def make_with_pip(folder: str, uv: str | None = None) -> list[str]:
-    """Make an empty environment, and return the words that start its pip."""
+def create_venv_with_pip(folder: str, uv: str | None = None) -> list[str]:
+    """Create an empty environment, and return the command that runs its pip."""
     if find_spec("ensurepip"):
-        _run(sys.executable, "-m", "venv", folder)
+        _run_installer(sys.executable, "-m", "venv", folder)
         return [f"{folder}/bin/python", "-m", "pip"]
     pip = find_spec("pip")
     if not (pip and pip.origin):
         if not uv:
             raise BuildFailed(tools.NO_INSTALLER.format(sys.executable))
         seed = uv, "venv", "--seed", "--no-project", "--python", sys.executable, folder
-        installer.run(*seed, advise=lambda _: "; this build needs pip, so install python3-venv")
+        installer.run_installer(
+            *seed, advise=lambda _: "; this build needs pip, so install python3-venv"
+        )
         return [f"{folder}/bin/python", "-m", "pip"]
-    _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
-    # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.
+    # Create the environment without pip, since ensurepip is missing (Debian without python3-venv).
+    _run_installer(sys.executable, "-m", "venv", "--without-pip", folder)
+    # Link to the host's pip from an empty folder, so that pip does not see the host's other
+    # packages.
     link = f"{folder}/.pip/pip"
     os.mkdir(os.path.dirname(link))
     os.symlink(os.path.dirname(pip.origin), link)
+    # Run pip with the environment's Python, because the pip of Ubuntu 22.04 has no `--python`
+    # option.
     return [f"{folder}/bin/python", link]
 
 
-def _sync_options(lent: dict[str, str]) -> list[str]:
-    """Return the options with which `uv sync` takes the lock as it is, and skips what is lent."""
-    # `--locked` fails wherever uv has other settings than those with which the lock was made.
+def _uv_sync_options(lent: dict[str, str]) -> list[str]:
+    """Return the options with which `uv sync` leaves the lock file unchanged, and skips the
+    machine's preinstalled packages, `lent`.
+    """
+    # Use `--frozen`, because `--locked` fails if uv's settings differ from those that made the lock
+    # file.
     options = ["--frozen"]
     lock = Path("uv.lock").read_text("utf-8")
     locked = re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"\nsource = \{ (\w+)', lock)
     for name, has in lent.items():
         release = has.partition("+")[0]
         found = [(version, source) for other, version, source in locked if other == name]
-        # Of several releases uv chooses by the Python, and a fork may keep its origin's version.
+        # Reuse the preinstalled package only if uv would install the same one.  So the lock file
+        # must list no other release, and no source such as Git, which could hold a fork.
         is_one = {(v.partition("+")[0], source) for v, source in found} == {(release, "registry")}
         if is_one and any(version in (has, release) for version, _ in found):
             options += "--no-install-package", name

@@ -23,30 +23,37 @@ from typing import Any
 from cluster_reconciler.executors.node.environments import tools
 from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE
 
-MARK = "installers: "
+ANSWER_PREFIX = "installers: "
 """Begins the line with the answer, since a login's scripts may print too."""
-CHECK_S = 25
+CHECK_TIMEOUT_S = 25
 
 
 def survey(program: str, state_dir: str, groups: list[dict[str, Any]]) -> None:
-    """Print a level, a text and advice for each group.  `program` is a script that runs `check`."""
+    """Check for each group whether pip, uv or micromamba is available to its nodes, and print the
+    findings for `doctor`.  `program` is a script that runs `check`.
+    """
     base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     state_dir = os.path.abspath(os.path.expanduser(state_dir or f"{base}/cluster-reconciler"))
     os.environ[TOOLS_VARIABLE] = f"{state_dir}/environments/tools"
     with ThreadPoolExecutor() as threads:
-        _answer([*threads.map(partial(_as_node, program), groups)])
+        _print_result_as_json([*threads.map(partial(_run_check_in_group_shell, program), groups)])
 
 
 def check(needed: str) -> None:
-    """Print whether this Python can have the installer `needed`: "pip", "uv" or "micromamba"."""
-    _answer(_verdict(needed))
+    """Print whether the installer `needed` ("pip", "uv" or "micromamba") is present on this host,
+    or could be installed.
+    """
+    _print_result_as_json(_check_installer_availability(needed))
 
 
-def _answer(value: object) -> None:
-    os.write(1, f"\n{MARK}{json.dumps(value)}\n".encode())
+def _print_result_as_json(value: object) -> None:
+    os.write(1, f"\n{ANSWER_PREFIX}{json.dumps(value)}\n".encode())
 
 
-def _as_node(program: str, group: dict[str, Any]) -> object:
+def _run_check_in_group_shell(program: str, group: dict[str, Any]) -> object:
+    """Run the script `program`, which looks for a package installer, with the group's shell,
+    variables and Python.  Return its status, explanation and advice.
+    """
     default = "python3" if shutil.which("python3") == sys.executable else sys.executable
     python = os.path.expanduser(group["python"] or default)
     shell, *options = group["shell"]
@@ -59,23 +66,26 @@ def _as_node(program: str, group: dict[str, Any]) -> object:
             env={**os.environ, **group["env"]},
             capture_output=True,
             errors="replace",
-            timeout=CHECK_S,
+            timeout=CHECK_TIMEOUT_S,
             check=False,
         )
     except (OSError, ValueError) as error:
         cause = str(error)
     except subprocess.TimeoutExpired:
-        cause = f"no answer within {CHECK_S} s"
+        cause = f"no answer within {CHECK_TIMEOUT_S} s"
     else:
-        if answer := re.search(rf"(?m)^{MARK}(.*)", done.stdout):
+        if answer := re.search(rf"(?m)^{ANSWER_PREFIX}(.*)", done.stdout):
             return json.loads(answer[1])
         cause = done.stderr.strip().rpartition("\n")[2]
     return "warning", f"it cannot be checked: {cause}", "check the group's shell, Python and index"
 
 
-def _verdict(needed: str) -> tuple[str, str, str]:
+def _check_installer_availability(needed: str) -> tuple[str, str, str]:
+    """Check whether this host has, or can download, the installer `needed` (pip, uv or micromamba).
+    Return "ok" or "error", an explanation, and advice for the user.
+    """
     of_host = tools.find_conda() if needed == "micromamba" else tools.find_uv()
-    if found := of_host or shutil.which(tools.path_of(needed)):
+    if found := of_host or shutil.which(tools.tool_install_path(needed)):
         return "ok", f"there is {found}", ""
     has_pip = find_spec("pip") or find_spec("ensurepip")
     if not has_pip and not tools.find_uv():
@@ -83,14 +93,17 @@ def _verdict(needed: str) -> tuple[str, str, str]:
     if needed == "pip":
         return "ok", f"{sys.executable} has pip", ""
     package = "py-rattler" if needed == "micromamba" else needed
-    if has_pip and not _is_offered(package):
+    if has_pip and not _is_in_index(package):
         cause = f"{needed} is missing, and pip reaches no index that has {package}"
         return "error", cause, f"check pip's index and the network, or install {needed} there"
     return "ok", f"the first node will install {needed} in the state directory", ""
 
 
-def _is_offered(package: str) -> bool:
-    """Return whether pip finds the package.  Asked for an impossible version, it lists the rest."""
+def _is_in_index(package: str) -> bool:
+    """Return whether pip's package index has the package.
+
+    This requests an impossible version, so that pip lists the available ones and installs nothing.
+    """
     options = "--no-cache-dir", "--retries=0", "--timeout=8", "--ignore-installed"
     with TemporaryDirectory() as draft:
         env = tools.variables_for_pip(Path(draft))

@@ -25,10 +25,12 @@ def adjust(distribution):
 """
 
 
-def offer(folder: str, copied: set[str]) -> dict[str, str]:
-    """Write the plugin into the current folder, and return the variables that make a build use it.
+def write_plugin(folder: str, copied: set[str]) -> dict[str, str]:
+    """Write a setuptools plugin that keeps package discovery from seeing files other than the
+    user's code.  Return the environment variables that activate the plugin.
 
-    `copied` has the names of the code in the package's `folder`.  If it is empty, all files count.
+    The plugin goes into the current folder.  `copied` names the uploaded code in the package's
+    `folder`.  If it is empty, no files are hidden.
     """
     others = sorted(set(os.listdir(folder)) - copied) if copied else []
     packages = tuple(name + end for name in others if name.isidentifier() for end in ("", ".*"))

@@ -17,14 +17,18 @@ take gigabytes, and were chosen to fit the machine's GPUs.
 """
 
 
-def uv_folders() -> list[str]:
-    """Return where the host's uv may be.  ssh's PATH lacks the usual places."""
+def uv_search_folders() -> list[str]:
+    """Return the folders in which to look for uv: the PATH, and uv's usual install locations, which
+    the PATH of an SSH session lacks.
+    """
     return [*os.get_exec_path(), *map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))]
 
 
 def tool_path(name: str) -> str:
-    """Return where our program `name` for this host is, or would be."""
-    system = f"{os.uname().machine}-{libc() or sys.platform}".replace(" ", "")
+    """Return the path at which a tool that the host lacks, such as uv, is automatically installed.
+    The file need not exist.
+    """
+    system = f"{os.uname().machine}-{libc_version() or sys.platform}".replace(" ", "")
     return os.path.join(os.environ[TOOLS_VARIABLE], system, name)
 
 
@@ -33,17 +37,20 @@ def has_cuda_driver() -> bool:
     return os.path.exists("/proc/driver/nvidia/version")
 
 
-def installed() -> dict[str, str]:
-    """Return the version of each distribution of this Python, by its normalised name.
+def installed_versions() -> dict[str, str]:
+    """Return the version of each package installed for the running Python, by normalised name.
 
-    An `.egg-info` counts only for a framework, such as conda's torch.  Nearly every Python has some
-    others, which would change the keys of the environments that exist.
+    A package with only `.egg-info` metadata counts only if it is in `FRAMEWORKS`, such as conda's
+    torch.  Counting the others would change the cache keys of existing environments.
     """
-    return versions_in(site.getsitepackages())
+    return package_versions_in(site.getsitepackages())
 
 
-def versions_in(folders: list[str]) -> dict[str, str]:
-    """Return the versions of the distributions in `folders`, as `installed` does."""
+def package_versions_in(folders: list[str]) -> dict[str, str]:
+    """Return the version of each package in these `site-packages` folders, by normalised name.
+
+    A package with only `.egg-info` metadata counts only if it is in `FRAMEWORKS`.
+    """
     versions = {}
     for folder in filter(os.path.isdir, reversed(folders)):
         for entry in os.listdir(folder):
@@ -52,13 +59,14 @@ def versions_in(folders: list[str]) -> dict[str, str]:
                 name, _, version = stem.rpartition("-")
                 versions[name.lower().replace("_", "-").replace(".", "-")] = version
             elif ending == "egg-info":
-                name, _, rest = stem.partition("-")  # As in torch-2.5.1-py3.11.egg-info.
+                # Split off the package's name, as in `torch-2.5.1-py3.11.egg-info`.
+                name, _, rest = stem.partition("-")
                 if name in FRAMEWORKS:
                     versions.setdefault(name, rest.partition("-")[0])
     return versions
 
 
-def libc() -> str | None:
+def libc_version() -> str | None:
     """Return the name and version of the C library, if it is GNU's."""
     try:
         return os.confstr("CS_GNU_LIBC_VERSION")

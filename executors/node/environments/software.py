@@ -22,100 +22,123 @@ CHANNELS_FILE = "channels.list"
 """The file in a conda environment with the channels that the user's file gives by name."""
 
 
-def write_report(folder: str, python: str | None, requested: set[str]) -> None:
-    """Write the report of the environment in `folder`.  Raises OSError."""
-    packages = _packages(folder, requested)
-    for name in _text(f"{folder}/{LAYERED_FILE}").split():
+def write_version_report(folder: str, python: str | None, requested: set[str]) -> None:
+    """Write the Python and package versions of the environment in `folder`.  Raises OSError."""
+    packages = _package_versions(folder, requested)
+    for name in _read_text(f"{folder}/{LAYERED_FILE}").split():
         packages.pop(name, None)
         packages.pop(f"conda:{name}", None)
     report = {"python": python, "packages": packages, "requested": sorted(requested & {*packages})}
-    draft = f"{folder}/{REPORT_FILE}.{os.urandom(4).hex()}"  # Several nodes may write at once.
+    # Give the temporary file a random name, because several nodes might write the report at once.
+    draft = f"{folder}/{REPORT_FILE}.{os.urandom(4).hex()}"
     with open(draft, "w", encoding="utf-8") as file:
         json.dump(report, file, sort_keys=True)
     os.replace(draft, f"{folder}/{REPORT_FILE}")
 
 
-def refresh_report(folder: str) -> None:
-    """Bring the report up to date after a setup has installed packages.  Raises OSError."""
-    with suppress(ValueError):  # An earlier release has built it, and has written none.
-        report = json.loads(_text(f"{folder}/{REPORT_FILE}"))
-        write_report(folder, report["python"], set(report["requested"]))
+def refresh_version_report(folder: str) -> None:
+    """Update an environment's saved list of package versions, after `setup` has installed more
+    packages.  Raises OSError.
+    """
+    # An environment built by an earlier release has no report to update.  `_read_text` then returns
+    # "", and `json.loads` raises ValueError.
+    with suppress(ValueError):
+        report = json.loads(_read_text(f"{folder}/{REPORT_FILE}"))
+        write_version_report(folder, report["python"], set(report["requested"]))
 
 
-def normalised(name: str) -> str:
-    """Return a package's name as an index spells it."""
+def normalise_name(name: str) -> str:
+    """Return a package's canonical name (PEP 503).  For example, `My_Lib` gives `my-lib`."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
 def importable_versions(folder: str) -> dict[str, str]:
-    """Return the version of each Python package that an environment has or borrows."""
+    """Return the version of each package that the Python environment `folder` can import, including
+    the machine's preinstalled packages that it uses.
+    """
     versions: dict[str, str] = {}
-    for site in _import_path(folder):
-        for entry in _entries(site):
+    for site in _importable_site_folders(folder):
+        for entry in _list_folder(site):
             if named := re.fullmatch(r"(\w[\w.]*)-(\d[^-]*)(-py.*)?\.(dist|egg)-info", entry):
-                versions.setdefault(normalised(named[1]), named[2])
+                versions.setdefault(normalise_name(named[1]), named[2])
     return versions
 
 
-def _packages(folder: str, requested: set[str]) -> dict[str, str]:
-    """Return the version of each package.  Of two with one name, Python imports the first."""
+def _package_versions(folder: str, requested: set[str]) -> dict[str, str]:
+    """Return the version of each package in the environment `folder`.
+
+    If a package is installed twice, report the copy that Python imports.
+    """
     packages, of_conda = _conda_packages(folder)
-    packages.update(_checkouts(folder))
-    # `venv` adds these and uv does not, which must not make two hosts differ.
+    packages.update(_editable_git_commits(folder))
+    # Omit pip and setuptools unless the user or another package requires them.  `venv` installs
+    # both and uv does not, so the same requirements would otherwise give different reports.
     unused = {"pip", "setuptools"} - requested
-    for site in _import_path(folder):
-        for entry in _entries(site):
+    for site in _importable_site_folders(folder):
+        for entry in _list_folder(site):
             if entry.endswith((".dist-info", ".egg-info", ".egg")) and entry not in of_conda:
                 path = f"{site}/{entry}"
                 places = "/METADATA", "/PKG-INFO", "/EGG-INFO/PKG-INFO", ""
-                metadata = "".join(_text(path + place) for place in places)
+                metadata = "".join(_read_text(path + place) for place in places)
                 unused -= set(re.findall(r"(?m)^Requires-Dist: (?!.*\bextra\b)([\w.-]+)", metadata))
                 name = re.search(r"(?m)^Name: *(\S+)", metadata)
                 version = re.search(r"(?m)^Version: *(\S+)", metadata)
                 if name and version:
-                    # Borrowed packages may name the folder in which conda has built them.
-                    is_direct = site.startswith(f"{folder}/") and _text(f"{path}/direct_url.json")
+                    # `direct_url.json` marks a package that was installed from a path or URL.
+                    # Trust it only inside `folder`, because the machine's ordinary conda packages
+                    # can have that file too.
+                    is_direct = site.startswith(f"{folder}/") and _read_text(
+                        f"{path}/direct_url.json"
+                    )
                     release = version[1] + (" from a path or URL" if is_direct else "")
-                    packages.setdefault(normalised(name[1]), _commit(path) or release)
+                    packages.setdefault(normalise_name(name[1]), _source_commit(path) or release)
     return {name: version for name, version in packages.items() if name not in unused}
 
 
-def _checkouts(folder: str) -> dict[str, str]:
-    """Return the commits of the lines `-e git+URL`, for which pip records only its clone's path."""
+def _editable_git_commits(folder: str) -> dict[str, str]:
+    """Return the repository and commit of each package that was installed with `-e git+URL`.
+
+    They are read from the clones, because pip records only the clones' paths.
+    """
     commits = {}
-    for name in _entries(f"{folder}/src"):
+    for name in _list_folder(f"{folder}/src"):
         git = f"{folder}/src/{name}/.git"
-        head = _text(f"{git}/HEAD").strip()
+        head = _read_text(f"{git}/HEAD").strip()
         if head.startswith("ref: "):
-            head = _text(f"{git}/{head.split()[1]}").strip()
-        url = re.search(r"(?m)^\s*url = (\S+)", _text(f"{git}/config"))
+            head = _read_text(f"{git}/{head.split()[1]}").strip()
+        url = re.search(r"(?m)^\s*url = (\S+)", _read_text(f"{git}/config"))
         if head and url:
-            commits[normalised(name)] = f"git+{_without_login(url[1])}@{head}"
+            commits[normalise_name(name)] = f"git+{_url_without_secrets(url[1])}@{head}"
     return commits
 
 
-def _without_login(url: str) -> str:
+def _url_without_secrets(url: str) -> str:
     return re.sub(r"(?<=://)(?!git@)[^/]*@|[?#].*", "", url)
 
 
 def _conda_packages(folder: str) -> tuple[dict[str, str], set[str]]:
-    """Return conda's packages, and the names that they have put into `site-packages`."""
+    """Return the versions of the conda packages in the environment `folder`, and the names of the
+    files and folders that they have put into `site-packages`.
+    """
     packages: dict[str, str] = {}
     entries: set[str] = set()
-    names = _text(f"{folder}/{CHANNELS_FILE}").split()
-    for entry in _entries(f"{folder}/conda-meta"):
+    names = _read_text(f"{folder}/{CHANNELS_FILE}").split()
+    for entry in _list_folder(f"{folder}/conda-meta"):
         if package := re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.json", entry):
-            record = _text(f"{folder}/conda-meta/{entry}")
-            packages[f"conda:{package[1]}"] = f"{_channel(record, names)}{package[2]}={package[3]}"
+            record = _read_text(f"{folder}/conda-meta/{entry}")
+            packages[f"conda:{package[1]}"] = (
+                f"{_channel_prefix(record, names)}{package[2]}={package[3]}"
+            )
             entries.update(re.findall(r'site-packages/([^/"]+)', record))
     return packages, entries
 
 
-def _channel(record: str, names: list[str]) -> str:
-    """Return "CHANNEL::" for a package from `defaults` or one of `names`, except conda-forge.
+def _channel_prefix(record: str, names: list[str]) -> str:
+    """Return the channel prefix, such as "nvidia::", for the conda package with this JSON `record`.
 
-    Only the end of its URL counts, since a host may use a mirror.  A channel that was given by its
-    address gets no name, because the public channel of that name may be a stranger's.
+    Only `defaults` and the channels in `names` get a prefix, and conda-forge never does.  Only the
+    end of the package's URL is compared, since a host may use a mirror.  A channel that was given
+    by URL gets no prefix, because the public channel of that name may belong to someone else.
     """
     url = re.search(r'"url": *"([^"]+)/[^/"]+/[^/"]+"', record)
     if not url or url[1].endswith("/conda-forge"):
@@ -125,26 +148,31 @@ def _channel(record: str, names: list[str]) -> str:
     return next((f"{name}::" for name in names if url[1].endswith(f"/{name}")), "")
 
 
-def _import_path(folder: str) -> list[str]:
-    """Return the folders with an environment's own packages, and then those that it borrows."""
-    pythons = (name for name in _entries(f"{folder}/lib") if name.startswith("py"))
+def _importable_site_folders(folder: str) -> list[str]:
+    """Return the environment's own `site-packages` folders, followed by those of the machine's
+    Python that it also imports from.
+    """
+    pythons = (name for name in _list_folder(f"{folder}/lib") if name.startswith("py"))
     own = [f"{folder}/lib/{python}/site-packages" for python in pythons]
-    return own + [path for site in own for path in lent_to(site)]
+    return own + [path for site in own for path in inherited_site_folders(site)]
 
 
-def lent_to(site: str) -> list[str]:
-    """Return the folders that an environment borrows, given that of its own packages."""
-    from ast import literal_eval  # noqa: PLC0415  # A keeper must start quickly.
+def inherited_site_folders(site: str) -> list[str]:
+    """Return the machine's package folders that an environment also imports from.  `site` is the
+    environment's own `site-packages`.
+    """
+    # Import late, so that the keeper, which loads this module, starts quickly.
+    from ast import literal_eval  # noqa: PLC0415
 
-    lines = _text(f"{site}/{LENT_FILE}")
+    lines = _read_text(f"{site}/{LENT_FILE}")
     return [literal_eval(path) for path in re.findall(r"addsitedir\((.*)\)", lines)]
 
 
-def _commit(metadata: str) -> str | None:
+def _source_commit(metadata: str) -> str | None:
     """Return the repository and commit that a package was installed from, if any (PEP 610)."""
     try:
-        origin = json.loads(_text(f"{metadata}/direct_url.json"))
-        url = _without_login(origin["url"])
+        origin = json.loads(_read_text(f"{metadata}/direct_url.json"))
+        url = _url_without_secrets(origin["url"])
         commit = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
     except (ValueError, KeyError):
         return None
@@ -152,17 +180,17 @@ def _commit(metadata: str) -> str | None:
     return f"{commit}#subdirectory={inside}" if inside else commit
 
 
-def _entries(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     return sorted(os.listdir(folder)) if os.path.isdir(folder) else []
 
 
-def _text(path: str) -> str:
+def _read_text(path: str) -> str:
     with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
         return file.read()
     return ""
 
 
-def requested_by(files: dict[str, bytes], name: str) -> set[str]:
+def requested_packages(files: dict[str, bytes], name: str) -> set[str]:
     """Return the packages that the file `name` and those that it includes ask for."""
     if name == "pyproject.toml":
         lock = files.get("uv.lock", b"").decode().split("[[package]]")
@@ -180,5 +208,5 @@ def requested_by(files: dict[str, bytes], name: str) -> set[str]:
                 or re.search(r"[#&]egg=([\w.-]+)", line)
                 or re.search(r"/([\w.-]+?)-\d[^/\s]*\.(?:whl|tar\.gz|zip)", line)
             ):
-                names.add(normalised(package[1]))
+                names.add(normalise_name(package[1]))
     return names

@@ -1,4 +1,4 @@
-"""Stands in for the packages of `install` while their dependencies are resolved.
+"""Makes placeholder wheels for the packages of `install` while dependencies are resolved.
 
 A plug-in may require the project itself, whose name may be a stranger's in the index.
 """
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from zipfile import ZipFile
 
-from cluster_reconciler.executors.node.environments.declared import Declared
+from cluster_reconciler.executors.node.environments.declared import DeclaredPackages
 from cluster_reconciler.executors.node.environments.limits import names_in_conflict
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 
@@ -19,11 +19,18 @@ _MARK = "own-packages"
 
 
 @contextmanager
-def offered(environment: str, declared: Declared, skipped: Container[str]) -> Iterator[str]:
-    """Yield the lines that install empty wheels, and afterwards remove those packages again."""
+def placeholder_wheels(
+    environment: str, declared: DeclaredPackages, skipped: Container[str]
+) -> Iterator[str]:
+    """Create empty wheels that represent the user's own packages while dependencies are installed.
+
+    Yield the requirement lines for those wheels, and uninstall the wheels after the block.
+    """
     versions = {name: version for name, version in declared.versions if name not in skipped}
     try:
-        yield "".join(f"./{_wheel(name, version)}\n" for name, version in versions.items())
+        yield "".join(
+            f"./{_write_empty_wheel(name, version)}\n" for name, version in versions.items()
+        )
     except BuildFailed as error:
         names = sorted(names_in_conflict(str(error)).intersection(versions))
         notes = (f"; the {name} of `install` has the version {versions[name]}" for name in names)
@@ -34,7 +41,7 @@ def offered(environment: str, declared: Declared, skipped: Container[str]) -> It
             shutil.rmtree(metadata)
 
 
-def _wheel(name: str, version: str) -> Path:
+def _write_empty_wheel(name: str, version: str) -> Path:
     stem = f"{name.replace('-', '_')}-{version.replace('-', '_')}"
     files = {
         "METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",

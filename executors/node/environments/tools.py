@@ -19,11 +19,11 @@ from pathlib import Path
 
 from cluster_reconciler.executors.node.environments import choice, installer, mirrors
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
-from cluster_reconciler.executors.node.environments.once import in_turn
+from cluster_reconciler.executors.node.environments.once import hold_build_lock
 from cluster_reconciler.executors.node.environments.sites import (
     TOOLS_VARIABLE,
     tool_path,
-    uv_folders,
+    uv_search_folders,
 )
 
 LACKS_INSTALLERS = "{} has no pip and the machine no uv"
@@ -70,13 +70,15 @@ _SETTINGS = {
 
 
 def find_uv() -> str | None:
-    """Return the path of the host's own uv.  Ours never counts, so it changes no choice."""
-    return shutil.which("uv", path=os.pathsep.join(uv_folders()))
+    """Return the path of the host's own uv, ignoring any uv that this module has installed."""
+    return shutil.which("uv", path=os.pathsep.join(uv_search_folders()))
 
 
-def provide_uv() -> str:
-    """Return the path of the host's uv, or else of ours.  Raises BuildFailed."""
-    return find_uv() or _bring("uv", lambda draft: _install_wheel("uv", draft) / "bin/uv")
+def find_or_install_uv() -> str:
+    """Return the path of uv, installing a copy if the host has none.  Raises BuildFailed."""
+    return find_uv() or _install_if_missing(
+        "uv", lambda draft: _install_wheel("uv", draft) / "bin/uv"
+    )
 
 
 def find_conda() -> str | None:
@@ -94,71 +96,86 @@ def find_conda() -> str | None:
     return None
 
 
-def provide_conda(channels: list[str]) -> tuple[str, dict[str, str]]:
-    """Return the path of the host's conda, or else of our micromamba, and its variables.
+def find_or_install_conda(channels: list[str]) -> tuple[str, dict[str, str]]:
+    """Return the path of a conda program, and the environment variables to run it with.
 
-    The file's `channels` may name a mirror.  Raises BuildFailed.
+    If the host has no conda, install micromamba.  `channels`, from the user's conda environment
+    file, may name a mirror to download it from.  Raises BuildFailed.
     """
     if of_host := find_conda():
         return of_host, {**os.environ}
-    env = {**os.environ, **mirrors.for_micromamba(home(), path_of("mamba"))}
+    env = {**os.environ, **mirrors.micromamba_variables(tools_folder(), tool_install_path("mamba"))}
 
-    def fetch(draft: Path) -> Path:
+    def download_micromamba(draft: Path) -> Path:
+        """Download micromamba into the temporary folder `draft`, and return its path."""
         packages = _install_wheel(_RATTLER, draft)
         words = sys.executable, "-I", "-c", _FETCH_MICROMAMBA, str(packages), str(draft)
-        # As an argument, `ps` would show the channel's token.
-        installer.run(*words, env={**env, "CHANNEL": mirrors.conda_forge(channels)})
+        # The conda channel's URL can contain a token.  Pass it in the environment, because `ps`
+        # shows arguments to all users.
+        installer.run_installer(
+            *words, env={**env, "CHANNEL": mirrors.conda_forge_channel(channels)}
+        )
         return draft / "prefix/bin/micromamba"
 
-    return _bring("micromamba", fetch), env
+    return _install_if_missing("micromamba", download_micromamba), env
 
 
-def path_of(name: str) -> Path:
-    """Return where our program `name` for this host is, or would be."""
+def tool_install_path(name: str) -> Path:
+    """Return the `Path` at which a tool that the host lacks, such as uv, is automatically
+    installed.  The file need not exist.
+    """
     return Path(tool_path(name))
 
 
-def home() -> Path:
-    """Return the folder of our installers, which all builds of the host share."""
+def tools_folder() -> Path:
+    """Create and return the host's folder for automatically installed tools, such as uv."""
     folder = Path(os.environ[TOOLS_VARIABLE])
     folder.parent.mkdir(0o700, parents=True, exist_ok=True)
     folder.mkdir(0o700, exist_ok=True)
     return folder
 
 
-def _bring(name: str, fetch: Callable[[Path], Path]) -> str:
-    """Return the path of our program `name`.  Raises BuildFailed.
+def _install_if_missing(name: str, fetch: Callable[[Path], Path]) -> str:
+    """Install the tool `name`, such as uv, in the tools folder unless it is there.  Return its
+    path.
 
-    If it is missing, `fetch` gets an empty folder, and returns the program's path in it.
+    `fetch` must download the tool into the empty folder that it is given, and return the tool's
+    path.  Raises BuildFailed.
     """
-    program = path_of(name)
+    program = tool_install_path(name)
     if os.access(program, os.X_OK):
         return str(program)
-    (home() / program.parent.name).mkdir(exist_ok=True)
+    (tools_folder() / program.parent.name).mkdir(exist_ok=True)
     prefix = f"{name}.{os.uname().nodename}."
-    with in_turn(str(program), f"installs {name}") as is_locked:
+    with hold_build_lock(str(program), f"installs {name}") as is_locked:
         if os.access(program, os.X_OK):
             return str(program)
         if is_locked:
             for of_killed_node in program.parent.glob(prefix + "?" * 8):
                 shutil.rmtree(of_killed_node, ignore_errors=True)
-        installer.say(f"the machine has no {name}, so it is installed in {program.parent}")
+        installer.log_line(f"the machine has no {name}; installing it in {program.parent}")
         draft = program.with_name(prefix + os.urandom(4).hex())
         draft.mkdir()
         try:
-            _publish(fetch(draft), draft, program)
+            _test_and_install_program(fetch(draft), draft, program)
         except BuildFailed as error:
-            cause = f"{name} is missing and could not be installed: {error}"
-            raise BuildFailed(f"{cause}; you can also put {name} in ~/.local/bin") from None
+            raise BuildFailed(
+                f"{name} is missing and could not be installed: {error}; install {name} manually "
+                "in ~/.local/bin on the node's machine"
+            ) from None
         finally:
             shutil.rmtree(draft, ignore_errors=True)
     return str(program)
 
 
-def _publish(fetched: Path, draft: Path, program: Path) -> None:
+def _test_and_install_program(fetched: Path, draft: Path, program: Path) -> None:
+    """Check that the downloaded tool `fetched` runs with `--version`, and install it atomically at
+    the path `program`.  `draft` is a temporary folder.
+    """
     alone = draft / program.name
-    shutil.copy(fetched, alone)  # The original may be a link into a cache.
-    installer.run(str(alone), "--version")
+    # Copy the file instead of moving it, because it might be a link into a cache.
+    shutil.copy(fetched, alone)
+    installer.run_installer(str(alone), "--version")
     with alone.open("rb") as file:
         os.fsync(file.fileno())
     alone.replace(program)
@@ -172,40 +189,44 @@ def _install_wheel(requirement: str, draft: Path) -> Path:
     target = draft / "packages"
     env = variables_for_pip(draft)
     options = "--only-binary", ":all:", "--target", str(target)
-    installer.run(*_install_command(draft, env), *options, requirement, env=env)
+    installer.run_installer(*_wheel_install_command(draft, env), *options, requirement, env=env)
     return target
 
 
 def variables_for_pip(draft: Path) -> dict[str, str]:
-    """Return the variables with which pip gets one of our packages."""
-    sources = {**choice.settings_for_pip(""), **choice.offline_for_pip()}
+    """Return the environment variables with which pip downloads an installer, such as uv."""
+    sources = {**choice.pip_variables_from_uv(""), **choice.pip_offline_variables()}
     return {**os.environ, **sources, **_SETTINGS, "TMPDIR": str(draft)}
 
 
 def python_with_pip(draft: Path, env: dict[str, str]) -> str:
-    """Return this Python if it has pip, or else that of a new environment in `draft`."""
+    """Return the path of a Python that has pip: the running one if possible, or else that of a new
+    virtual environment in the folder `draft`.
+    """
     if find_spec("pip"):
         return sys.executable
-    installer.run(sys.executable, "-m", "venv", f"{draft}/venv", env=env)
+    installer.run_installer(sys.executable, "-m", "venv", f"{draft}/venv", env=env)
     return f"{draft}/venv/bin/python"
 
 
-def version_of(pip: list[str], env: dict[str, str] | None = None) -> tuple[int, ...]:
-    """Return the first two numbers in the version of the pip that these words start."""
+def major_minor_version(pip: list[str], env: dict[str, str] | None = None) -> tuple[int, ...]:
+    """Return the major and minor version that the command `pip` prints for `--version`."""
     said = subprocess.run([*pip, "--version"], env=env, capture_output=True, check=False).stdout
     return tuple(map(int, re.findall(rb"\d+", said)[:2]))
 
 
-def _install_command(draft: Path, env: dict[str, str]) -> list[str]:
-    """Return the words that install a wheel, and add the variables that they need to `env`."""
+def _wheel_install_command(draft: Path, env: dict[str, str]) -> list[str]:
+    """Return a pip or uv command that installs a wheel, and add the variables that it needs to
+    `env`.
+    """
     if not find_spec("pip") and not find_spec("ensurepip"):
         if not (uv := find_uv()):
             raise BuildFailed(NO_INSTALLER.format(sys.executable))
-        env.update(mirrors.for_uv(uv, home(), ""))
+        env.update(mirrors.uv_env_from_pip_settings(uv, tools_folder(), ""))
         return [uv, "pip", "install", "--python", sys.executable]
     python = python_with_pip(draft, env)
     pip = [python, "-m", "pip"]
-    if version_of(pip, env) < _KNOWS_CURRENT_WHEELS:
-        installer.run(*pip, *INSTALL, "--target", f"{draft}/newer", "pip", env=env)
+    if major_minor_version(pip, env) < _KNOWS_CURRENT_WHEELS:
+        installer.run_installer(*pip, *INSTALL, "--target", f"{draft}/newer", "pip", env=env)
         pip = [python, f"{draft}/newer/pip"]
     return [*pip, *INSTALL, "--no-compile"]

@@ -7,19 +7,21 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_reconciler.executors.node.environments.declared import Entry
+from cluster_reconciler.executors.node.environments.declared import InstallEntry
 
 _LOCAL = (
     r'(?m)^name = "(.+)"\n(?:version = .*\n)?source = \{ (editable|directory|virtual) = "(.+)" \}'
 )
 
 
-class Workspace(NamedTuple):
-    """What a lock means for the entries."""
+class UvSyncPlan(NamedTuple):
+    """Says which of the user's packages (the `install` setting) get their dependencies from
+    `uv.lock`, and which `uv sync` commands install those.
+    """
 
-    locked: list[Entry]
+    locked: list[InstallEntry]
     """The entries whose dependencies come from the lock."""
-    unpackaged: list[Entry]
+    unpackaged: list[InstallEntry]
     """The entries that only list dependencies.  Setuptools refuses most such folders."""
     names: frozenset[str]
     """The names of the locked entries that are packages."""
@@ -27,11 +29,15 @@ class Workspace(NamedTuple):
     """The options of each `uv sync` that is needed."""
 
 
-NO_WORKSPACE = Workspace([], [], frozenset(), [[]])
+NO_WORKSPACE = UvSyncPlan([], [], frozenset(), [[]])
 
 
-def read(lock: str, entries: list[Entry]) -> Workspace:
-    """Find the entries in the text of a lock.  The current folder must be the node's."""
+def read_workspace(lock: str, entries: list[InstallEntry]) -> UvSyncPlan:
+    """Work out which of the user's own packages (`entries`) get their dependencies from `uv.lock`,
+    and with which `uv sync` options.
+
+    `lock` is that file's text.  The current folder must be the node's.
+    """
     top = entries[0].folder if entries[0].is_locked_project else "."
     local = _local_packages(lock, top)
     listed = "".join(re.findall(r"(?m)^members = \[[^\]]*", lock))
@@ -43,7 +49,8 @@ def read(lock: str, entries: list[Entry]) -> Workspace:
     unpackaged = []
     names = set()
     for entry in entries:
-        # The top of a workspace may be no project, and then has no name.
+        # `name` is "" if the folder is not a package in `uv.lock`.  For example, the root folder of
+        # a uv workspace does not have to be a package.
         name, kind = local.get(os.path.normpath(entry.folder), ("", ""))
         extras = [f"--extra={extra}" for extra in entry.extras]
         is_dependency = name and entry.folder != top
@@ -52,17 +59,21 @@ def read(lock: str, entries: list[Entry]) -> Workspace:
         elif name in members:
             of_members.append([*skipped, *extras, "--inexact", "--no-dev", f"--package={name}"])
         elif extras or not is_dependency:
-            continue  # The lock may lack what it needs.
+            # Do not add this entry to `locked`.  It asks for extras, or it is not a dependency in
+            # `uv.lock`, so the lock file might not list all the packages that it needs.
+            continue
         locked.append(entry)
-        if name and _is_package(kind, Path(entry.folder)):
+        if name and _needs_installing(kind, Path(entry.folder)):
             names.add(name)
         else:
             unpackaged.append(entry)
-    return Workspace(locked, unpackaged, frozenset(names), [of_project, *of_members])
+    return UvSyncPlan(locked, unpackaged, frozenset(names), [of_project, *of_members])
 
 
 def _local_packages(lock: str, top: str) -> dict[str, tuple[str, str]]:
-    """Return the name and the kind of source of each package in the copy, by its folder."""
+    """Find the packages in a `uv.lock` that come from the user's own folders.  Map each folder to
+    the package's name and source type, such as "editable".
+    """
     return {
         os.path.normpath(os.path.join(top, path)): (name, kind)
         for name, kind, path in re.findall(_LOCAL, lock)
@@ -70,8 +81,10 @@ def _local_packages(lock: str, top: str) -> dict[str, tuple[str, str]]:
     }
 
 
-def _is_package(kind: str, folder: Path) -> bool:
-    """Return whether a project of the lock needs more than its folder on the path."""
+def _needs_installing(kind: str, folder: Path) -> bool:
+    """Return whether a local project in `uv.lock` must be installed as a package.  Otherwise,
+    adding its folder to the import path is enough.
+    """
     if kind != "virtual":
         return True
     project = (folder / "pyproject.toml").read_text("utf-8", "replace")

@@ -1,1 +1,4 @@
-"""The node's side of `exec`, `cp` and `port-forward`."""
+"""The node's side of `exec`, `cp` and `port-forward`.
+
+Each request is served by a process of its own.  Read `main.py` first.
+"""

@@ -1,4 +1,4 @@
-"""The order that an exec process gets, and its connection to the client that gave it."""
+"""The request that an exec process gets, and its connection to the client that sent it."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from contextlib import suppress
 from typing import Iterator, Literal, TypedDict
 
 from cluster_reconciler.executors.node.frames import (
-    LOOK_S,
+    CLIENT_POLL_S,
     FrameKind,
-    failed,
-    framed,
-    frames_of,
-    has_left,
+    encode_frames,
+    failure_frame,
+    is_peer_closed,
+    read_frames,
 )
 
-FRAME_S = 0.5
+FINISH_FRAME_S = 0.5
 """The seconds for which this process delays its exit after SIGTERM, to finish sending the current
 frame to the client.
 """
 
 
-class ExecOrder(TypedDict, total=False):
+class ExecRequest(TypedDict, total=False):
     """A request to run a command, copy files or connect to a port on a node.  It contains secrets,
     so it is never written to disk.
     """
@@ -66,10 +66,10 @@ class Client:
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self.connection, self.frames = connection, frames_of(connection)
+        self.connection, self.frames = connection, read_frames(connection)
         self._is_between_frames, self._is_ending = True, False
 
-    def input(self) -> Iterator[bytes]:
+    def read_input(self) -> Iterator[bytes]:
         """Yield the bytes that the client sends, up to its next end marker.  Raises Ended if the
         client disconnects.
         """
@@ -86,7 +86,7 @@ class Client:
         """
         self._is_between_frames = False
         try:
-            self.connection.sendall(framed(kind, data))
+            self.connection.sendall(encode_frames(kind, data))
         except OSError:
             raise Ended from None
         self._is_between_frames = True
@@ -94,24 +94,26 @@ class Client:
             signal.setitimer(signal.ITIMER_REAL, 0)
             raise Ended
 
-    def end(self, number: int, _frame: object) -> None:
+    def abort_on_signal(self, number: int, _frame: object) -> None:
         """Abort the session by raising `Ended`.  This is the SIGTERM handler.
 
-        If a message to the client is half sent, it first gets up to `FRAME_S` seconds to finish.
+        If a message to the client is half sent, it first gets up to `FINISH_FRAME_S` seconds to
+        finish.
         """
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
+        # Ignore further SIGTERMs, which would interrupt the clean-up.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
         if self._is_between_frames or number == signal.SIGALRM:
             raise Ended
         self._is_ending = True
-        signal.signal(signal.SIGALRM, self.end)
-        signal.setitimer(signal.ITIMER_REAL, FRAME_S)
+        signal.signal(signal.SIGALRM, self.abort_on_signal)
+        signal.setitimer(signal.ITIMER_REAL, FINISH_FRAME_S)
 
-    def wait_for(self, descriptors: list[int]) -> list[int]:
+    def wait_readable(self, descriptors: list[int]) -> list[int]:
         """Wait until some descriptors are readable, and return those.  Raises Ended if the client
         disconnects.
         """
-        while not (ready := select.select(descriptors, [], [], LOOK_S)[0]):
-            if has_left(self.connection):
+        while not (ready := select.select(descriptors, [], [], CLIENT_POLL_S)[0]):
+            if is_peer_closed(self.connection):
                 raise Ended
         return ready
 
@@ -119,4 +121,4 @@ class Client:
         """Send the client a final FAILED frame with `reason`, if that is still possible."""
         with suppress(OSError):
             if self._is_between_frames:
-                self.connection.sendall(failed(reason), 0 if waits else socket.MSG_DONTWAIT)
+                self.connection.sendall(failure_frame(reason), 0 if waits else socket.MSG_DONTWAIT)

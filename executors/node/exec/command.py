@@ -24,12 +24,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Callable, NoReturn
 
-from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.exec.client import Client, ExecOrder
+from cluster_reconciler.executors.node.containment import DescendantProcesses
+from cluster_reconciler.executors.node.exec.client import Client, ExecRequest
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, ExecLock
 from cluster_reconciler.executors.node.frames import (
+    CLIENT_POLL_S,
     DATA_BYTES_MAX,
-    LOOK_S,
     NODE_ENDED,
     SIZE,
     FrameKind,
@@ -37,13 +37,13 @@ from cluster_reconciler.executors.node.frames import (
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import (
     LEASE_VARIABLE,
-    activated,
-    environment_of,
+    activated_variables,
+    conda_activation_wrapper,
     inherited_variables,
-    launcher_of,
-    layer_of,
-    path_prelude,
-    read_record,
+    project_packages_folder,
+    python_environment_path,
+    reactivation_prefix,
+    read_json_object,
 )
 
 KILL_AFTER_S = 1.0
@@ -57,14 +57,14 @@ than its pipes can hold, so only background processes are cut off.
 END_OF_FILE = b"\x04"
 
 
-def run(order: ExecOrder, client: Client) -> int:
+def run_exec_command(order: ExecRequest, client: Client) -> int:
     """Run the requested command, connect its streams to the client, and return its exit code.
 
     Raises OSError, and Ended if the node ends or the client disconnects.
     """
     if order["terminal"]:
         master, slave = _new_terminal()
-        _resize(master, order["terminal"])
+        _resize_terminal(master, order["terminal"])
         stdin = master
         outputs = {master: FrameKind.DATA}
         child_streams = [slave] * 3
@@ -76,37 +76,43 @@ def run(order: ExecOrder, client: Client) -> int:
         )
     reaper, exec_process = socket.socketpair()
 
-    # A terminal must close with the exec process.
+    # The command's supervisor (the reaper) keeps `pipes` open, so that background processes can go
+    # on writing to them.  A terminal is left out, because it must close when this process ends.
     pipes = [] if order["terminal"] else list(outputs)
 
-    def carry() -> None:
+    def run_reaper_in_node_namespaces() -> None:
         os.setsid()
         for descriptor in {stdin, *outputs, reaper.detach(), client.connection.detach()} - {*pipes}:
             os.close(descriptor)
         if keeper := order.get("keeper"):
             _enter_namespaces(keeper)
-        guard = _fork(lambda: _Reaper(order, child_streams, pipes, exec_process).guard())
+        guard = _run_in_forked_child(
+            lambda: _Reaper(order, child_streams, pipes, exec_process).supervise()
+        )
         for descriptor in {*child_streams, *pipes, exec_process.detach()}:
             os.close(descriptor)
-        os.waitpid(guard, 0)  # The namespace cannot end while it has a zombie.
+        # Wait for the child, because the node's pid namespace cannot end while it contains a
+        # zombie.
+        os.waitpid(guard, 0)
 
     if note := order.get("note"):
         client.send(FrameKind.STDERR, note.encode())
-    _fork(carry)
+    _run_in_forked_child(run_reaper_in_node_namespaces)
     for descriptor in {*child_streams, exec_process.detach()}:
         os.close(descriptor)
-    threading.Thread(target=_pass_on_input, args=(client, stdin, reaper), daemon=True).start()
-    _pass_on_output(client, outputs, reaper)
+    threading.Thread(target=_forward_input, args=(client, stdin, reaper), daemon=True).start()
+    _forward_output(client, outputs, reaper)
     with suppress(ConnectionError):
         if code := reaper.recv(1):
             return code[0]
     raise OSError(NODE_ENDED)
 
 
-def _pass_on_input(client: Client, stdin: int, reaper: socket.socket) -> None:
+def _forward_input(client: Client, stdin: int, reaper: socket.socket) -> None:
     is_terminal, is_open = os.isatty(stdin), True
     for kind, data in client.frames:
-        with suppress(OSError, KeyError, ValueError, struct.error):  # A command need not read.
+        # Ignore errors, since the command may have closed its input.
+        with suppress(OSError, KeyError, ValueError, struct.error):
             if kind == FrameKind.DATA and is_open:
                 rest = memoryview(data)
                 while rest:
@@ -117,7 +123,7 @@ def _pass_on_input(client: Client, stdin: int, reaper: socket.socket) -> None:
                 is_open = False
                 os.close(stdin)
             elif kind == FrameKind.RESIZE and is_terminal:
-                _resize(stdin, data)
+                _resize_terminal(stdin, data)
             elif kind == FrameKind.SIGNAL:
                 reaper.send(bytes([signal.Signals[f"SIG{data.decode()}"]]))
     with suppress(OSError):
@@ -128,15 +134,18 @@ def _new_terminal() -> tuple[int, int]:
     try:
         return os.openpty()
     except OSError as error:
-        cause = f"its machine gives no terminal: {error.strerror}"
-        raise OSError(f"{cause}; check /dev/pts there, or run without one") from error
+        raise OSError(
+            f"the node's machine cannot allocate a terminal: {error.strerror}; check that /dev/pts "
+            "is mounted there, or run without a terminal"
+        ) from error
 
 
-def _resize(terminal: int, size: bytes) -> None:
+def _resize_terminal(terminal: int, size: bytes) -> None:
+    """Set the terminal's window size to the rows and columns that are packed in `size`."""
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", *SIZE.unpack(size), 0, 0))
 
 
-def _pass_on_output(client: Client, outputs: dict[int, FrameKind], reaper: socket.socket) -> None:
+def _forward_output(client: Client, outputs: dict[int, FrameKind], reaper: socket.socket) -> None:
     """Forward the command's output until it has exited and no more output is pending.
 
     This does not wait for the end of the streams, because background processes may keep them open
@@ -144,14 +153,15 @@ def _pass_on_output(client: Client, outputs: dict[int, FrameKind], reaper: socke
     """
     rest = REST_BYTES_MAX
     while rest > 0:
-        client.wait_for([*outputs, reaper.fileno()])
+        client.wait_readable([*outputs, reaper.fileno()])
         is_done = bool(select.select([reaper], [], [], 0)[0])
         ready = select.select(list(outputs), [], [], 0)[0]
         if is_done and not ready:
             return
         for descriptor in ready:
             data = b""
-            with suppress(OSError):  # The end of a terminal is an error.
+            # Reading a closed terminal raises an error instead of returning b"".
+            with suppress(OSError):
                 data = os.read(descriptor, DATA_BYTES_MAX)
             if data:
                 client.send(outputs[descriptor], data)
@@ -182,8 +192,10 @@ def _enter_namespaces(keeper: int) -> None:
 
 
 class _Reaper:
+    """Starts an `exec` command, adopts its descendants, and ends them when the node ends."""
+
     def __init__(
-        self, order: ExecOrder, streams: list[int], pipes: list[int], exec_process: socket.socket
+        self, order: ExecRequest, streams: list[int], pipes: list[int], exec_process: socket.socket
     ) -> None:
         """Start the `exec` command that `order` describes, with `streams` as its stdin, stdout and
         stderr.
@@ -192,52 +204,64 @@ class _Reaper:
         that talks to the user's client.
         """
         self._loop, self._lock = Loop(), ExecLock(order["folder"])
-        self._processes = Processes("")  # The node's marker would match all its processes.
+        # Do not pass the node's folder, or `DescendantProcesses` would find and kill all of the
+        # node's processes, and not only those of this command.
+        self._processes = DescendantProcesses("")
         self._pipes, self._exec_process, self._runs = pipes, exec_process, True
         has_begun, begins = os.pipe()
-        self._pid = _fork(lambda: _become(order, streams, self._lock.key))
+        self._pid = _run_in_forked_child(lambda: _exec_command(order, streams, self._lock.key))
         for descriptor in {begins, *streams}:
             os.close(descriptor)
-        os.read(has_begun, 1)  # Wait for the child's exec; an earlier signal would be lost.
+        # Wait until the child has called `exec`, which closes this pipe.  A signal that was
+        # forwarded before then would be lost.
+        os.read(has_begun, 1)
 
-    def guard(self) -> None:
+    def supervise(self) -> None:
         """Supervise the command's processes until all have exited, and kill them if the
         node ends."""
         loop, processes = self._loop, self._processes
-        processes.on_end(self._pid, self._report)
-        loop.watch(self._exec_process.fileno(), self._take_signal)
-        while not loop.run_until(lambda: not processes.collect() or loop.stop_signal, LOOK_S):
-            if self._lock.is_over():
+        processes.on_end(self._pid, self._report_exit)
+        loop.watch(self._exec_process.fileno(), self._forward_signal)
+        while not loop.run_until(
+            lambda: not processes.reap_children() or loop.stop_signal, CLIENT_POLL_S
+        ):
+            if self._lock.must_end():
                 break
-        # Do not report an exit that these signals cause as the command's result.
+        # Drop the exit callback, so that a death by the signals below is not reported as the
+        # command's result.
         processes.on_end(self._pid, lambda _code: None)
         for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGCONT):
-            processes.send(number)
+            processes.signal_all(number)
         loop.run_until(processes.have_ended, KILL_AFTER_S)
-        if processes.kill() and processes.adopts:  # Otherwise only the mark finds them all.
+        # Keep the lock file if any process might have survived.  `stop_exec_commands` finds
+        # survivors later by searching for this file's name in their environment variables.
+        if processes.kill() and processes.adopts:
             self._lock.remove()
 
-    def _report(self, code: int) -> None:
+    def _report_exit(self, code: int) -> None:
+        """Send the command's exit code to the process that talks to the `exec` client."""
         self._runs = False
-        if code >= 0 or not self._loop.stop_signal:  # A node's stop signals all in its namespace.
+        # Stopping a node signals every process in its namespace.  Do not report that signal as the
+        # command's result.
+        if code >= 0 or not self._loop.stop_signal:
             with suppress(OSError):
                 self._exec_process.send(bytes([code if code >= 0 else 128 - code]))
 
-    def _take_signal(self) -> None:
+    def _forward_signal(self) -> None:
         numbers = b""
         with suppress(OSError):
             numbers = self._exec_process.recv(1)
         if not numbers:
             self._loop.forget(self._exec_process.fileno())
             for pipe in self._pipes:
-                self._loop.watch(pipe, partial(self._discard, pipe))
+                self._loop.watch(pipe, partial(self._discard_output, pipe))
         if not self._runs:
             return
         for number in numbers or (signal.SIGHUP, signal.SIGCONT):
             with suppress(OSError):
                 os.killpg(self._pid, number)
 
-    def _discard(self, pipe: int) -> None:
+    def _discard_output(self, pipe: int) -> None:
         """Read and discard the command's output after the client has disconnected.
 
         Without a reader, even a command under `nohup` would die of SIGPIPE at its next write.
@@ -248,7 +272,7 @@ class _Reaper:
                 self._loop.forget(pipe)
 
 
-def _become(order: ExecOrder, streams: list[int], key: str) -> NoReturn:
+def _exec_command(order: ExecRequest, streams: list[int], key: str) -> NoReturn:
     os.setsid()
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
@@ -261,35 +285,42 @@ def _become(order: ExecOrder, streams: list[int], key: str) -> NoReturn:
         signal.set_wakeup_fd(-1)
         for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
-        os.chdir(order["work"])  # Again, because entering a namespace leaves it.
+        # Change the directory again, because entering a mount namespace resets it.
+        os.chdir(order["work"])
         shell, *arguments = order["words"]
-        environment = environment_of(order["folder"])
-        env = {**_environment(order), EXEC_VARIABLE: key}
+        environment = python_environment_path(order["folder"])
+        env = {**_command_env_variables(order), EXEC_VARIABLE: key}
         if environment and arguments[-2:-1] == [b"-c"]:
-            prelude = path_prelude([*map(os.fsdecode, order["words"][:-2])], env)
+            prelude = reactivation_prefix([*map(os.fsdecode, order["words"][:-2])], env)
             arguments[-1] = os.fsencode(prelude) + arguments[-1]
-        launcher = launcher_of(environment)
+        launcher = conda_activation_wrapper(environment)
         words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
         os.execvpe(words[0], words, env)  # noqa: S606
     except (OSError, ValueError) as error:
-        # No repr: that of an encoding error shows the secret that could not be encoded.
+        # Avoid `repr(error)`, which for an encoding error would show the text, perhaps a secret.
         os.write(2, f"the command cannot be started: {error}\n".encode("utf-8", "replace"))
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 
-def _environment(order: ExecOrder) -> dict[str, str]:
+def _command_env_variables(order: ExecRequest) -> dict[str, str]:
     login = {}
     if order.get("is_remote"):
         from cluster_reconciler.executors.node.directories import RECORD_FILE  # noqa: PLC0415
 
         login = inherited_variables()
-        if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
+        if "slot" in (record := read_json_object(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
-    return activated(env, environment_of(order["folder"]), order["env"], layer_of(order["folder"]))
+    return activated_variables(
+        env,
+        python_environment_path(order["folder"]),
+        order["env"],
+        project_packages_folder(order["folder"]),
+    )
 
 
-def _fork(work: Callable[[], object]) -> int:
+def _run_in_forked_child(work: Callable[[], object]) -> int:
+    """Call `work` in a forked child process that then exits, and return the child's pid."""
     if pid := os.fork():
         return pid
     try:

@@ -14,14 +14,19 @@ import signal
 import time
 from contextlib import ExitStack, suppress
 
-from cluster_reconciler.executors.node.machine import marked, names_in, read_record, send_signal
+from cluster_reconciler.executors.node.machine import (
+    names_in,
+    pids_by_marked_folder,
+    read_json_object,
+    send_signal,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
 EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
-END_S = 3.0
+EXIT_WAIT_S = 3.0
 """The seconds to wait for a node's `exec` sessions to exit when the node is stopped."""
 _RECORDS, _STATE_FILE, _LIFE_FILE = "visits", "state.json", "life.json"
 """Three names in a node's folder.  `_RECORDS` is the subfolder with a lock file for each running
@@ -37,25 +42,28 @@ class ExecLock:
     def __init__(self, folder: str) -> None:
         self.key = os.urandom(8).hex()
         self._folder, self._path = folder, os.path.join(folder, _RECORDS, self.key)
-        self._earlier_end = _last_state(folder)
-        self._watched = folder  # If the disk takes no file, a command must run to make room.
+        self._earlier_end = _state_of_ended_keeper(folder)
+        # The command ends when the path `_watched` disappears.  That is normally the lock file.
+        # Fall back to the node's folder if the lock file cannot be created, so that `exec` still
+        # works on a full disk.
+        self._watched = folder
         with suppress(OSError):
             with suppress(FileExistsError):
                 os.mkdir(os.path.dirname(self._path), 0o700)
             fcntl.flock(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_SH)
             self._watched = self._path
 
-    def is_over(self) -> bool:
+    def must_end(self) -> bool:
         """Return whether the `exec` command must end, because its node was stopped or removed.
 
-        That includes a node that stopped itself after waiting in vain for a reconciler.
+        That includes a node that stopped itself because no reconciler connected in time.
         """
         try:
             os.lstat(self._watched)
         except OSError as error:
             return isinstance(error, FileNotFoundError)
-        state = _last_state(self._folder)
-        return state not in (None, self._earlier_end) and not _ends_by_itself(state or {})
+        state = _state_of_ended_keeper(self._folder)
+        return state not in (None, self._earlier_end) and not _shows_unrequested_end(state or {})
 
     def remove(self) -> None:
         """Delete the lock file.  Call this once all of the command's processes have exited."""
@@ -63,7 +71,7 @@ class ExecLock:
             os.unlink(self._path)
 
 
-def end_commands(*folders: str, is_removed: bool) -> None:
+def stop_exec_commands(*folders: str, is_removed: bool) -> None:
     """Stop the `exec` commands of the nodes in these folders, and wait for them to exit.
 
     A node whose own command ended by itself is skipped, so that the user can investigate a crash.
@@ -80,20 +88,22 @@ def end_commands(*folders: str, is_removed: bool) -> None:
                 with suppress(OSError):
                     locks[key] = stack.enter_context(open(os.path.join(records, key), "r+b"))
                     os.unlink(os.path.join(records, key))
-        deadline = time.monotonic() + END_S
+        deadline = time.monotonic() + EXIT_WAIT_S
         for lock in locks.values():
-            _wait_until_free(lock.fileno(), deadline)
-    # A free lock does not prove that the processes are gone: their reaper may have been killed.
-    deadline = time.monotonic() + END_S
+            _wait_for_lock(lock.fileno(), deadline)
+    # Kill any survivors.  The process that supervised a command and held its lock may have been
+    # killed, so a free lock does not prove that the command is gone.
+    deadline = time.monotonic() + EXIT_WAIT_S
     while locks and time.monotonic() < deadline:
-        if not (survivors := marked(locks, EXEC_VARIABLE)):
+        if not (survivors := pids_by_marked_folder(locks, EXEC_VARIABLE)):
             return
         for pid in (pid for pids in survivors.values() for pid in pids):
             send_signal(pid, signal.SIGKILL)
         time.sleep(0.005)
 
 
-def _wait_until_free(lock: int, deadline: float) -> None:
+def _wait_for_lock(lock: int, deadline: float) -> None:
+    """Wait until this process can lock the open file `lock`, or until `deadline`."""
     while time.monotonic() < deadline:
         with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -101,11 +111,11 @@ def _wait_until_free(lock: int, deadline: float) -> None:
         time.sleep(0.005)
 
 
-def _last_state(folder: str) -> dict[str, Any] | None:
+def _state_of_ended_keeper(folder: str) -> dict[str, Any] | None:
     """Return the last state that the node's supervisor (keeper) saved, or None if the supervisor
     has not ended.
     """
-    state = read_record(folder, _STATE_FILE)
+    state = read_json_object(folder, _STATE_FILE)
     try:
         os.kill(state["pids"]["keeper"], 0)
     except ProcessLookupError:
@@ -116,11 +126,15 @@ def _last_state(folder: str) -> dict[str, Any] | None:
 
 
 def _has_ended_by_itself(folder: str) -> bool:
-    # A local job that succeeds at once saves no state.
-    return _ends_by_itself(read_record(folder, _STATE_FILE) or read_record(folder, _LIFE_FILE))
+    """Return whether the command of the node in `folder` ended without a request to stop."""
+    # Read `life.json` if the keeper has no state file.  A local job that succeeds at once does not
+    # write that state file.
+    return _shows_unrequested_end(
+        read_json_object(folder, _STATE_FILE) or read_json_object(folder, _LIFE_FILE)
+    )
 
 
-def _ends_by_itself(state: dict[str, Any]) -> bool:
+def _shows_unrequested_end(state: dict[str, Any]) -> bool:
     """Return whether the node's saved state shows that its command ended without a
     request to stop.
     """

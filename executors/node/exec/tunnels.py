@@ -21,11 +21,11 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.exec.records import END_S
+from cluster_reconciler.executors.node.exec.records import EXIT_WAIT_S
 from cluster_reconciler.executors.node.keeper.connections import LineConnection
-from cluster_reconciler.executors.node.keeper.main import fork
+from cluster_reconciler.executors.node.keeper.main import fork_with_socket
 from cluster_reconciler.executors.node.loop import NEVER, Loop
-from cluster_reconciler.executors.node.machine import close_inherited
+from cluster_reconciler.executors.node.machine import close_inherited_descriptors
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,18 +43,18 @@ def _become_exec_process() -> None:
     The program is not loaded in the parent, because that would add to the memory of every process
     that the parent forks.
     """
-    close_inherited()
+    close_inherited_descriptors()
     with open(0, "rb", 0, closefd=False) as stdin:
         exec(eval(stdin.readline()), {})  # noqa: S102, S307 - as `keeper_program.ARGUMENTS`
 
 
-def await_ends(pids: list[int]) -> None:
-    """Wait up to `END_S` seconds for the processes to exit.
+def wait_for_exits(pids: list[int]) -> None:
+    """Wait up to `EXIT_WAIT_S` seconds for the processes to exit.
 
     Call this from a forked child, so that it does not block the event loop that serves the
     reconciler.
     """
-    deadline = time.monotonic() + END_S
+    deadline = time.monotonic() + EXIT_WAIT_S
     for pid in pids:
         with suppress(OSError):
             while time.monotonic() < deadline:
@@ -74,9 +74,9 @@ class Tunnels:
         self._open: dict[str, _Tunnel] = {}
         self._exec_processes: dict[int, str] = {}
         """The node name of each exec process that has not been reaped, by pid."""
-        loop.ticks.append(self._tick)
+        loop.ticks.append(self._update_watches)
 
-    def take(self, request: Message) -> None:
+    def handle_request(self, request: Message) -> None:
         """Open, read from, write to or close a tunnel, as `request["do"]` says.  A tunnel is the
         byte stream of one `exec`, `cp` or `port-forward` session.
 
@@ -84,11 +84,11 @@ class Tunnels:
         """
         key, tunnel = request["key"], self._open.get(request["key"])
         if request["do"] == "open":
-            pid, descriptor = fork(_become_exec_process)
+            pid, descriptor = fork_with_socket(_become_exec_process)
             self._open[key], self._exec_processes[pid] = _Tunnel(descriptor), request["name"]
             self._answer(request, {})
         elif tunnel is None:
-            raise OSError("the visit has ended")
+            raise OSError("the tunnel to the node is already closed")
         elif request["do"] == "read":
             tunnel.reads.append(request)
         elif request["do"] == "write":
@@ -99,43 +99,61 @@ class Tunnels:
             os.close(self._open.pop(key).descriptor)
             self._answer(request, {})
 
-    def collected(self, pid: int) -> None:
+    def forget_process(self, pid: int) -> None:
         """Stop tracking the `exec` process `pid`, which has exited and been reaped."""
         self._exec_processes.pop(pid, None)
 
-    def end(self, name: str) -> list[int]:
-        """Send SIGTERM to the node's exec processes, and return their pids for `await_ends`."""
+    def terminate_processes(self, name: str) -> list[int]:
+        """Send SIGTERM to the node's exec processes, and return their pids for `wait_for_exits`."""
         pids = [pid for pid, node in self._exec_processes.items() if node == name]
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
         return pids
 
-    def _has_room(self) -> bool:
+    def _has_buffer_space(self) -> bool:
         """Return whether the send buffer to the reconciler is empty enough for more tunnel data.
         The nodes' status reports use the same connection, and must not be delayed.
         """
         return len(self._reconciler.unsent) < PIECE_BYTES
 
-    def _tick(self, _now: float) -> float:
+    def _update_watches(self, _now: float) -> float:
+        """Make the event loop poll only the sockets that have a read or write request to serve.
+        Return `NEVER`, because this needs no timer.
+        """
         for tunnel in self._open.values():
-            self._watch(tunnel, select.POLLIN, bool(tunnel.reads) and self._has_room(), self._read)
-            self._watch(tunnel, select.POLLOUT, bool(tunnel.writes), self._write)
+            self._set_socket_callback(
+                tunnel,
+                select.POLLIN,
+                bool(tunnel.reads) and self._has_buffer_space(),
+                self._serve_read_request,
+            )
+            self._set_socket_callback(
+                tunnel, select.POLLOUT, bool(tunnel.writes), self._serve_write_request
+            )
         return NEVER
 
-    def _watch(
+    def _set_socket_callback(
         self, tunnel: _Tunnel, events: int, is_wanted: bool, call: Callable[[_Tunnel], None]
     ) -> None:
-        def when_ready() -> None:
+        """Make the event loop run `call(tunnel)` when the tunnel's socket is ready for `events`.
+        If `is_wanted` is false, cancel that instead.
+        """
+
+        def read_or_write_socket() -> None:
+            """Read from or write to the tunnel's socket, unless that would block."""
             with suppress(BlockingIOError):
                 call(tunnel)
 
         if is_wanted:
-            self._loop.watch(tunnel.descriptor, when_ready, events)
+            self._loop.watch(tunnel.descriptor, read_or_write_socket, events)
         else:
             self._loop.forget(tunnel.descriptor, events)
 
-    def _read(self, tunnel: _Tunnel) -> None:
-        if self._has_room():
+    def _serve_read_request(self, tunnel: _Tunnel) -> None:
+        """Answer the reconciler's oldest read request with output from an `exec`, `cp` or
+        `port-forward` session, unless the send buffer is too full.
+        """
+        if self._has_buffer_space():
             data = b""
             with suppress(ConnectionError):
                 data = os.read(tunnel.descriptor, PIECE_BYTES)
@@ -144,17 +162,26 @@ class Tunnels:
             # Move this tunnel to the back, so that the others get their turn.
             self._open[request["key"]] = self._open.pop(request["key"])
 
-    def _write(self, tunnel: _Tunnel) -> None:
+    def _serve_write_request(self, tunnel: _Tunnel) -> None:
+        """Pass the data of the reconciler's oldest write request to an `exec`, `cp` or
+        `port-forward` session.  Acknowledge the request once all its data is written.
+        """
         first = tunnel.writes[0]
         try:
             first["data"] = first["data"][os.write(tunnel.descriptor, first["data"]) :]
-        except ConnectionError:  # The exec process has exited, but its output is still unread.
+        # If the process that serves the session has exited, drop the data.  Keep the tunnel open,
+        # because that process's output is still unread.
+        except ConnectionError:
             first["data"] = b""
         if not first["data"]:
             self._answer(tunnel.writes.popleft(), {})
 
 
 class _Tunnel:
+    """The socket of one `exec`, `cp` or `port-forward` session, with the reconciler's pending
+    requests to read from it and write to it.
+    """
+
     def __init__(self, descriptor: int) -> None:
         os.set_blocking(descriptor, False)
         self.descriptor = descriptor

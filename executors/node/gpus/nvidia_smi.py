@@ -10,10 +10,10 @@ from contextlib import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.gpus.records import Ask, Device, Load, Survey
+    from cluster_reconciler.executors.node.gpus.records import Ask, Device, GpuSurvey, Load
 
 FORMAT = "--format=csv,noheader,nounits"
-ANSWER_S = 30.0
+TIMEOUT_S = 30.0
 """The timeout for `nvidia-smi`.  Without persistence mode, a healthy machine takes a second or two
 for each device.
 """
@@ -45,7 +45,7 @@ _NO_HANDLE = "Unable to determine the device handle"
 _NO_FIELD = "is not a valid field to query"
 
 
-def ask_here(query: str, seconds: float | None = None) -> str:
+def run_nvidia_smi_locally(query: str, seconds: float | None = None) -> str:
     """Run `nvidia-smi` on this machine and return its output.  Raises OSError or TimeoutError."""
     child = subprocess.Popen(
         ["nvidia-smi", query, FORMAT],
@@ -55,49 +55,54 @@ def ask_here(query: str, seconds: float | None = None) -> str:
         start_new_session=True,
     )
     try:
-        output = child.communicate(timeout=seconds or ANSWER_S)[0]
+        output = child.communicate(timeout=seconds or TIMEOUT_S)[0]
     except subprocess.TimeoutExpired:
         with suppress(OSError):
             os.killpg(child.pid, signal.SIGKILL)
-        with suppress(subprocess.TimeoutExpired):  # In a hung driver it does not even end by KILL.
+        # Limit the wait, because even SIGKILL does not end a process in a hung GPU driver.
+        with suppress(subprocess.TimeoutExpired):
             child.communicate(timeout=1)
         raise TimeoutError from None
     return output.decode("utf-8", "replace")
 
 
-def read(ask: Ask) -> Survey:
+def survey_gpus(ask: Ask) -> GpuSurvey:
     """Query the machine's GPUs with `nvidia-smi`, which may block for a minute.  The result does
     not yet say which nodes have claimed them.
     """
     try:
         listed = ask(_DEVICES.format("mig.mode.current"))
-        if _NO_FIELD in listed:  # The driver is older than MIG.  Any other column will do.
+        if _NO_FIELD in listed:
+            # An old NVIDIA driver lacks the field `mig.mode.current`.  Query `pstate` as a
+            # placeholder, so that the rows keep the same number of columns.
             listed = ask(_DEVICES.format("pstate"))
-        rows = {row[0]: row for row in _rows(listed, 8) if re.fullmatch(_NUMBER, row[1])}
-        devices = [_device(*row) for row in rows.values()]
+        rows = {row[0]: row for row in _parse_rows(listed, 8) if re.fullmatch(_NUMBER, row[1])}
+        devices = [_parse_device(*row) for row in rows.values()]
         if not devices:
             message = " ".join(listed.split())[:200] or "it prints nothing"
-            return failed(f"nvidia-smi lists no GPU: {message}")
-        users = _users(ask, {uuid for uuid, row in rows.items() if row[4] == "Enabled"})
+            return failed_survey(f"nvidia-smi lists no GPU: {message}")
+        users = _process_by_busy_gpu(
+            ask, {uuid for uuid, row in rows.items() if row[4] == "Enabled"}
+        )
     except TimeoutError:
-        return failed(f"nvidia-smi gave no answer within {ANSWER_S:.0f}s", lasts=False)
+        return failed_survey(f"nvidia-smi gave no answer within {TIMEOUT_S:.0f}s", lasts=False)
     except FileNotFoundError:
-        return failed("nvidia-smi is not on the PATH")
+        return failed_survey("nvidia-smi is not on the PATH")
     except OSError as error:
-        return failed(f"nvidia-smi cannot be run: {error}")
+        return failed_survey(f"nvidia-smi cannot be run: {error}")
     for device in devices:
         device["user"] = users.get(device["uuid"], device["user"])
     is_plain = _NO_HANDLE not in listed and not any(device["fault"] for device in devices)
     return {"devices": devices, "fault": "", "lasts": False, "limit": None, "is_plain": is_plain}
 
 
-def loads(ask: Ask) -> list[Load]:
+def read_gpu_usage(ask: Ask) -> list[Load]:
     """Return the utilization and used memory of each GPU, or an empty list if none works.
 
     Raises TimeoutError.
     """
     try:
-        rows = _rows(ask(_LOADS), 4)
+        rows = _parse_rows(ask(_LOADS), 4)
     except TimeoutError:
         raise
     except OSError:
@@ -113,49 +118,56 @@ def loads(ask: Ask) -> list[Load]:
     ]
 
 
-def _users(ask: Ask, with_display: set[str]) -> dict[str, str]:
-    """Name a process that computes on each busy GPU, by the GPU's UUID.
+def _process_by_busy_gpu(ask: Ask, with_display: set[str]) -> dict[str, str]:
+    """Map the UUID of each busy GPU to a process that uses it, such as "process 42 (python)".
 
-    `nvidia-smi` also lists desktop programs, because they use CUDA too.
+    `nvidia-smi` also lists desktop programs, because they use CUDA too.  Those are left out.
     """
     users: dict[str, str] = {}
     traces: dict[str, str] = {}
-    for uuid, pid, used, path in _rows(ask(_PROCESSES), 4):
+    for uuid, pid, used, path in _parse_rows(ask(_PROCESSES), 4):
         program = os.path.basename(path)
-        is_window = uuid in with_display and _is_small(program, used, DESKTOP_MIB)
+        is_window = uuid in with_display and _uses_little_gpu_memory(program, used, DESKTOP_MIB)
         if is_window or re.fullmatch(_HELPERS, program):
             continue
         name = "" if path.startswith("[") else f" ({program[:40]})"
-        # WSL2 lists living and dead processes alike.
+        # On WSL2, `nvidia-smi` lists living and dead processes alike, without a name.  So check in
+        # /proc whether such a process exists.
         is_nameless = (path, used) == ("[Not Found]", "[N/A]")
-        is_unseen = is_nameless and not (ask is ask_here and os.path.exists(f"/proc/{pid}"))
-        if is_unseen or _is_small(program, used, TRACE_MIB):
+        is_unseen = is_nameless and not (
+            ask is run_nvidia_smi_locally and os.path.exists(f"/proc/{pid}")
+        )
+        if is_unseen or _uses_little_gpu_memory(program, used, TRACE_MIB):
             traces.setdefault(uuid, f"process {pid}{name}")
         else:
             users.setdefault(uuid, f"process {pid}{name}")
-    # A tiny program, or one in another container, may compute all the same.
+    # The processes in `traces` use little GPU memory or might be dead.  Check the GPU's load to
+    # find out whether such a process is really using the GPU.
     if traces.keys() - users.keys():
-        for uuid, _, percent, _ in loads(ask):
+        for uuid, _, percent, _ in read_gpu_usage(ask):
             if uuid in traces and (percent or 0) > IDLE_PERCENT:
                 users.setdefault(uuid, traces[uuid])
     return users
 
 
-def _is_small(program: str, used: str, most_mib: int) -> bool:
-    """Return whether a program is known to hold at most `most_mib`.  Python may soon take more."""
+def _uses_little_gpu_memory(program: str, used: str, most_mib: int) -> bool:
+    """Return whether a program is known to use at most `most_mib` MiB of GPU memory.
+
+    Python programs always give False, because they may soon allocate more.
+    """
     if program.startswith("python") or not re.fullmatch(_NUMBER, used):
         return False
     return int(used) <= most_mib
 
 
-def _rows(output: str, columns: int) -> list[list[str]]:
+def _parse_rows(output: str, columns: int) -> list[list[str]]:
     """Parse the CSV rows of `nvidia-smi`, skipping warnings.  Only the last column may have
     commas."""
     rows = ([cell.strip() for cell in line.split(",", columns - 1)] for line in output.splitlines())
     return [row for row in rows if len(row) == columns and re.fullmatch(UUID, row[0])]
 
 
-def _device(*row: str) -> Device:
+def _parse_device(*row: str) -> Device:
     uuid, index, total, used, display, mode, mig, name = row
     memory, in_use = (int(text) if re.fullmatch(_NUMBER, text) else 0 for text in (total, used))
     fault = ""
@@ -178,7 +190,7 @@ def _device(*row: str) -> Device:
     }
 
 
-def failed(fault: str, *, lasts: bool = True) -> Survey:
+def failed_survey(fault: str, *, lasts: bool = True) -> GpuSurvey:
     """Build the result of a GPU query that failed with the message `fault`.  It lists no devices.
     Pass `lasts=False` if the problem may be temporary.
     """

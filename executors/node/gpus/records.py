@@ -15,6 +15,8 @@ Load = Tuple[str, str, Optional[int], Optional[int]]
 
 
 class _ClaimOptions(TypedDict, total=False):
+    """The optional fields of `GpuClaim`, the record that a node is using certain GPUs."""
+
     run: str
     """The name of the node's run, as it is given on the command line."""
     is_job: bool
@@ -30,7 +32,7 @@ class _ClaimOptions(TypedDict, total=False):
     """
 
 
-class Claim(_ClaimOptions):
+class GpuClaim(_ClaimOptions):
     """The record that a node is using certain GPUs.  It also says where the node is, so that other
     processes can tell when the node is gone and the GPUs are free.
     """
@@ -47,7 +49,7 @@ class Claim(_ClaimOptions):
     """
 
 
-class Holder(TypedDict):
+class GpuHolder(TypedDict):
     """The node that currently has a valid claim on a GPU."""
 
     key: str
@@ -63,7 +65,7 @@ class Holder(TypedDict):
     """The command that the user can run to free the GPU from a stuck or abandoned holder, or ""."""
 
 
-class Reservation(TypedDict):
+class GpuReservation(TypedDict):
     """Marks a GPU as reserved for a group that is waiting for several GPUs.  Without this, newer
     jobs could take each GPU as it becomes free, and the group would never start.
     """
@@ -90,11 +92,11 @@ class Device(TypedDict):
     """A description of what is using the GPU, such as "process 123", or "" if it is idle.  The
     process may belong to the node that has claimed the GPU.
     """
-    holder: Holder | None
-    turn: Reservation | None
+    holder: GpuHolder | None
+    turn: GpuReservation | None
 
 
-class Survey(TypedDict):
+class GpuSurvey(TypedDict):
     """The GPUs of a machine at one moment."""
 
     devices: list[Device]

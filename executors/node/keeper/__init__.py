@@ -1,1 +1,4 @@
-"""The keeper: it starts, watches and stops the command of one node.  Begin with `keeper.py`."""
+"""The keeper: the process that starts, watches and stops the command of one node.
+
+Read `keeper.py` first.
+"""

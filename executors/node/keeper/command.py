@@ -12,33 +12,33 @@ from collections import deque
 from contextlib import suppress
 from functools import lru_cache
 
-from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.keeper.damage import damage_hint
-from cluster_reconciler.executors.node.keeper.presence import Presence
+from cluster_reconciler.executors.node.containment import DescendantProcesses
+from cluster_reconciler.executors.node.keeper.damage import damaged_environment_hint
+from cluster_reconciler.executors.node.keeper.presence import MachineKeepAlive
 from cluster_reconciler.executors.node.keeper.streams import (
     ESCAPE,
     LineSplitter,
-    Mask,
     Pipe,
+    SecretMask,
     as_terminal_shows,
 )
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
     descendants,
-    how_it_ended,
-    read,
+    describe_exit_code,
     read_file,
+    read_proc,
     send_signal,
 )
 from cluster_reconciler.executors.node.reasons import (
     LAST_LINES,
     QUOTED_MAX,
-    disk_advice,
-    exited,
-    last_words_in,
-    may_be_cause,
-    shortened,
-    with_details,
+    exit_message,
+    find_error_line,
+    full_disk_advice,
+    may_explain_failure,
+    shorten_middle,
+    with_command_and_output,
 )
 
 OUT_OF_MEMORY = "it ran out of memory; give it more, as with `memory`, or let it use less"
@@ -58,15 +58,30 @@ LACKS_A_PACKAGE = (
     "if it is a package, add it to the file that `requirements` names; "
     'for your own code, set install = "." or env.PYTHONPATH = "src"'
 )
+USES_OWN_VENV = (
+    "`uv sync` has switched `uv run` to the project's .venv, which lacks the packages of "
+    "`requirements`; add the package to the project with `uv add`, or remove `uv sync`"
+)
+NEEDS_ANOTHER_PYTHON = (
+    "the code may need another version of Python; `requirements` takes the version from an "
+    "environment.yml, or the interpreter from env.CLUSTER_RECONCILER_PYTHON"
+)
+_ERROR_LINES = 20
+"""How many of the last lines of stderr are searched for an exception."""
 _OF_PYTHON = (
     r"(i?python[\d.]*|pip3?|uv|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest"
     r"|ray|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"
 )
 _PYTHON_FAULT = (
     rf"No module named|(?<![\w.-]){_OF_PYTHON}: ([Cc]ommand )?not found"
-    rf"|(command not found|Unknown command): {_OF_PYTHON}$"  # zsh and fish
+    # The shells zsh and fish put the program's name last.
+    rf"|(command not found|Unknown command): {_OF_PYTHON}$"
     rf"|env: \W?{_OF_PYTHON}\W?: No such file"
     r"|PackageNotFoundError"
+)
+_NOT_IN_STANDARD_LIBRARY = (
+    r"cannot import name .*/lib(64)?/python3\.\d+/(?!\w+-packages)"
+    r"|module 'collections' has no attribute|No module named '(imp|tomllib)'"
 )
 
 _KILL_COUNTS = {
@@ -82,7 +97,12 @@ class Shell:
     """The shell, working directory and environment that all commands of a node share."""
 
     def __init__(
-        self, loop: Loop, processes: Processes, mask: Mask, directory: str, env: dict[str, str]
+        self,
+        loop: Loop,
+        processes: DescendantProcesses,
+        mask: SecretMask,
+        directory: str,
+        env: dict[str, str],
     ) -> None:
         self.loop, self.processes, self.mask = loop, processes, mask
         self.directory, self.env = directory, env
@@ -92,6 +112,8 @@ class Shell:
         """A hint that is added to "No such file" errors, or "" if there is none."""
         self.python_hint = LACKS_AN_ENVIRONMENT
         """A hint that is added if Python or one of its modules is missing."""
+        self.synced_file = ""
+        """The file that lists the node's synced projects, or "" if no command calls `uv run`."""
         self.launcher: list[str] = []
         """The program that starts the shell, if its environment needs one."""
         self.prelude = ""
@@ -99,7 +121,7 @@ class Shell:
         self.shared_environment = ""
         """The environment that is searched for lost files after a failure."""
 
-    def choose(self, program: list[str]) -> bool:
+    def select_program(self, program: list[str]) -> bool:
         """Select `program` as the shell.  Return False if it is not found on the node's PATH."""
         name = program[0]
         for folder in [""] if "/" in name else os.get_exec_path(self.env):
@@ -124,15 +146,17 @@ class Command:
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
         self._files_hint = "" if leaves_folder else shell.files_hint
         self._python_hint = shell.python_hint
+        self._synced_file = shell.synced_file
         self._shared_environment = shell.shared_environment
         self.begun, self._ended = time.monotonic(), NEVER
         self._last: deque[str] = deque(maxlen=LAST_LINES)
+        self._last_errors: deque[str] = deque(maxlen=_ERROR_LINES)
         self._last_error = ""
-        self.earlier_kills = _memory_kills()
+        self.earlier_kills = _oom_kill_count()
         """How many processes had been killed for lack of memory before this command began."""
         self._memory_fault = ""
-        stdout.whole.append(self._note)
-        stderr.whole += [self._note, self._note_error]
+        stdout.whole.append(self._record_output)
+        stderr.whole += [self._record_output, self._record_stderr]
         (out_read, out), (err_read, err) = os.pipe(), os.pipe()
         self._pipes = Pipe(shell.loop, out_read, stdout), Pipe(shell.loop, err_read, stderr)
         try:
@@ -140,29 +164,31 @@ class Command:
         finally:
             os.close(out)
             os.close(err)
-        shell.processes.on_end(self.pid, self._note_end)
+        shell.processes.on_end(self.pid, self._record_exit)
 
-    def _note(self, text: str) -> None:
+    def _record_output(self, text: str) -> None:
         self._last.extend(text.rsplit("\n", LAST_LINES)[-LAST_LINES:])
 
-    def _note_error(self, text: str) -> None:
+    def _record_stderr(self, text: str) -> None:
+        """Keep the last lines of stderr, and the latest line that may explain a failure."""
+        self._last_errors.extend(text.rsplit("\n", _ERROR_LINES)[-_ERROR_LINES:])
         lines = reversed(text.rstrip().rsplit("\n", LAST_LINES)[-LAST_LINES:])
-        causes = (line for line in lines if may_be_cause(re.sub(ESCAPE, "", line)))
+        causes = (line for line in lines if may_explain_failure(re.sub(ESCAPE, "", line)))
         self._last_error = next(causes, self._last_error)
 
-    def _note_end(self, code: int) -> None:
+    def _record_exit(self, code: int) -> None:
         self.code, self._ended = code, time.monotonic()
-        if code in {-signal.SIGKILL, KILLED} and _memory_kills() > self.earlier_kills:
-            self._memory_fault = f"{how_it_ended(code)}: {OUT_OF_MEMORY}"
+        if code in {-signal.SIGKILL, KILLED} and _oom_kill_count() > self.earlier_kills:
+            self._memory_fault = f"{describe_exit_code(code)}: {OUT_OF_MEMORY}"
 
-    def check_memory(self) -> bool:
+    def fail_if_oom_killed(self) -> bool:
         """Turn an exit with 0 into a failure if one of the command's processes was killed for lack
         of memory, and return whether that was done.
 
         A scheduler reports such a kill only when the machine ends, by which time a later step may
         have read the incomplete outputs.
         """
-        if self.code != 0 or not _has_own_cgroup() or _memory_kills() <= self.earlier_kills:
+        if self.code != 0 or not _has_own_cgroup() or _oom_kill_count() <= self.earlier_kills:
             return False
         self.code, self._memory_fault = KILLED, LOST_A_PROCESS
         return True
@@ -172,7 +198,7 @@ class Command:
         still run."""
         return self.code is not None
 
-    def ran(self) -> float:
+    def run_seconds(self) -> float:
         """Return the number of seconds for which the command's shell has run."""
         return min(time.monotonic(), self._ended) - self.begun
 
@@ -181,7 +207,7 @@ class Command:
         for pipe in self._pipes:
             pipe.drain()
 
-    def discard(self) -> None:
+    def kill_and_close(self) -> None:
         """Kill the command's remaining processes, and close its pipes.
 
         This covers other process groups in its session, such as the one that `timeout` creates.
@@ -195,19 +221,19 @@ class Command:
         for pipe in self._pipes:
             pipe.close()
 
-    def cause(self, *, ends_node: bool = False) -> str:
+    def describe_exit(self, *, ends_node: bool = False) -> str:
         """Describe how the command ended.  Unless a signal killed it, quote its last line of
         output, which usually says why.  `ends_node` allows the slow search for lost files.
         """
         assert self.code is not None, "it has not ended"
         if self._memory_fault or self.code < 0:
-            return self._memory_fault or how_it_ended(self.code)
+            return self._memory_fault or describe_exit_code(self.code)
         damage = ""
         if ends_node and self.code and self._shared_environment:
-            damage = damage_hint(self._shared_environment, self.last_error())
-        return exited(self.code, self.ran(), self.last_words(damage))
+            damage = damaged_environment_hint(self._shared_environment, self.last_error())
+        return exit_message(self.code, self.run_seconds(), self.error_excerpt(damage))
 
-    def last_words(self, hint: str = "") -> str:
+    def error_excerpt(self, hint: str = "") -> str:
         """Return a line of the command's output to quote in an error message, normally the last
         line of stderr, or else of stdout.
 
@@ -215,37 +241,48 @@ class Command:
         advice that the line would get.
         """
         self.drain()
-        lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
-        line = last_words_in(lines, self._line)
-        words = shortened(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
+        lines = [as_terminal_shows(text).strip() for text in self._last_errors]
+        if not any(map(may_explain_failure, lines)):
+            lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
+        line = find_error_line(lines, self._line)
+        words = shorten_middle(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
+        if re.search(_NOT_IN_STANDARD_LIBRARY, line):
+            hint = NEEDS_ANOTHER_PYTHON
+        elif "No module named" in line and self._synced_file and read_file(self._synced_file):
+            hint = USES_OWN_VENV
+        elif tool := re.search(r"\b(poetry|pdm|pipenv): (command )?not found", line):
+            hint = f"with `requirements` or `install`, call your program without `{tool[1]} run`"
         if hint or re.search(_PYTHON_FAULT, line):
             return f"{words}; {hint or self._python_hint}"
-        if disk_advice(line) and not re.search("shm|</torch_", line):  # Those are of the memory.
-            return words + disk_advice(line)
+        # "No space left" for /dev/shm or `/torch_*` means that shared memory is full, so do not
+        # advise freeing disk space.
+        if full_disk_advice(line) and not re.search("shm|</torch_", line):
+            return words + full_disk_advice(line)
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 
     def latest_line(self) -> str:
         """Return the latest line that has been read from either stream and is not blank."""
         lines = (as_terminal_shows(text).strip() for text in reversed(self._last))
-        return shortened(next(filter(None, lines), ""))
+        return shorten_middle(next(filter(None, lines), ""))
 
     def last_error(self) -> str:
         """Return the last line of the command's stderr that may say why it has failed."""
         self.drain()
         return as_terminal_shows(self._last_error).strip()
 
-    def with_details(self, cause: str) -> str:
+    def cause_with_command_and_output(self, cause: str) -> str:
         """Return `cause`, followed by the command line and its last lines of output."""
         self.drain()
-        return with_details(cause, self._line, map(as_terminal_shows, self._last))
+        return with_command_and_output(cause, self._line, map(as_terminal_shows, self._last))
 
 
 def _has_own_cgroup() -> bool:
-    """Return whether the count of `_memory_kills` is for this node alone, as in a pod or in the
-    cgroup of a Slurm step.  Elsewhere the killed process may have been anybody's.
+    """Return whether this node has a cgroup to itself, as in a pod or a Slurm step.
+
+    Only then does an out-of-memory kill in the cgroup certainly concern this node.
     """
-    if not Presence.address:
+    if not MachineKeepAlive.address:
         return False
     if "SLURM_JOB_ID" not in os.environ:
         return "KUBERNETES_SERVICE_HOST" in os.environ
@@ -255,10 +292,10 @@ def _has_own_cgroup() -> bool:
 @lru_cache(maxsize=None)
 def _cgroups() -> bytes:
     """Return this keeper's cgroups, as they were when it started its first command."""
-    return read(os.getpid(), "cgroup")
+    return read_proc(os.getpid(), "cgroup")
 
 
-def _memory_kills() -> int:
+def _oom_kill_count() -> int:
     """Return how many processes in this process's cgroup the kernel has killed for lack of memory.
 
     The cgroup root is tried as a fallback, because that is where a container often sees its own
@@ -280,7 +317,8 @@ def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
     fault on each page that they write.
     """
 
-    def run(words: list[str], directory: str, env: dict[str, str]) -> int:
+    def spawn_in_new_session(words: list[str], directory: str, env: dict[str, str]) -> int:
+        """Start the program and arguments in `words` in a new session, and return the pid."""
         child = subprocess.Popen(
             words,
             stdout=out,
@@ -290,18 +328,22 @@ def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
             close_fds=False,
             start_new_session=True,
         )
-        child.returncode = 0  # It must not collect the child, because `Processes` does.
+        # Keep `Popen` from reaping the child, because `DescendantProcesses` does that.
+        child.returncode = 0
         return child.pid
 
-    with suppress(OSError, ValueError):  # An earlier command may have removed it.
+    # Create the working folder again, in case an earlier command has removed it.
+    with suppress(OSError, ValueError):
         os.mkdir(shell.directory, 0o700)
     try:
         words = [*shell.launcher, *shell.program, "-c", shell.prelude + line]
-        return run(words, shell.directory, shell.env)
+        return spawn_in_new_session(words, shell.directory, shell.env)
     except (OSError, ValueError) as error:
-        if isinstance(error, OSError) and error.filename is None:  # There was no child.
+        # Re-raise if no child process could be created at all.  Such an OSError has no filename.
+        if isinstance(error, OSError) and error.filename is None:
             raise
-        # No repr: that of an encoding error shows the secret that could not be encoded.
+        # Do not use `repr(error)`.  For an encoding error, it includes the string that could not be
+        # encoded, which might be a secret.
         text = f"the command cannot be started: {type(error).__name__}: {error}\n"
         os.write(err, text.encode("utf-8", "replace")[: select.PIPE_BUF])
-        return run(["/bin/sh", "-c", "exit 127"], "/", {})
+        return spawn_in_new_session(["/bin/sh", "-c", "exit 127"], "/", {})

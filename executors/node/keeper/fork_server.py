@@ -20,7 +20,7 @@ import sys
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.connections import wake_on_input
-from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, opened, read
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, open_descriptor, read_proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ NAME = "fork-server"
 """The word that identifies the fork server in process listings.  It ends the command line, and each
 forked child overwrites it with `keeper`.
 """
-ROOM_VARIABLE, ROOM_BYTES = "CLUSTER_RECONCILER_ROOM", 4200
+PADDING_VARIABLE, ROOM_BYTES = "CLUSTER_RECONCILER_ROOM", 4200
 """The name and size of a dummy variable that reserves space in the fork server's environment.
 
 Each forked child overwrites it with the variable that names its node's folder, so that the child
@@ -67,7 +67,7 @@ def main() -> NoReturn:
     `sys.argv[1]` holds the `clone` flags that select each supervisor's new namespaces.
     `sys.argv[2]` is a pidfd for watching the reconciler, or -1.
     """
-    # A reconciler imports this module for its constants, and needs no keeper.
+    # Import late, because the reconciler loads this module only for its constants.
     from cluster_reconciler.executors.node.keeper.main import warm_up  # noqa: PLC0415
 
     namespaces, owner = map(int, sys.argv[1:3])
@@ -76,7 +76,7 @@ def main() -> NoReturn:
         poller.register(descriptor, select.POLLIN)
     wake_on_input(0)
     try:
-        forks = _Forks(namespaces)
+        forks = _KeeperForker(namespaces)
     except (ImportError, AttributeError, LookupError, OSError):
         forks = None
     warm_up()
@@ -94,14 +94,18 @@ def main() -> NoReturn:
     os._exit(0)
 
 
-class _Forks:
+class _KeeperForker:
+    """Starts keepers (node supervisors) by forking this process into new Linux namespaces."""
+
     def __init__(self, namespaces: int) -> None:
         """Prepare to fork processes with the system call `clone` and the flags in `namespaces`.
         Raises an error if this Python or machine cannot do that.
         """
         import ctypes  # noqa: PLC0415 - some builds of Python lack it
 
-        libc = ctypes.PyDLL(None, use_errno=True)  # Its calls keep the interpreter's lock.
+        # Unlike CDLL, PyDLL keeps the GIL during a call.  Our `clone` call then forks with the GIL
+        # held, as `os.fork` does.
+        libc = ctypes.PyDLL(None, use_errno=True)
         self._namespaces, self._errno = namespaces, ctypes.get_errno
         self._syscall, self._mount, self._capset = libc.syscall, libc.mount, libc.capset
         self._syscall.argtypes = [ctypes.c_long] * 6
@@ -110,18 +114,25 @@ class _Forks:
         self._clone, self._ioprio_get = _SYSTEM_CALLS[architecture]
         self._ids = os.geteuid(), os.getegid()
 
-        # Find the memory from which /proc reads this process's arguments and environment.
+        # Find the memory that holds this process's arguments and environment.  Each forked keeper
+        # overwrites that memory, to change what `ps` and /proc show for it.
         getenv = libc.getenv
         getenv.restype = ctypes.c_void_p
-        before = f"{NAME}\0{ROOM_VARIABLE}=".encode()
-        begin = (getenv(ROOM_VARIABLE.encode()) or 0) - len(before)
+        before = f"{NAME}\0{PADDING_VARIABLE}=".encode()
+        begin = (getenv(PADDING_VARIABLE.encode()) or 0) - len(before)
         if begin < 0 or ctypes.string_at(begin, len(before)) != before:
-            raise LookupError("the environment does not follow the arguments")
+            raise LookupError(
+                "cannot set the process title on this system; starting keepers as new processes "
+                "instead of forking"
+            )
         shown = (ctypes.c_char * (len(before) + ROOM_BYTES)).from_address(begin)
         self._shown = memoryview(shown).cast("B")
         self._shown[len(NAME) :] = bytes(len(shown) - len(NAME))
-        if ROOM_VARIABLE.encode() in read(os.getpid(), "environ"):
-            raise LookupError("/proc shows a copy of the environment")
+        if PADDING_VARIABLE.encode() in read_proc(os.getpid(), "environ"):
+            raise LookupError(
+                "cannot update the environment shown in /proc on this system; starting keepers "
+                "as new processes instead of forking"
+            )
         self._before_folder = ("keeper".ljust(len(NAME) + 1, "\0") + f"{LEASE_VARIABLE}=").encode()
 
     def start(self, folder: bytes, connection: int, log: int) -> int:
@@ -148,42 +159,51 @@ class _Forks:
         finally:
             os._exit(1)
 
-    def _mark(self, folder: bytes) -> None:
+    def _show_folder_in_proc(self, folder: bytes) -> None:
+        """Overwrite this process's initial arguments and environment in memory, so that /proc shows
+        which node's `folder` it belongs to.
+        """
         self._shown[:] = (self._before_folder + folder).ljust(len(self._shown), b"\0")
 
     def _io_priority(self) -> int:
         return int(self._syscall(self._ioprio_get, _IOPRIO_WHO_PROCESS, 0, 0, 0, 0))
 
     def _become_keeper(self, folder: bytes, connection: int, log: int) -> NoReturn:
-        self._mark(folder)
+        """Set up this newly forked child, report the result on `connection`, and supervise the node
+        in `folder`.
+        """
+        self._show_folder_in_proc(folder)
         try:
             for number, descriptor in enumerate((connection, connection, log)):
                 os.dup2(descriptor, number)
             os.setsid()
-            self._furnish_namespaces()
+            self._set_up_namespaces()
         except OSError as error:
             os.write(connection, ANSWER.pack(-(error.errno or errno.EINVAL)))
             os._exit(1)
         os.write(connection, ANSWER.pack(0))
-        from cluster_reconciler.executors.node.keeper.next_task import keep_in_turn  # noqa: PLC0415
+        from cluster_reconciler.executors.node.keeper.next_task import supervise_nodes_in_turn  # noqa: PLC0415
 
-        keep_in_turn(self._mark, self._io_priority)
+        supervise_nodes_in_turn(self._show_folder_in_proc, self._io_priority)
 
-    def _furnish_namespaces(self) -> None:
+    def _set_up_namespaces(self) -> None:
         """Set up the new namespaces like `unshare --map-current-user --mount-proc --propagation
         slave`.
         """
         if self._namespaces & NEW_USERS:
             user, group = (b"%d %d 1" % (number, number) for number in self._ids)
             for name, text in (("uid_map", user), ("setgroups", b"deny"), ("gid_map", group)):
-                with opened(f"/proc/self/{name}", os.O_WRONLY) as file:
+                with open_descriptor(f"/proc/self/{name}", os.O_WRONLY) as file:
                     os.write(file, text)
         if self._namespaces & NEW_MOUNTS and (
             self._mount(b"none", b"/", None, _ALL_AS_SLAVES, None)
             or self._mount(b"proc", b"/proc", b"proc", _NO_SUID_DEVICES_OR_PROGRAMS, None)
         ):
-            raise OSError(self._errno(), "no /proc can be mounted")
-        # The maker of a user namespace has all capabilities in it until an `exec`.
+            raise OSError(self._errno(), "cannot mount /proc in the node's namespace")
+        # Creating a user namespace gives this process all capabilities in it.  `exec` would drop
+        # them for a non-root user, but a forked keeper never calls `exec`, so drop them here.
         has_too_many = self._namespaces & NEW_USERS and self._ids[0] != 0
         if has_too_many and self._capset(struct.pack("Ii", _CAPABILITIES_V3, 0), bytes(24)):
-            raise OSError(self._errno(), "the capabilities cannot be dropped")
+            raise OSError(
+                self._errno(), "cannot drop Linux capabilities in the node's user namespace"
+            )

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import replace_file
+from cluster_reconciler.executors.node.keeper.logs import try_write_atomically
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ FOLDERS, HOSTS = "CLUSTER_RECONCILER_GANG_FOLDERS", "CLUSTER_RECONCILER_GANG_HOS
 names of its nodes, in rank order.
 """
 AT_START, ALL_AT_START, HAS_FAILED = "at-start", "all-at-start", "gang-has-failed"
-LOOK_S = 1.0
+POLL_S = 1.0
 _ADDRESS, _PEERS = "CLUSTER_RECONCILER_ADDRESS", "CLUSTER_RECONCILER_PEERS"
 
 
-def add_gang_hosts(spec: Spec) -> None:
+def set_gang_address_variables(spec: Spec) -> None:
     """Fill in the environment variables, such as MASTER_ADDR, through which the nodes of a
     distributed job find each other.  This modifies `spec`.
 
@@ -39,12 +39,14 @@ def add_gang_hosts(spec: Spec) -> None:
     """
     env = spec["env"]
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
-    # `together` may have been removed since the Slurm job was submitted.
+    # Do nothing unless the node is still in a gang: the user may have removed `together` since the
+    # Slurm job was submitted.
     if not ("life" in spec and spec["life"]["in_gang"]):
         return
     if (own_folder := os.path.basename(spec["folder"])) in folders:
         spec["gang"], env[_ADDRESS] = folders, hosts[folders.index(own_folder)]
-    elif env.get(_PEERS) == "":  # A gang of one.
+    elif env.get(_PEERS) == "":
+        # The gang has only this member.
         hosts = [env[_ADDRESS]]
     else:
         return
@@ -67,7 +69,10 @@ class GangCoordinator:
         seconds until the next check.
         """
         if now >= self._look_at:
-            self.has_failed, self._look_at = _has(self._folder, HAS_FAILED), now + LOOK_S
+            self.has_failed, self._look_at = (
+                _folder_contains(self._folder, HAS_FAILED),
+                now + POLL_S,
+            )
         return self._look_at - now
 
     def may_start(self) -> bool:
@@ -77,15 +82,15 @@ class GangCoordinator:
         Calling this also tells the other nodes that this node's setup is done.
         """
         mark = f"{AT_START}.{self._life}"
-        self._has_announced = self._has_announced or replace_file(
+        self._has_announced = self._has_announced or try_write_atomically(
             os.path.join(self._folder, mark), b""
         )
-        while self._late and _has(self._late[-1], mark):
+        while self._late and _folder_contains(self._late[-1], mark):
             self._late.pop()
-        return not self._late or _has(self._folder, f"{ALL_AT_START}.{self._life}")
+        return not self._late or _folder_contains(self._folder, f"{ALL_AT_START}.{self._life}")
 
 
-def _has(folder: str, name: str) -> bool:
+def _folder_contains(folder: str, name: str) -> bool:
     with suppress(OSError):
         return name in os.listdir(folder)
     return False

@@ -6,9 +6,10 @@
     FOLDER/unread         the last output of a life that has ended with nobody attached
     FOLDER/spool.N        all output of a job's latest life; see `spool.py`
 
-To start a life, find out whether a keeper runs, and then ask `decide`.  To stop one, call `fence`,
-end the keeper, and then ask `end_of`.  A keeper has written its record before it listens, and looks
-at the fence again after that, so a start cannot slip past a stop.
+To start a life, find out whether a keeper runs, and then ask `decide_start`.  To stop one, call
+`block_starts_up_to`, end the keeper, and then ask `read_end_record`.  A keeper has written its
+record before it listens, and looks at the fence again after that, so a start cannot slip past a
+stop.
 
 An end costs one sync.  It is written into `life.json.new`, whose name is on the disk since the
 start, and synced there.  Only then is `life.json` overwritten, without a sync.  So if that file has
@@ -28,27 +29,32 @@ from collections import deque
 from contextlib import suppress
 from itertools import accumulate
 
-from cluster_reconciler.executors.node.keeper.logs import encoded, report_of
-from cluster_reconciler.executors.node.keeper.recent_output import Piece
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line, output_report
+from cluster_reconciler.executors.node.keeper.recent_output import OutputChunk
 from cluster_reconciler.executors.node.keeper.spool import SpoolReader, remove_spool
-from cluster_reconciler.executors.node.machine import boot_id, opened, read_file
+from cluster_reconciler.executors.node.machine import boot_id, open_descriptor, read_file
 from cluster_reconciler.executors.node.reasons import (
     ANOTHER_BOOT,
     STOPPED_BEFORE_START,
-    disk_advice,
-    keeper_gone,
+    full_disk_advice,
+    keeper_gone_message,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Iterator, Literal
 
-    from cluster_reconciler.executors.node.protocol import Cause, End, Life, LifeRecord
+    from cluster_reconciler.executors.node.protocol import (
+        Cause,
+        CommandEndReport,
+        KeeperLife,
+        LifeRecord,
+    )
 
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
 STATE_FILE = "state.json"
 _NEW_FILE = f"{LIFE_FILE}.new"
-ROOM_BYTES = 4096
+RESERVED_BYTES = 4096
 SHORT_REASON = 200
 """The length to which the reason for a command's end is cut on a full disk.  That much always fits
 into the space reserved for `life.json`, even with JSON escapes.
@@ -63,7 +69,7 @@ UNREAD_BYTES_MAX = 16 * 1024 * 1024
 _NO_FILE = FileNotFoundError, NotADirectoryError, IsADirectoryError
 
 
-def read_life(folder: str) -> LifeRecord | None:
+def read_life_record(folder: str) -> LifeRecord | None:
     """Read the record of the latest start of the node's command (its life).  Return None if the
     record is missing or damaged.
 
@@ -71,10 +77,10 @@ def read_life(folder: str) -> LifeRecord | None:
     """
     record = None
     with suppress(*_NO_FILE):
-        record = _read(os.path.join(folder, LIFE_FILE))
+        record = _read_life_record(os.path.join(folder, LIFE_FILE))
         if record is not None and record["end"] is not None:
             return record
-        synced = _read(os.path.join(folder, _NEW_FILE))
+        synced = _read_life_record(os.path.join(folder, _NEW_FILE))
         if synced is None or synced["end"] is None:
             return record
         if record is None or record["number"] == synced["number"]:
@@ -82,10 +88,12 @@ def read_life(folder: str) -> LifeRecord | None:
     return record
 
 
-def _read(path: str) -> LifeRecord | None:
-    """Read the record in this file, or return None if it is damaged.  Raises OSError."""
+def _read_life_record(path: str) -> LifeRecord | None:
+    """Read the saved record of a command's start and outcome from the file `path`.  Return None if
+    it is damaged.  Raises OSError.
+    """
     try:
-        with opened(path) as file:
+        with open_descriptor(path) as file:
             record = json.loads(os.read(file, min(os.fstat(file).st_size, RECORD_BYTES_MAX)))
         is_whole = isinstance(record["number"], int) and {"digest", "boot", "end"} <= record.keys()
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -93,9 +101,9 @@ def _read(path: str) -> LifeRecord | None:
     return record if is_whole else None
 
 
-def decide(
+def decide_start(
     folder: str, number: int, digest: str, *, runs: bool
-) -> Literal["start", "attach"] | End:
+) -> Literal["start", "attach"] | CommandEndReport:
     """Decide how to answer a request to start the node in `folder`, given that requests can be
     repeated or arrive late.
 
@@ -106,28 +114,28 @@ def decide(
 
     - "start": the request is new.  The caller must stop any leftover processes first.
     - "attach": the requested command is already running.
-    - An `End`: the command has already ended or must not run, and this says why.
+    - A `CommandEndReport`: the command has already ended or must not run, and this says why.
     """
-    record, fenced = read_life(folder), fenced_up_to(folder)
+    record, fenced = read_life_record(folder), highest_blocked_start(folder)
     latest = record["number"] if record else 0
     if number > max(latest, fenced):
         return "start"
     if number > latest:
-        return new_end(fenced, "stopped", STOPPED_BEFORE_START)
+        return new_end_record(fenced, "stopped", STOPPED_BEFORE_START)
     if record is None:
-        return new_end(fenced, "outdated", "no command has been started on its machine")
+        return new_end_record(fenced, "outdated", "no command has been started on its machine")
     if record["digest"] != digest:
-        return new_end(latest, "outdated", ANOTHER_BOOT)
-    return "attach" if runs else _end_in(record)
+        return new_end_record(latest, "outdated", ANOTHER_BOOT)
+    return "attach" if runs else _recorded_or_lost_end(record)
 
 
-def end_of(folder: str) -> End | None:
+def read_end_record(folder: str) -> CommandEndReport | None:
     """Return how the node's latest command ended, or None if none has started.
 
     Call this only when the node's supervisor (keeper) is not running.  Raises OSError.
     """
-    record = read_life(folder)
-    return None if record is None else _end_in(record)
+    record = read_life_record(folder)
+    return None if record is None else _recorded_or_lost_end(record)
 
 
 def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
@@ -136,36 +144,37 @@ def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
 
     Forward these messages before reporting the command's end.
     """
-    spool, last = SpoolReader(folder), deque(_last_pieces(folder))
+    spool, last = SpoolReader(folder), deque(_read_saved_output(folder))
     while True:
         while last and last[0].end <= position:
             last.popleft()
-        candidates = spool.next_piece(position), last[0].after(position) if last else None
+        candidates = spool.next_chunk(position), last[0].from_position(position) if last else None
         if (piece := min(filter(None, candidates), default=None)) is None:
             return
-        yield {**report_of(piece)}
+        yield {**output_report(piece)}
         position = piece.end
 
 
-def _last_pieces(folder: str) -> Iterator[Piece]:
+def _read_saved_output(folder: str) -> Iterator[OutputChunk]:
     unread = read_file(os.path.join(folder, UNREAD_FILE), UNREAD_BYTES_MAX)
-    with suppress(ValueError, LookupError, TypeError, RecursionError):  # The node may change it.
+    # Stop at the first invalid line, because the node's command may have damaged the file.
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
         for report in map(json.loads, unread.splitlines()):
             begin, text = int(report["position"]), str(report["text"])
             end = begin + text.count("\n") + 1
-            yield Piece(begin, end, str(report["stream"]), int(report["number"]), text)
+            yield OutputChunk(begin, end, str(report["stream"]), int(report["number"]), text)
 
 
-def fence(folder: str, number: int) -> None:
+def block_starts_up_to(folder: str, number: int) -> None:
     """Prevent a delayed start request from restarting the node in `folder` after a stop.
 
     Start requests are numbered.  From now on, all numbers up to and including `number` are refused.
     Does nothing if the folder is gone.  Raises OSError.
     """
-    record = read_life(folder)
-    if number <= (record["number"] if record else 0) or number <= fenced_up_to(folder):
+    record = read_life_record(folder)
+    if number <= (record["number"] if record else 0) or number <= highest_blocked_start(folder):
         return
-    # A link needs no block of the disk.
+    # Store the number in a symbolic link, which needs no disk block and so works on a full disk.
     path = os.path.join(folder, FENCE_FILE)
     new = f"{path}.{os.urandom(4).hex()}"
     with suppress(FileNotFoundError):
@@ -174,21 +183,21 @@ def fence(folder: str, number: int) -> None:
         _sync_folder(folder)
 
 
-def fenced_up_to(folder: str) -> int:
+def highest_blocked_start(folder: str) -> int:
     """Return the number up to which requests to start the node in `folder` must be refused, or 0 to
     refuse none.
 
-    Start requests are numbered.  Stopping a node sets this limit (see `fence`), so that a delayed
-    request cannot start the node again.
+    Start requests are numbered.  Stopping a node sets this limit (see `block_starts_up_to`), so
+    that a delayed request cannot start the node again.
     """
     with suppress(OSError, ValueError):
         return int(os.readlink(os.path.join(folder, FENCE_FILE)))
     return 0
 
 
-def new_end(
+def new_end_record(
     number: int, cause: Cause, reason: str, code: int | None = None, ran: float | None = None
-) -> End:
+) -> CommandEndReport:
     """Build the record of how a command ended, stamped with the current time.  `number` says which
     start of the command it was.
     """
@@ -203,21 +212,21 @@ def new_end(
     }
 
 
-def aged(end: End) -> End:
+def with_age(end: CommandEndReport) -> CommandEndReport:
     """Copy the record of a command's exit, and set its "ago" field to the seconds that have passed
     since the exit.
     """
     return {**end, "ago": max(0.0, time.time() - end["at"])}
 
 
-def without_software(end: End) -> End:
+def without_software(end: CommandEndReport) -> CommandEndReport:
     """Copy the record of a command's exit without its list of software, which takes kilobytes."""
     short = end.copy()
     short.pop("software", None)
     return short
 
 
-def begin(folder: str, life: Life) -> End | None:
+def begin_life(folder: str, life: KeeperLife) -> CommandEndReport | None:
     """Check that the node's command may start, and if so record the start in `folder`.  `life`
     gives the start's sequence number and settings.
 
@@ -226,7 +235,7 @@ def begin(folder: str, life: Life) -> End | None:
     """
     number = life["number"]
     try:
-        verdict = decide(folder, number, life["digest"], runs=False)
+        verdict = decide_start(folder, number, life["digest"], runs=False)
         if not isinstance(verdict, str):
             return verdict
         record: LifeRecord = {
@@ -236,39 +245,45 @@ def begin(folder: str, life: Life) -> End | None:
             "boot": boot_id(),
             "end": None,
             "may_end": life["may_end"],
-            "results": _fitting(life["results"]),
+            "results": _paths_within_size_limit(life["results"]),
         }
         with suppress(OSError):
             os.unlink(os.path.join(folder, UNREAD_FILE))
         if number > 1:
             remove_spool(folder)
-            _sync_earlier_end(folder)
+            _sync_previous_outcome(folder)
         new = os.path.join(folder, _NEW_FILE)
-        _overwrite(new, encoded(record), sync=True)
+        _overwrite_with_padding(new, encode_json_line(record), sync=True)
         os.replace(new, os.path.join(folder, LIFE_FILE))
     except OSError as error:
         cause = f"its start cannot be recorded in {folder}: {error.strerror}"
-        return new_end(number, "start", f"{cause}; make room there{disk_advice(error)}")
+        return new_end_record(number, "start", f"{cause}; make room there{full_disk_advice(error)}")
     with suppress(OSError):
-        _overwrite(new, b"", sync=False)
+        _overwrite_with_padding(new, b"", sync=False)
     _sync_folder(folder)
     return None
 
 
-def _sync_earlier_end(folder: str) -> None:
-    """Sync the last life's end in `life.json`, because a start overwrites its synced copy."""
+def _sync_previous_outcome(folder: str) -> None:
+    """Write the previous command's outcome durably to `life.json`.
+
+    So far, its only durable copy is in a second file, which the next start overwrites.
+    """
     with suppress(OSError):
-        earlier = read_life(folder)
+        earlier = read_life_record(folder)
         if earlier is not None and earlier["end"] is not None:
-            _overwrite(os.path.join(folder, LIFE_FILE), encoded(earlier), sync=True)
+            _overwrite_with_padding(
+                os.path.join(folder, LIFE_FILE), encode_json_line(earlier), sync=True
+            )
 
 
-def _fitting(paths: list[str]) -> list[str]:
-    sizes = accumulate(len(encoded(path)) for path in paths)
+def _paths_within_size_limit(paths: list[str]) -> list[str]:
+    """Return the first `paths` that together fit into `RESULTS_BYTES_MAX` bytes of JSON."""
+    sizes = accumulate(len(encode_json_line(path)) for path in paths)
     return [path for path in paths if next(sizes) <= RESULTS_BYTES_MAX]
 
 
-def finish(folder: str, end: End) -> bool:
+def record_end(folder: str, end: CommandEndReport) -> bool:
     """Save `end`, the outcome of the node's command, in the node's `folder`.  Return False if the
     write fails.
 
@@ -280,37 +295,44 @@ def finish(folder: str, end: End) -> bool:
         with suppress(OSError):
             record = None
             with suppress(*_NO_FILE):
-                record = _read(os.path.join(folder, LIFE_FILE))
+                record = _read_life_record(os.path.join(folder, LIFE_FILE))
             if record is not None and record["number"] == end["life"] and record["end"] is None:
-                _write_end(folder, encoded({**record, "end": form}))
+                _write_end_record(folder, encode_json_line({**record, "end": form}))
             return True
     return False
 
 
-def _end_in(record: LifeRecord) -> End:
+def _recorded_or_lost_end(record: LifeRecord) -> CommandEndReport:
+    """Return how the command ended.  If its keeper died without recording that, report it
+    as lost.
+    """
     if record["end"] is not None:
-        return aged(record["end"])
-    reason = keeper_gone(has_booted=record["boot"] != boot_id())
-    return new_end(record["number"], "lost", reason)
+        return with_age(record["end"])
+    reason = keeper_gone_message(has_booted=record["boot"] != boot_id())
+    return new_end_record(record["number"], "lost", reason)
 
 
-def _write_end(folder: str, record: bytes) -> None:
+def _write_end_record(folder: str, record: bytes) -> None:
+    """Save `record`, the encoded outcome of the node's command, durably in the node's `folder`."""
     new = os.path.join(folder, _NEW_FILE)
-    has_room = os.path.lexists(new)  # The disk may have been full, or the command has removed it.
-    _overwrite(new, record, sync=True)
+    # `begin_life` has normally created this file already, to reserve disk space for the record.
+    has_room = os.path.lexists(new)
+    _overwrite_with_padding(new, record, sync=True)
     if not has_room:
+        # We have just created the file, so its entry in the folder must be synced too.
         _sync_folder(folder)
-    with suppress(OSError):  # The end is safe.
-        _overwrite(os.path.join(folder, LIFE_FILE), record, sync=False)
+    # Ignore a failure to update `LIFE_FILE`, because `_NEW_FILE` already holds the record.
+    with suppress(OSError):
+        _overwrite_with_padding(os.path.join(folder, LIFE_FILE), record, sync=False)
 
 
-def _overwrite(path: str, data: bytes, *, sync: bool) -> None:
+def _overwrite_with_padding(path: str, data: bytes, *, sync: bool) -> None:
     """Overwrite the file in place, padded with spaces, so that it keeps its disk blocks.
 
     Without `sync`, the file must not be longer than the padded data.
     """
-    with opened(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as descriptor:
-        rest = data = data.ljust(ROOM_BYTES)
+    with open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as descriptor:
+        rest = data = data.ljust(RESERVED_BYTES)
         while rest:
             rest = rest[os.write(descriptor, rest) :]
         if sync:
@@ -319,5 +341,6 @@ def _overwrite(path: str, data: bytes, *, sync: bool) -> None:
 
 
 def _sync_folder(folder: str) -> None:
-    with suppress(OSError), opened(folder) as descriptor:  # Some file systems cannot.
+    # Ignore errors, because some file systems cannot sync a folder.
+    with suppress(OSError), open_descriptor(folder) as descriptor:
         os.fsync(descriptor)

@@ -11,10 +11,14 @@ import os
 from contextlib import suppress
 from functools import partial
 
-from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, Piece, RecentOutput
+from cluster_reconciler.executors.node.keeper.recent_output import (
+    REDRAWN,
+    OutputChunk,
+    RecentOutput,
+)
 from cluster_reconciler.executors.node.keeper.spool import Spool
-from cluster_reconciler.executors.node.keeper.streams import LineSplitter, Mask
-from cluster_reconciler.executors.node.machine import opened, read_file
+from cluster_reconciler.executors.node.keeper.streams import LineSplitter, SecretMask
+from cluster_reconciler.executors.node.machine import open_descriptor, read_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,12 +37,12 @@ LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
 
 
-def encoded(report: object) -> bytes:
+def encode_json_line(report: object) -> bytes:
     """Encode a message as one line of JSON."""
     return json.dumps(report).encode() + b"\n"
 
 
-def report_of(piece: Piece) -> OutputLines:
+def output_report(piece: OutputChunk) -> OutputLines:
     """Build the message that carries these lines of a node's output to the reconciler."""
     return {
         "t": "output",
@@ -55,12 +59,12 @@ class Logs:
     """
 
     def __init__(
-        self, folder: str, mask: Mask, warn: Callable[[str], None], *, is_job: bool = False
+        self, folder: str, mask: SecretMask, warn: Callable[[str], None], *, is_job: bool = False
     ) -> None:
         self.recent = RecentOutput()
         self.readers: list[Callable[[str], None]] = []
         """Extra callbacks that receive the node's complete lines of output.  Add them before
-        calling `source`, because earlier sources do not see them.
+        calling `new_line_splitter`, because earlier sources do not see them.
         """
         self._spool = Spool(folder) if is_job else None
         self._mask = mask
@@ -68,7 +72,7 @@ class Logs:
         self._has_files = self._continues = False
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
 
-    def continue_numbers(self) -> None:
+    def continue_line_numbers(self) -> None:
         """Continue numbering output lines from where the node's previous command stopped.  If the
         numbers started over, the reconciler would drop the new lines as duplicates.
         """
@@ -87,16 +91,17 @@ class Logs:
             with suppress(OSError):
                 flags = os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW
                 self._counts = os.open(COUNTS_FILE, flags, 0o600) if self._continues else None
-            self._save_counts()
+            self._save_line_counts()
 
-    def _add(self, stream: str, source: LineSplitter, text: str) -> None:
+    def _store_lines(self, stream: str, source: LineSplitter, text: str) -> None:
+        """Queue printed lines for the reconciler in memory, and for a job also on disk."""
         self.make_files()
         piece = self.recent.add(stream, text + REDRAWN if source.is_redrawn else text)
-        self._save_counts()
+        self._save_line_counts()
         if self._spool is not None:
             self._spool.add(piece)
 
-    def _save_counts(self) -> None:
+    def _save_line_counts(self) -> None:
         """Save to a file how many lines the node has printed to stdout and to stderr.
 
         Call this before sending new lines to the reconciler.  Otherwise, after a crash, their line
@@ -107,18 +112,18 @@ class Logs:
             with suppress(OSError):
                 os.pwrite(self._counts, b"%20d %20d\n" % tuple(self.recent.counts.values()), 0)
 
-    def source(self, stream: str) -> LineSplitter:
+    def new_line_splitter(self, stream: str) -> LineSplitter:
         """Return a new line splitter that logs the bytes fed to it as the node's "stdout" or
         "stderr", according to `stream`.
         """
         lines = LineSplitter(self._mask)
         lines.masked.append(self._files[stream].write)
-        lines.whole += [partial(self._add, stream, lines), *self.readers]
+        lines.whole += [partial(self._store_lines, stream, lines), *self.readers]
         return lines
 
     def note(self, text: str) -> None:
         """Add a message from the node's supervisor (keeper) to the node's standard error."""
-        self.source("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
+        self.new_line_splitter("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
     def note_in_file(self, text: str) -> None:
         """Write a message from the node's supervisor (keeper) to `stderr.log` without sending it to
@@ -150,7 +155,10 @@ class LogFile:
         except OSError as error:
             if data and not self._missing:
                 name = os.path.basename(self._path)
-                self._warn(f"its {name} cannot be written: {error.strerror}; the node goes on")
+                self._warn(
+                    f"the log file {name} cannot be written: {error.strerror}; the node keeps "
+                    "running"
+                )
             self._missing += len(data)
 
     def _append(self, data: bytes) -> None:
@@ -165,7 +173,7 @@ def write_file(path: str, data: bytes, mode: int, *, sync: bool = False) -> None
 
     Raises OSError instead of blocking if the node's command has replaced the file with a pipe.
     """
-    with opened(path, os.O_WRONLY | os.O_CREAT | mode) as descriptor:
+    with open_descriptor(path, os.O_WRONLY | os.O_CREAT | mode) as descriptor:
         while data:
             data = data[os.write(descriptor, data) :]
         if sync:
@@ -178,7 +186,7 @@ def write_atomically(path: str, data: bytes, *, sync: bool = False) -> None:
     os.replace(f"{path}.new", path)
 
 
-def replace_file(path: str, data: bytes) -> bool:
+def try_write_atomically(path: str, data: bytes) -> bool:
     """Replace the file atomically.  Return False if that fails, for example on a full disk."""
     with suppress(OSError):
         write_atomically(path, data)

@@ -13,7 +13,12 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.steps import signal_process
 from cluster_reconciler.executors.node.loop import NEVER, Loop
-from cluster_reconciler.executors.node.machine import children, read, send_signal, stat
+from cluster_reconciler.executors.node.machine import (
+    child_pids,
+    proc_stat_fields,
+    read_proc,
+    send_signal,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,7 +28,7 @@ SHELLS = (b"sh", b"ash", b"dash", b"bash", b"ksh", b"mksh", b"zsh", b"fish", b"c
 SCRIPT_DESCRIPTORS = (10, 255)
 """The file descriptors on which dash and bash keep the running script open."""
 SCRIPT_BYTES_MAX = 1 << 20
-LOOK_S = 0.02
+POLL_S = 0.02
 """The seconds between checks whether a stopping command's main process has exited.  Polling is
 needed because SIGCHLD reports only direct children.
 """
@@ -33,7 +38,7 @@ after the main program has exited.
 """
 
 
-def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
+def signal_main_program(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
     """Signal only the program that a shell is currently running, and call `then` once that program
     has exited.
 
@@ -41,40 +46,46 @@ def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None
     suspended.  For example, in `serve; cleanup`, only `serve` gets the signal, and `cleanup` does
     not start.
     """
-    number = getattr(signal, f"SIG{name}", signal.SIGTERM)  # Only Linux has PWR.
+    # Fall back to SIGTERM if this system lacks the signal.  For example, only Linux has SIGPWR.
+    number = getattr(signal, f"SIG{name}", signal.SIGTERM)
     main = command
     readers: list[int] = []
-    while _is_shell(main) and not _traps(main, name, number):
+    while _is_shell(main) and not _has_trap(main, name, number):
         send_signal(main, signal.SIGSTOP)
-        started = [pid for pid in children(main) if _runs(pid)]
-        pipes = {_pipe_of(pid, 1) for pid in started} - {_pipe_of(main, 1)}
-        readers += [pid for pid in started if _pipe_of(pid, 0) in pipes]
+        started = [pid for pid in child_pids(main) if _is_alive(pid)]
+        pipes = {_pipe_id(pid, 1) for pid in started} - {_pipe_id(main, 1)}
+        readers += [pid for pid in started if _pipe_id(pid, 0) in pipes]
         if not (programs := [pid for pid in started if pid not in readers]):
             then()
             return
-        main = programs[-1]  # Those before it run in the background.
+        # The last child is the main program; earlier ones run in the background.
+        main = programs[-1]
     signal_process(main, number)
-    send_signal(main, signal.SIGCONT)  # A stopped process cannot act on a signal.
+    # Resume the process in case it is suspended, so that it can handle the signal.
+    send_signal(main, signal.SIGCONT)
     ended_at = NEVER
 
-    def look(now: float) -> float:
+    def poll_main_process(now: float) -> float:
+        """Call `then` once the signalled program has exited, after a short wait for readers of its
+        output such as `tee`.  Return the seconds until the next poll.
+        """
         nonlocal ended_at
-        if ended_at == NEVER and not _runs(main):
+        if ended_at == NEVER and not _is_alive(main):
             ended_at = now
-        if now < ended_at or (now < ended_at + READERS_S and any(map(_runs, readers))):
-            return LOOK_S
-        loop.ticks.remove(look)
+        if now < ended_at or (now < ended_at + READERS_S and any(map(_is_alive, readers))):
+            return POLL_S
+        loop.ticks.remove(poll_main_process)
         then()
         return NEVER
 
-    loop.ticks.append(look)
+    loop.ticks.append(poll_main_process)
 
 
 def _is_shell(pid: int) -> bool:
-    return os.path.basename(read(pid, "cmdline").partition(b"\0")[0]) in SHELLS
+    return os.path.basename(read_proc(pid, "cmdline").partition(b"\0")[0]) in SHELLS
 
 
-def _traps(shell: int, name: str, number: int) -> bool:
+def _has_trap(shell: int, name: str, number: int) -> bool:
     """Return whether the shell with pid `shell` has set a `trap` for the signal with this `name`
     and `number`.
 
@@ -82,13 +93,13 @@ def _traps(shell: int, name: str, number: int) -> bool:
     SIGINT, and bash with an EXIT trap catches all fatal signals.  In those two cases, this searches
     the script's source for the `trap` command.
     """
-    status = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
+    status = re.search(rb"SigCgt:\s*(\w+)", read_proc(shell, "status"))
     caught = int(status[1], 16) << 1 if status else 0
     if not caught >> number & 1:
         return False
     if number != signal.SIGINT and not caught >> signal.SIGXCPU & 1:
         return True
-    code = read(shell, "cmdline")
+    code = read_proc(shell, "cmdline")
     for descriptor in SCRIPT_DESCRIPTORS:
         path = f"/proc/{shell}/fd/{descriptor}"
         if os.path.isfile(path):
@@ -99,7 +110,7 @@ def _traps(shell: int, name: str, number: int) -> bool:
     return re.search(last_words % (name.encode(), number), after_trap) is not None
 
 
-def _pipe_of(pid: int, descriptor: int) -> object:
+def _pipe_id(pid: int, descriptor: int) -> object:
     """Return an id for the pipe on the process's descriptor, or a unique object if it is no pipe.
 
     Both ends of a pipe have the same id.
@@ -111,7 +122,7 @@ def _pipe_of(pid: int, descriptor: int) -> object:
     return object()
 
 
-def _runs(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Return whether the process is alive.  A zombie counts as dead, because a suspended shell does
     not reap its children.
     """
@@ -121,5 +132,7 @@ def _runs(pid: int) -> bool:
         return False
     except PermissionError:
         pass
-    fields = stat(pid)
-    return fields[:1] != [b"Z"] or int(fields[17]) > 1  # Its first thread may end before others.
+    fields = proc_stat_fields(pid)
+    # Count a zombie as alive if it has several threads (field 17).  A process shows as a zombie
+    # once its first thread has exited, even while its other threads still run.
+    return fields[:1] != [b"Z"] or int(fields[17]) > 1

@@ -17,7 +17,7 @@ _UV = (
 )
 
 
-def with_scripts(text: str, directory: str, depth: int = 2) -> str:
+def with_referenced_scripts(text: str, directory: str, depth: int = 2) -> str:
     """Return shell code without its comment lines, followed by the scripts that it names."""
     text = re.sub(r"(?m)^[ \t]*#(?!!).*", "", text)
     if not depth:
@@ -34,7 +34,7 @@ def with_scripts(text: str, directory: str, depth: int = 2) -> str:
             content = read_file(path, _BYTES_MAX)
             if b"\0" not in content:
                 further = 0 if path.endswith(".py") else depth - 1
-                texts.append(with_scripts(os.fsdecode(content), place, further))
+                texts.append(with_referenced_scripts(os.fsdecode(content), place, further))
     return "\n".join(texts)
 
 
@@ -43,7 +43,12 @@ def calls_uv(text: str) -> bool:
     return "uv" in text and bool(re.search(_UV, text))
 
 
-def named_python_path(text: str) -> str:
-    """Return the folders that the code itself puts into PYTHONPATH, with variables unexpanded."""
+def calls_uv_run(text: str) -> bool:
+    """Return whether the code seems to start a program with `uv run`."""
+    return "uv" in text and bool(re.search(r"""\buv["', ]+(-\S+ +)*run\b""", text))
+
+
+def pythonpath_set_in_script(text: str) -> str:
+    """Return the folders that this shell code assigns to PYTHONPATH, with variables unexpanded."""
     values = ":".join(re.findall(r"""\bPYTHONPATH=((?:"[^"\n]*"|[^\s;&|"])+)""", text))
     return re.sub(r"""["']|\$PYTHONPATH\b|\$\{PYTHONPATH[^}]*\}+""", "", values)

@@ -20,7 +20,7 @@ command has ended.
 """
 
 
-def enter_pod() -> None:
+def set_up_pod_environment() -> None:
     """Set up USER, HOME and forwarding to `kubectl logs`, if this process runs in a Kubernetes pod.
 
     Processes that are forked later inherit these settings.
@@ -32,14 +32,15 @@ def enter_pod() -> None:
     except KeyError:
         os.environ.setdefault("USER", "user")
     with suppress(OSError):
-        _replace_home(os.environ.get("HOME") or "/", folder)
+        _replace_unwritable_home(os.environ.get("HOME") or "/", folder)
     with suppress(OSError), open(TERMINATION_LOG, "ab", 0) as file:
-        # A kubelet would fill an empty message from the log, and more people may read a status.
+        # Keep the pod's termination message from being empty.  Kubernetes would fill it with the
+        # end of the log, and so show that text to users who are not allowed to read logs.
         file.write(b"\n" * (file.tell() == 0))
         PodLog.path = LOG
 
 
-def _replace_home(home: str, folder: str) -> None:
+def _replace_unwritable_home(home: str, folder: str) -> None:
     """Use `folder` as HOME if `home` is not writable.
 
     The contents of `home`, such as packages from `pip install --user`, are linked into `folder`.
@@ -48,16 +49,20 @@ def _replace_home(home: str, folder: str) -> None:
         return
     os.makedirs(folder, 0o700, exist_ok=True)
     os.environ["HOME"] = folder
-    _link_entries(home, folder)
+    _symlink_home_contents(home, folder)
 
 
-def _link_entries(old: str, new: str) -> None:
+def _symlink_home_contents(old: str, new: str) -> None:
     for name in os.listdir(old):
         source, target = os.path.join(old, name), os.path.join(new, name)
-        with suppress(OSError):  # An earlier agent has made it.
-            if name == ".cache" and not os.access(source, os.W_OK):  # Programs add theirs to it.
+        # Ignore errors, because an earlier connection to this pod may have created the link
+        # already.
+        with suppress(OSError):
+            # Recreate a read-only `.cache` as a real folder with links to the old contents, because
+            # programs need to create files in it.
+            if name == ".cache" and not os.access(source, os.W_OK):
                 os.mkdir(target)
-                _link_entries(source, target)
+                _symlink_home_contents(source, target)
             elif old != "/" or name.startswith("."):
                 os.symlink(source, target)
 
@@ -72,7 +77,9 @@ class PodLog:
         self._loop, self._unsent, self._missing = loop, bytearray(), 0
         self._descriptor: int | None = None
         if self.path:
-            with suppress(OSError):  # Opened anew, so process 1 does not share these flags.
+            # Open the log anew instead of sharing a descriptor with the pod's main process.  On a
+            # shared descriptor, O_NONBLOCK would affect that process too.
+            with suppress(OSError):
                 self._descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
 
     def add(self, text: str) -> None:
@@ -93,6 +100,7 @@ class PodLog:
             self._loop.run_until(lambda: not self._unsent, LAST_S)
 
     def _send(self) -> None:
+        """Write as much buffered output to the pod's log as it accepts now, and the rest later."""
         assert self._descriptor is not None, "it has got lines"
         try:
             del self._unsent[: os.write(self._descriptor, self._unsent)]

@@ -8,86 +8,101 @@ import shlex
 import zlib
 from contextlib import contextmanager, suppress
 
-from cluster_reconciler.executors.node.environments.marker import is_environment
+from cluster_reconciler.executors.node.environments.hidden import shadowed_module_notes
+from cluster_reconciler.executors.node.environments.marker import HIDDEN_FILE, is_environment
 from cluster_reconciler.executors.node.keeper.command import (
     LACKS_A_DEPENDENCY,
     LACKS_A_PACKAGE,
     Shell,
 )
-from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
-from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
+from cluster_reconciler.executors.node.keeper.layer_record import PackageBuildRecord
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
 from cluster_reconciler.executors.node.keeper.mentions import (
     calls_uv,
-    named_python_path,
-    with_scripts,
+    calls_uv_run,
+    pythonpath_set_in_script,
+    with_referenced_scripts,
 )
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.machine import (
     ENVIRONMENT_FILE,
     LAYER_FOLDER,
     NAMED_PYTHONPATH,
+    OWN_PYTHONPATH,
     SYNCED_FILE,
-    activated,
-    environment_of,
-    launcher_of,
-    layer_of,
-    path_prelude,
+    activated_variables,
+    conda_activation_wrapper,
+    project_packages_folder,
+    python_environment_path,
+    reactivation_prefix,
     read_file,
+    read_json_object,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Iterator
 
-    from cluster_reconciler.executors.node.protocol import Environment, Spec
+    from cluster_reconciler.executors.node.protocol import PythonEnvironmentSpec, Spec
 
 PYTHON_VARIABLE = "CLUSTER_RECONCILER_PYTHON"
 BUILDER_FILE = "build-environment.py"
 """While this is in a node's folder, `gc --disk` removes no environment."""
 _FILES = "requirements.packed"
 _INSTALL = "install.json"
-_STEERS_COMPILERS = (
+_COMPILER_VARIABLES = (
     r"CC|CXX|(C|CPP|CXX|LD)FLAGS|CMAKE_ARGS|CUDA_HOME|FORCE_CUDA|TORCH_CUDA_ARCH_LIST"
 )
-_CHOOSES_PACKAGES = (
+_PACKAGE_VARIABLES = (
     rf"{PYTHON_VARIABLE}|(PIP|UV)_\w*(INDEX(_URL|_STRATEGY)?|FIND_LINKS|TORCH_BACKEND)"
 )
 
 
-def _digest(spec: Spec, *, with_settings: bool = True) -> str:
-    """Return the digest of the files, and of the variables that decide what they install."""
+def _environment_digest(spec: Spec, *, with_settings: bool = True) -> str:
+    """Return a hash of the requirements files and of the variables that affect the installation."""
     wanted = spec["environment"]
     names = {*wanted["variables"], *(wanted.get("settings", ()) if with_settings else ())}
     values = sorted(
-        (name, re.sub(r"://[^\s/]*@", "://", value))  # A new token needs no new environment.
+        # Strip the login from URLs, so that a new token does not cause a new build.
+        (name, re.sub(r"://[^\s/]*@", "://", value))
         for name, value in spec["env"].items()
-        if name in names or re.fullmatch(_CHOOSES_PACKAGES, name)
+        if name in names or re.fullmatch(_PACKAGE_VARIABLES, name)
     )
     return wanted["digest"] + (f"_{zlib.crc32(ascii(values).encode()):08x}" if values else "")
 
 
-def _source_of_layer(spec: Spec) -> str:
-    """Return a text that changes whenever the packages of `install` must be installed again."""
+def _install_fingerprint(spec: Spec) -> str:
+    """Return a text that changes whenever the user's own packages must be reinstalled.  It covers
+    the code's snapshot, the working folder and the compiler variables.
+    """
     folder = spec["folder"]
-    code = read_file(os.path.join(folder, "code.name"))  # The record of `delivery.deliver`.
+    # Read the name of the node's code snapshot, which each upload saves in `code.name`.
+    code = read_file(os.path.join(folder, "code.name"))
     work = os.path.realpath(os.path.join(folder, "work"))
-    settings = sorted(one for one in spec["env"].items() if re.fullmatch(_STEERS_COMPILERS, one[0]))
+    settings = sorted(
+        one for one in spec["env"].items() if re.fullmatch(_COMPILER_VARIABLES, one[0])
+    )
     return ascii((code, work, zlib.crc32(ascii(settings).encode())))
 
 
-def _machine_of(folder: str) -> str:
-    """Return the folder of the reused machine that a task's folder lies in, or else `folder`."""
+def _machine_folder(folder: str) -> str:
+    """Return the folder of the machine on which the node in `folder` runs.
+
+    Tasks on a reused machine each have a subfolder of it.  For other nodes, it is `folder` itself.
+    """
     machine, name = os.path.split(folder)
     return machine if name.startswith(TASK_PREFIX) else folder
 
 
-def inherit(spec: Spec) -> None:
-    """Give a task on a reused machine that machine's environment and layer.  Raises OSError."""
+def inherit_environment(spec: Spec) -> None:
+    """Let a task on a reused machine use the Python environment and the user's own packages that
+    are already installed there.  Raises OSError.
+    """
     folder = spec["folder"]
-    machine = _machine_of(folder)
+    machine = _machine_folder(folder)
     if machine == folder:
         return
-    if of_machine := environment_of(machine):
+    if of_machine := python_environment_path(machine):
         write_atomically(os.path.join(folder, ENVIRONMENT_FILE), os.fsencode(of_machine))
     if by_setup := read_file(os.path.join(machine, SYNCED_FILE)):
         write_atomically(os.path.join(folder, SYNCED_FILE), by_setup)
@@ -96,74 +111,89 @@ def inherit(spec: Spec) -> None:
             os.symlink(f"../{LAYER_FOLDER}", os.path.join(folder, LAYER_FOLDER))
 
 
-def _has_current_layer(spec: Spec) -> bool:
-    folder = spec["folder"]
-    return bool(layer_of(folder)) and LayerRecord(folder).source == _source_of_layer(spec)
-
-
-def is_at_hand(spec: Spec) -> bool:
-    """Return whether the node's setup has found the environment, and it is still there.
-
-    With `install`, the layer must also be that of the node's present code.
+def _is_install_up_to_date(spec: Spec) -> bool:
+    """Return whether the user's own packages are installed from the node's current code, in its
+    current working folder and with its current compiler variables.
     """
-    found = environment_of(spec["folder"])
+    folder = spec["folder"]
+    return bool(project_packages_folder(folder)) and PackageBuildRecord(
+        folder
+    ).source == _install_fingerprint(spec)
+
+
+def has_current_environment(spec: Spec) -> bool:
+    """Return whether the node's Python environment exists and is up to date.
+
+    With `install`, the project's packages must also have been built from the node's current code.
+    """
+    found = python_environment_path(spec["folder"])
     if not found or spec.get("is_setup"):
         return False
-    if "install" in spec["environment"] and not _has_current_layer(spec):
+    if "install" in spec["environment"] and not _is_install_up_to_date(spec):
         return False
     may_be_container = len(spec.get("shell", ())) > 1
     if not may_be_container and not is_environment(found):
-        return False  # Its Python is gone.
+        # Treat the environment as outdated, because its Python interpreter no longer exists.
+        return False
     name = os.path.basename(found)
     if os.path.exists(f"{found}/software.json"):
-        return name.startswith(f"{_digest(spec)}-")
-    # Release 0.6.0 has built it, so the builder must check it.  But a new private one would lack
-    # what the setup has installed.
-    has_old_key = name.startswith(f"{_digest(spec, with_settings=False)}-")
+        return name.startswith(f"{_environment_digest(spec)}-")
+    # Release 0.6.0 built this environment, since it has no `software.json`.
+    has_old_key = name.startswith(f"{_environment_digest(spec, with_settings=False)}-")
+    # A shared environment counts as outdated, so that the build script checks it.  A private one
+    # stays, because a rebuild would lose the packages that `setup` has installed.
     return has_old_key and spec["environment"].get("is_private", False)
 
 
-def forget_syncs(folder: str) -> None:
-    """Have `uv run` use the environment again, since an edited setup may no longer sync."""
+def forget_uv_syncs(folder: str) -> None:
+    """Delete the saved list of projects on which the node has run `uv sync`.
+
+    An edited `setup` may no longer sync them, so `uv run` must use the Python environment built
+    from `requirements` again.
+    """
     with suppress(OSError):
         os.unlink(os.path.join(folder, SYNCED_FILE))
 
 
-def code_of(spec: Spec, directory: str) -> str:
+def commands_and_scripts_text(spec: Spec, directory: str) -> str:
     """Return the text of the node's commands, and of the scripts that they name."""
     lines = [spec["command"], *spec["verify"]]
     if "setup" in spec:
         lines.append(spec["setup"]["command"])
-    return with_scripts("\n".join(lines), directory)
+    return with_referenced_scripts("\n".join(lines), directory)
 
 
-def lacks_uv(spec: Spec, code: str) -> bool:
-    """Return whether `code` calls uv, and the node's environment has none."""
-    found = environment_of(spec["folder"])
+def needs_uv_installed(spec: Spec, code: str) -> bool:
+    """Return whether the shell `code` calls uv, but the node's Python environment lacks uv."""
+    found = python_environment_path(spec["folder"])
     return bool(found) and not os.path.exists(f"{found}/bin/uv") and calls_uv(code)
 
 
-def has_setup_ahead(spec: Spec) -> bool:
-    """Return whether a `setup` of the user's follows the build."""
+def will_run_user_setup(spec: Spec) -> bool:
+    """Return whether the user's `setup` command runs after the Python environment is built."""
     if "setup" in spec:
-        return spec["setup"]["command"] != "true"  # See `Lifecycle.setup_line`.
+        # The command "true" is the placeholder for a group without `setup`
+        # (`Lifecycle.setup_line`).
+        return spec["setup"]["command"] != "true"
     return spec.get("is_setup", False) and spec["command"] != "true"
 
 
-def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
-    """Write the files of the build to the node's folder, and return its command line.
+def prepare_environment_build(spec: Spec, *, only_uv: bool = False) -> str:
+    """Write the files needed to build the node's Python environment, and return the command.
 
     Raises OSError.
     """
-    wanted: Environment = spec["environment"]
+    wanted: PythonEnvironmentSpec = spec["environment"]
     folder = spec["folder"]
     program, files = os.path.join(folder, BUILDER_FILE), os.path.join(folder, _FILES)
     write_atomically(program, wanted["program"].encode())
     write_atomically(files, wanted["files"].encode())
     flags = "conda,bring-uv," if only_uv else "conda,"
     if "install" in wanted:
-        folder = _machine_of(folder)  # What one task installs serves the next.
-        write_atomically(os.path.join(folder, _INSTALL), encoded(wanted["install"]))
+        # On a reused machine, install the packages in the machine's folder instead of the task's
+        # folder, so that later tasks can use them too.
+        folder = _machine_folder(folder)
+        write_atomically(os.path.join(folder, _INSTALL), encode_json_line(wanted["install"]))
         flags += "install," if spec.get("is_setup") else "install,again,"
     shared = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
     state_dir = folder if wanted.get("is_private") else shared
@@ -174,7 +204,7 @@ def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
     flags += "".join(f"{name}," for name in wanted.get("settings", ()))
     if python != "python3" or PYTHON_VARIABLE in spec["env"]:
         flags += "chosen"
-    words = [python, program, home, _digest(spec), files, wanted["name"], result, flags]
+    words = [python, program, home, _environment_digest(spec), files, wanted["name"], result, flags]
     secrets = spec["secrets"]
     words += (name for name, value in spec["env"].items() if any(s in value for s in secrets))
     if wanted.get("is_private"):
@@ -183,50 +213,75 @@ def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
 
 
 @contextmanager
-def recording_layer(spec: Spec) -> Iterator[None]:
-    """Record the layer that the block installs, as current unless it raises.  Raises OSError."""
-    record = LayerRecord(spec["folder"])
+def track_installed_files(spec: Spec) -> Iterator[None]:
+    """Record the files that the `with` block creates while it installs the project's packages.
+
+    If the block succeeds, mark the packages as up to date.  Raises OSError.
+    """
+    record = PackageBuildRecord(spec["folder"])
     work = os.path.join(spec["folder"], "work")
     record.begin_build(work)
     source = ""
     try:
         yield
-        source = _source_of_layer(spec)
+        source = _install_fingerprint(spec)
     finally:
         record.end_build(work, source)
-    inherit(spec)
+    inherit_environment(spec)
 
 
-def remove_layer(folder: str) -> None:
-    """Remove a layer that the node's group no longer asks for.  Raises OSError."""
-    if layer := layer_of(folder):
+def remove_project_packages(folder: str) -> None:
+    """Uninstall the project's packages after `install` was removed from the node's group.
+
+    Raises OSError.
+    """
+    if layer := project_packages_folder(folder):
         import shutil  # noqa: PLC0415 - other keepers start without it
 
-        record = LayerRecord(folder)
-        record.outdate()
+        record = PackageBuildRecord(folder)
+        record.mark_outdated()
         record.remove_compiled(os.path.join(folder, "work"))
         shutil.rmtree(layer)
 
 
-def remove_build(folder: str) -> None:
-    """Remove the files of `prepare_build`, which may hold the password of an index."""
+def remove_build_files(folder: str) -> None:
+    """Delete the script and requirements that were written to build the Python environment.
+
+    They may contain the password of a package index.
+    """
     for name in (BUILDER_FILE, _FILES):
         with suppress(OSError):
             os.unlink(os.path.join(folder, name))
 
 
-def activate(shell: Shell, spec: Spec, code: str) -> None:
+def activate_python_environment(shell: Shell, spec: Spec, code: str) -> None:
     """Put the node's environment first on the PATH of all later commands."""
-    environment = environment_of(spec["folder"])
-    shell.env = activated(shell.env, environment, spec["env"], layer_of(spec["folder"]))
-    shell.env[NAMED_PYTHONPATH] = named_python_path(code)
-    shell.launcher = launcher_of(environment)
-    shell.prelude = path_prelude(shell.program, shell.env) if environment else ""
+    environment = python_environment_path(spec["folder"])
+    shell.env = activated_variables(
+        shell.env, environment, spec["env"], project_packages_folder(spec["folder"])
+    )
+    shell.env[NAMED_PYTHONPATH] = pythonpath_set_in_script(code)
+    shell.launcher = conda_activation_wrapper(environment)
+    shell.prelude = reactivation_prefix(shell.program, shell.env) if environment else ""
     shell.shared_environment = "" if spec["environment"].get("is_private") else environment
-    shell.python_hint = LACKS_A_DEPENDENCY if layer_of(spec["folder"]) else LACKS_A_PACKAGE
+    shell.python_hint = (
+        LACKS_A_DEPENDENCY if project_packages_folder(spec["folder"]) else LACKS_A_PACKAGE
+    )
+    shell.synced_file = os.path.join(spec["folder"], SYNCED_FILE) if calls_uv_run(code) else ""
 
 
-def forget(folder: str) -> None:
-    """Make `exec` stop using an environment that the node's group no longer asks for."""
+def notes_on_shadowed_packages(shell: Shell, spec: Spec) -> list[str]:
+    """Return log lines about packages on the host's PYTHONPATH that the environment overrides."""
+    record = read_json_object(_machine_folder(spec["folder"]), HIDDEN_FILE)
+    if spec.get("is_setup") or not any(record.values()):
+        return []
+    chosen = f"{shell.env.get(OWN_PYTHONPATH, '')}:{shell.env[NAMED_PYTHONPATH]}"
+    return shadowed_module_notes(record, chosen, shell.env, shell.directory)
+
+
+def forget_environment(folder: str) -> None:
+    """Delete the saved path of the node's Python environment, so that the `exec` subcommand stops
+    using an environment that the group no longer asks for.
+    """
     with suppress(OSError):
         os.unlink(os.path.join(folder, ENVIRONMENT_FILE))

@@ -10,20 +10,20 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.command import Command, Shell
-from cluster_reconciler.executors.node.keeper.http_check import fault_in_child
+from cluster_reconciler.executors.node.keeper.http_check import check_url_in_child
 from cluster_reconciler.executors.node.keeper.streams import ESCAPE, LineSplitter
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, is_locked, names_in, read_file
 from cluster_reconciler.executors.node.reasons import (
-    check_failed,
-    not_ready,
-    ready_command_timed_out,
+    not_ready_message,
+    readiness_lost_message,
+    ready_command_timeout_message,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Callable
 
-    from cluster_reconciler.executors.node.protocol import Ready
+    from cluster_reconciler.executors.node.protocol import ReadinessSettings
 
 CONNECT_S = 0.2
 """The timeout of a port check.  On loopback a port answers at once, unless its backlog is full."""
@@ -38,25 +38,26 @@ PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
 OWN_PORTS = "set ready.port_step = 1, and let the command listen on $CLUSTER_RECONCILER_PORT"
 
 
-def pause_after(seconds: float) -> float:
+def next_check_delay(seconds: float) -> float:
     """Return the delay before the next readiness check, which grows with the `seconds` waited so
     far.
     """
     return min(max(seconds / 10, PAUSE_MIN_S), PAUSE_MAX_S)
 
 
-def accepts(port: int) -> bool:
+def is_port_open(port: int) -> bool:
     """Return whether a program accepts connections on this port of localhost."""
     for family, host in ((socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")):
         with suppress(OSError), socket.socket(family) as probe:
             probe.settimeout(CONNECT_S)
             probe.connect((host, port))
-            if probe.getsockname() != probe.getpeername():  # TCP can connect a socket to itself.
+            # Ignore a socket that has connected to itself, which TCP allows when nobody listens.
+            if probe.getsockname() != probe.getpeername():
                 return True
     return False
 
 
-def _post_name(sign: str, node: str) -> None:
+def _publish_port_owner(sign: str, node: str) -> None:
     """Publish that the node named `node` is using a port, so that another node that finds the port
     busy can say who has it.
 
@@ -69,7 +70,7 @@ def _post_name(sign: str, node: str) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
 
 
-def _neighbour_with(sign: str) -> str | None:
+def _find_port_owner(sign: str) -> str | None:
     """Return the name of a running node on this machine that uses the same port, or None.
 
     `sign` is this node's marker file for the port.  The other nodes' folders are searched for a
@@ -84,11 +85,14 @@ def _neighbour_with(sign: str) -> str | None:
     return None
 
 
-class Readiness:
+class ReadinessChecker:
     """Runs the `ready` check of one node."""
 
     def __init__(
-        self, ready: Ready, shell: Shell, wait: Callable[[Callable[[], bool], float], bool]
+        self,
+        ready: ReadinessSettings,
+        shell: Shell,
+        wait: Callable[[Callable[[], bool], float], bool],
     ) -> None:
         """Prepare a node's readiness check.
 
@@ -102,7 +106,7 @@ class Readiness:
         cannot find or run that command.
         """
 
-    def obstacle(self) -> str | None:
+    def port_conflict(self) -> str | None:
         """Return an error message if the port of the node's readiness check is already in use, or
         else None.
 
@@ -115,31 +119,33 @@ class Readiness:
         own_name, group, run = (
             env.get(f"CLUSTER_RECONCILER_{name}") for name in ("NODE", "GROUP", "RUN_NAME")
         )
-        if not accepts(port):
-            _post_name(sign, f"{own_name} of run {run}")
+        if not is_port_open(port):
+            _publish_port_owner(sign, f"{own_name} of run {run}")
             return None
-        if (node := _neighbour_with(sign)) is None:
+        if (node := _find_port_owner(sign)) is None:
             return f"port {port} is taken by another program; end that, or choose another port"
         is_replica = re.sub(r"-\d+ of run ", " ", node, count=1) == f"{group} {run}"
         advice = OWN_PORTS if is_replica else "choose another port"
         return f"port {port} is taken by node {node} on the same machine; {advice}"
 
-    def read(self, lines: LineSplitter) -> None:
+    def watch_output(self, lines: LineSplitter) -> None:
         """Start watching the output stream `lines` for the text that signals that the node is
         ready.  That text is the user's `ready.output` setting.
         """
         wanted, before = self._ready["output"].encode(), b""
 
-        def look(data: bytes) -> None:
+        def search_output(data: bytes) -> None:
             nonlocal before
             if not self._printed:
                 text, before = before + data, (before + data)[-len(wanted) - COLOURS_BYTES :]
                 self._printed = wanted in text or wanted in re.sub(ESCAPE.encode(), b"", text)
 
         if wanted:
-            lines.raw.append(look)
+            lines.raw.append(search_output)
 
-    def until_ready(self, note: Callable[[str], None], warn: Callable[[str], None]) -> str | None:
+    def wait_until_ready(
+        self, note: Callable[[str], None], warn: Callable[[str], None]
+    ) -> str | None:
         """Poll the node's readiness check.  Return None as soon as it passes, or an error message
         if time runs out.
 
@@ -152,17 +158,17 @@ class Readiness:
             latest = self._check(max(left, 0.0))
             if latest is None:
                 return None
-            # A check that the time limit has cut short says less than the one before.
+            # If the time limit cut the last check short, keep the previous error, which says more.
             fault = latest if time.monotonic() < begun + timeout else fault or latest
             age = time.monotonic() - begun
             mistyped = self._code in NOT_RUN
             if not is_reported and (mistyped or age >= REPORT_AFTER_S):
                 (warn if mistyped else note)(f"not ready yet: {fault}")
                 is_reported = True
-            self._wait(lambda: False, min(pause_after(age), timeout - age))
-        return not_ready(timeout, fault)
+            self._wait(lambda: False, min(next_check_delay(age), timeout - age))
+        return not_ready_message(timeout, fault)
 
-    def until_failed(self, every: float, note: Callable[[str], None]) -> str:
+    def wait_until_failed(self, every: float, note: Callable[[str], None]) -> str:
         """Repeat the node's readiness check, `every` seconds apart, until it fails too often in a
         row.  Return the error message.
         """
@@ -172,33 +178,39 @@ class Readiness:
             fault = self._check(self._ready["check_time"])
             failures = 0 if fault is None else failures + 1
             if fault is not None and failures >= limit:
-                return check_failed(limit, fault)
+                return readiness_lost_message(limit, fault)
             if failures:
-                note(f"its check failed ({failures} of {limit}): {fault}")
+                note(f"the node's `ready` check failed ({failures} of {limit}): {fault}")
 
     def _check(self, seconds: float) -> str | None:
-        """Run the check once, with a timeout of `seconds`.  Return why it failed, or None if it
-        passed.
+        """Check once whether the node is ready, with a timeout of `seconds`.  Return why it is not,
+        or None if it is.
         """
         port, output = self._ready["port"], self._ready["output"]
         if url := self._ready.get("http"):
-            return self._request(url, min(seconds, self._ready["check_time"]))
+            return self._check_http(url, min(seconds, self._ready["check_time"]))
         if port is not None:
-            return None if accepts(port) else f"port {port} accepts no connection on localhost"
+            return None if is_port_open(port) else f"port {port} accepts no connection on localhost"
         if not output:
-            return self._run(min(seconds, self._ready["check_time"]))
+            return self._run_ready_command(min(seconds, self._ready["check_time"]))
         if self._wait(lambda: self._printed, seconds):
             return None
         return f"it did not print {output!r}, or has not flushed its output"
 
-    def _request(self, url: str, seconds: float) -> str | None:
+    def _check_http(self, url: str, seconds: float) -> str | None:
+        """Request `url` to check that the node is ready.  Return why it is not, or None if it
+        is.
+        """
         try:
-            fault = fault_in_child(url, seconds, self._shell.processes, self._wait)
+            fault = check_url_in_child(url, seconds, self._shell.processes, self._wait)
         except OSError as error:
             fault = f"the check cannot be started: {error.strerror}"
         return fault and f"`ready.http`: {fault}"
 
-    def _run(self, seconds: float) -> str | None:
+    def _run_ready_command(self, seconds: float) -> str | None:
+        """Run the user's readiness check, `ready.command`, for up to `seconds`.  Return why it
+        failed, or None if it passed.
+        """
         shell = self._shell
         try:
             check = Command(
@@ -208,8 +220,8 @@ class Readiness:
             return f"`ready.command` cannot be started: {error.strerror}"
         try:
             if not self._wait(check.has_ended, seconds):
-                return ready_command_timed_out(seconds)
+                return ready_command_timeout_message(seconds)
             self._code = check.code
-            return None if check.code == 0 else f"`ready.command` {check.cause()}"
+            return None if check.code == 0 else f"`ready.command` {check.describe_exit()}"
         finally:
-            check.discard()
+            check.kill_and_close()

@@ -37,7 +37,7 @@ REDRAWN = "\r\x1b[K"
 """The suffix that marks a line as a progress bar update, which the stream's next line replaces."""
 
 
-class Piece(NamedTuple):
+class OutputChunk(NamedTuple):
     """Consecutive lines of a node's stdout or stderr.  `begin` and `end` are line positions in the
     combined output of both streams.
     """
@@ -56,18 +56,22 @@ class Piece(NamedTuple):
         """
         return len(self.text) + 1 + COST_A_LINE * (self.end - self.begin)
 
-    def after(self, position: int) -> Piece:
+    def from_position(self, position: int) -> OutputChunk:
         """Return the part of these output lines that starts at line number `position`."""
         if position <= self.begin:
             return self
         text = "\n".join(self.text.rsplit("\n", self.end - position)[1:])
-        return Piece(position, self.end, self.stream, self.number + position - self.begin, text)
+        return OutputChunk(
+            position, self.end, self.stream, self.number + position - self.begin, text
+        )
 
-    def joined(self, later: Piece) -> Piece:
+    def joined_with(self, later: OutputChunk) -> OutputChunk:
         """Return these output lines with the lines of `later` appended.  `later` must directly
         follow them in the same stream.
         """
-        return Piece(self.begin, later.end, self.stream, self.number, f"{self.text}\n{later.text}")
+        return OutputChunk(
+            self.begin, later.end, self.stream, self.number, f"{self.text}\n{later.text}"
+        )
 
 
 class RecentOutput:
@@ -84,32 +88,34 @@ class RecentOutput:
         are still there.
         """
         self._end = 0
-        self._pieces: dict[str, deque[Piece]] = defaultdict(deque)
+        self._pieces: dict[str, deque[OutputChunk]] = defaultdict(deque)
         self._bytes: dict[str, int] = defaultdict(int)
 
-    def add(self, stream: str, text: str) -> Piece:
-        """Append one or more lines, given without the final newline, and return them as a
-        `Piece`."""
+    def add(self, stream: str, text: str) -> OutputChunk:
+        """Buffer lines that the node has printed, and return them with their line positions.
+        `text` has no final newline.
+        """
         pieces, lines = self._pieces[stream], text.count("\n") + 1
-        new = Piece(self._end, self._end + lines, stream, self.counts[stream] + 1, text)
+        new = OutputChunk(self._end, self._end + lines, stream, self.counts[stream] + 1, text)
         self._end += lines
         self.counts[stream] += lines
         self._bytes[stream] += len(text) + 1
         if pieces and pieces[-1].end == new.begin and len(pieces[-1].text) < PIECE_BYTES:
-            pieces[-1] = pieces[-1].joined(new)
+            pieces[-1] = pieces[-1].joined_with(new)
         else:
             pieces.append(new)
-            self._trim(stream, KEPT_BYTES)
+            self._drop_excess_output(stream, KEPT_BYTES)
         return new
 
-    def shorten(self) -> None:
+    def drop_oldest_lines(self) -> None:
         """Drop the oldest lines of the node's buffered output, so that the rest can be sent
         quickly.
         """
         for stream in self._pieces:
-            self._trim(stream, 0)
+            self._drop_excess_output(stream, 0)
 
-    def _trim(self, stream: str, kept_bytes: int) -> None:
+    def _drop_excess_output(self, stream: str, kept_bytes: int) -> None:
+        """Drop the stream's oldest buffered lines until the buffer is within its limits."""
         pieces = self._pieces[stream]
         while len(pieces) > 1:
             rest = self._bytes[stream] - len(pieces[0].text) - 1
@@ -119,17 +125,17 @@ class RecentOutput:
             self.whole_from = max(self.whole_from, pieces.popleft().end)
             self._bytes[stream] = rest
 
-    def next_piece(self, position: int) -> Piece | None:
+    def next_chunk(self, position: int) -> OutputChunk | None:
         """Return the oldest buffered lines at or after `position`, or None if there are none."""
         candidates = []
         for pieces in self._pieces.values():
             if pieces[-1].end > position:
                 index = max(0, bisect(pieces, (position + 1,)) - 1)
                 candidates.append(pieces[index + (pieces[index].end <= position)])
-        return min(candidates).after(position) if candidates else None
+        return min(candidates).from_position(position) if candidates else None
 
 
-class OutputAllowance:
+class OutputRateLimiter:
     """Limits the rate at which a node's output is sent, with a token bucket.  A large send may
     overdraw the bucket, which delays the next send.
     """
@@ -139,6 +145,6 @@ class OutputAllowance:
         """The earliest time at which the rate limit allows more data to be sent."""
         self._burst, self._rate = burst, rate
 
-    def spend(self, cost: float, now: float) -> None:
+    def record_sent_output(self, cost: float, now: float) -> None:
         """Count output of size `cost`, sent at the time `now`, against this rate limit."""
         self.free_at = max(self.free_at, now - self._burst / self._rate) + cost / self._rate

@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from itertools import islice
 
-from cluster_reconciler.executors.node.globs import covers, may_match_in, parts_of
+from cluster_reconciler.executors.node.globs import glob_covers, may_match_in, path_parts
 from cluster_reconciler.executors.node.loop import NEVER
 
 TYPE_CHECKING = False
@@ -28,7 +28,7 @@ ENTRIES_PER_TICK = 100
 
 
 class SilenceWatch:
-    """Counts the seconds since a command's latest sign of life."""
+    """Detects that a command has neither printed nor changed a watched file for too long."""
 
     def __init__(self, seconds: float, folder: str, globs: list[str]) -> None:
         """Watch the files in `folder` that `globs` cover.  The count begins with the first tick."""
@@ -46,41 +46,48 @@ class SilenceWatch:
         """The sum of the hashes that the present scan has yielded so far."""
         self._last_sum = 0
 
-    def hear(self, _output: bytes) -> None:
+    def record_output(self, _output: bytes) -> None:
         """Note that the command has printed something."""
         self._has_heard = True
 
     def tick(self, now: float) -> float:
-        """Count the time since the last call, and return the seconds until the next."""
+        """Update how long the command has been inactive, and scan its watched files if that is due.
+        Return the seconds until this should be called again.
+        """
         if self.is_over:
             return NEVER
         self._silent += min(now - self._ticked_at, STEP_S)
         self._ticked_at = now
         if self._has_heard:
             self._has_heard = False
-            self._renew()
+            self._reset_silence()
         if self._silent < self._scan_at:
             return min(STEP_S, self._scan_at - self._silent)
-        self._continue_scan()
+        self._scan_next_files()
         return 0.0
 
-    def _renew(self) -> None:
+    def _reset_silence(self) -> None:
+        """Restart the count of seconds in which the command has neither printed anything nor
+        changed a watched file.
+        """
         self._silent = 0.0
         self._scan = None
         self._scan_at = self._limit / SCANS
 
-    def _continue_scan(self) -> None:
+    def _scan_next_files(self) -> None:
+        """Scan the next batch of watched files.  After the last, check whether any has changed."""
         if self._scan is None:
-            self._scan = _hashes(self._folder, self._globs)
+            self._scan = _path_hashes(self._folder, self._globs)
             self._sum = 0
         hashes = list(islice(self._scan, ENTRIES_PER_TICK))
         self._sum += sum(hashes)
         if hashes:
             return
-        # Compare with the last scan, not with a clock, which may jump or be a file server's.
+        # Detect file changes by comparing with the previous scan.  Comparing mtimes with the clock
+        # would fail if the clock jumps, or differs from a file server's.
         if self._sum != self._last_sum:
             self._last_sum = self._sum
-            self._renew()
+            self._reset_silence()
         elif self._scan_at >= self._limit:
             self.is_over = True
         else:
@@ -88,13 +95,15 @@ class SilenceWatch:
             self._scan_at = min(self._silent + self._limit / SCANS, self._limit)
 
 
-def _hashes(folder: str, globs: list[str]) -> Iterator[int]:
-    """Yield a hash of the name, size and time of each path that a glob covers, and 0 for each other
-    path on the way.
+def _path_hashes(folder: str, globs: list[str]) -> Iterator[int]:
+    """Yield a hash of (path, size, mtime) for each path in `folder` that matches a glob.
+
+    Yield 0 for every other visited path, so that the caller can limit the work per step.
     """
     for glob in globs:
-        parts = parts_of(glob)
-        # A link to a folder is followed only where the glob names it, so no circle is endless.
+        parts = path_parts(glob)
+        # Do not follow symlinks at or below the depth of `**`.  That wildcard matches any depth, so
+        # a cycle of symlinks would make the scan endless.
         named_depth = parts.index("**") if "**" in parts else len(parts)
         waiting = [""]
         while waiting:
@@ -107,7 +116,7 @@ def _hashes(folder: str, globs: list[str]) -> Iterator[int]:
                         is_folder = entry.is_dir(follow_symlinks=path.count("/") < named_depth)
                         if is_folder and may_match_in(glob, path):
                             waiting.append(path)
-                        if covers(glob, path):
+                        if glob_covers(glob, path):
                             info = entry.stat()
                             state = hash((path, info.st_size, info.st_mtime_ns))
                     yield state

@@ -55,12 +55,12 @@ def as_terminal_shows(line: str) -> str:
                 rest = re.sub(_REST_OF_NUMBER, lambda old: " " * len(old[0]), rest)
             shown = shown[:column] + part + rest
             column += len(part)
-        elif part.endswith("K"):  # Erase the line, or its rest.
+        elif part.endswith("K"):  # ESC[2K erases the whole line; ESC[K erases from the cursor on.
             shown = "" if part == "\x1b[2K" else shown[:column]
     return shown
 
 
-class Mask:
+class SecretMask:
     """Hides a node's secrets in its output.  Neither the secrets nor the output have to be
     UTF-8."""
 
@@ -87,7 +87,9 @@ class Mask:
             while 0 <= at < cut and not secret.startswith(data[at:]):
                 at = data.find(secret[0], at + 1)
             cut = cut if at < 0 else min(cut, at)
-        if cut < len(data):  # The cut must not go through a secret that is complete.
+        # If the cut falls inside a complete secret, move it to that secret's start.  Otherwise
+        # neither half would be masked.
+        if cut < len(data):
             matches = re.finditer(b"|".join(map(re.escape, self._secrets)), data)
             cut = next(
                 (match.start() for match in matches if match.start() < cut < match.end()), cut
@@ -100,7 +102,7 @@ class LineSplitter:
     callbacks.
     """
 
-    def __init__(self, mask: Mask) -> None:
+    def __init__(self, mask: SecretMask) -> None:
         self.raw: list[Callable[[bytes], None]] = []
         """Callbacks that receive each chunk of output unchanged."""
         self.masked: list[Callable[[bytes], None]] = []
@@ -127,29 +129,31 @@ class LineSplitter:
             self._ends_in_cut_number = bool(re.search(ending, data[-3:].rpartition(b"\n")[2]))
             self._is_cut_off = self._ends_in_cut_number and not len(data) % BUFFER_BYTES_MIN
         masked, self._withheld = self._mask.split(self._withheld + data)
-        self._take(masked)
+        self._split_and_emit(masked)
 
-    def end(self) -> None:
+    def flush_last_line(self) -> None:
         """Flush the last line at the end of the output, even if it has no newline."""
         withheld, self._withheld = self._withheld, b""
-        if self._is_cut_off:  # The program has died with the rest of the line in its buffer.
-            self._take(self._mask(withheld))
-            self.show_unfinished()
+        # The program probably died before flushing its buffer, so its last number may be truncated,
+        # such as "0.1" for "0.15".  Mark that line as unfinished instead of complete.
+        if self._is_cut_off:
+            self._split_and_emit(self._mask(withheld))
+            self.emit_unfinished_line()
             self._unfinished = self._shown = b""
             for call in self.masked:
                 call(b"\n")
         elif withheld or self._unfinished:
-            self._take(self._mask(withheld) + b"\n")
+            self._split_and_emit(self._mask(withheld) + b"\n")
 
     def tick(self, now: float) -> float:
         """Pass on a line that still lacks its newline, if it has waited long enough.  Return the
         seconds until this should be called again.
         """
         if now >= self._show_at:
-            self.show_unfinished(may_change=True)
+            self.emit_unfinished_line(may_change=True)
         return self._show_at - now
 
-    def show_unfinished(self, *, may_change: bool = False) -> None:
+    def emit_unfinished_line(self, *, may_change: bool = False) -> None:
         """Pass on the current line of output without waiting for its newline.  Do nothing if the
         same text was already passed on.
 
@@ -161,12 +165,15 @@ class LineSplitter:
             self._emit(self._unfinished, is_redrawn=is_open if may_change else self._is_cut_off)
         self._show_at, self._shown = NEVER, self._unfinished
 
-    def _take(self, masked: bytes) -> None:
+    def _split_and_emit(self, masked: bytes) -> None:
+        """Pass the complete lines in a chunk of output to the callbacks, and buffer the unfinished
+        rest.  The chunk's secrets must already be masked.
+        """
         for call in self.masked:
             call(masked)
         data = self._unfinished + masked
         while len(data) > LINE_BYTES_MAX and b"\n" not in data[: LINE_BYTES_MAX + 1]:
-            data = self._shortened(data)
+            data = self._cut_long_line(data)
         if b"\n" in data:
             if self._shown and not self.is_redrawn and data.startswith(self._shown + b"\n"):
                 data = data[len(self._shown) + 1 :]
@@ -177,7 +184,7 @@ class LineSplitter:
         if self._unfinished != self._shown:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
-    def _shortened(self, data: bytes) -> bytes:
+    def _cut_long_line(self, data: bytes) -> bytes:
         """Shorten the overlong first line of the buffered output `data`, and return what stays
         buffered.
 
@@ -185,11 +192,13 @@ class LineSplitter:
         `LINE_BYTES_MAX` bytes are passed on as a line of their own, or fewer if that cuts a number.
         """
         if (end := data.rfind(b"\r", 0, LINE_BYTES_MAX)) > 0:
-            shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
+            shown = self._render_line(data[:end].decode("utf-8", "replace")).encode()
             if len(shown) < end // 2:
                 return shown + data[end:]
         end = LINE_BYTES_MAX
-        if re.search(_CUT_NUMBER, data[end - 3 : end]):  # Its label stays with the number.
+        # Do not cut within a number, which may be a metric.  Cut earlier, so that the number and
+        # its label stay on one line.
+        if re.search(_CUT_NUMBER, data[end - 3 : end]):
             end -= _LABEL_BYTES
             earlier_numbers = re.match(rb".*\d[,;]?\s", data[end:LINE_BYTES_MAX])
             end += earlier_numbers.end() if earlier_numbers else 0
@@ -197,14 +206,17 @@ class LineSplitter:
         return data[end:]
 
     def _emit(self, lines: bytes, *, is_redrawn: bool = False) -> None:
+        """Decode the output `lines`, prepare them for display, and pass them to the callbacks.
+        `is_redrawn` marks a line that may still change, such as a progress bar.
+        """
         self.is_redrawn = is_redrawn
         text = lines.replace(b"\r\n", b"\n").rstrip(b"\r").decode("utf-8", "replace")
         if "\r" in text or "\b" in text or "\x1b" in text:
-            text = "\n".join(map(self._as_shown, text.split("\n")))
+            text = "\n".join(map(self._render_line, text.split("\n")))
         for call in self.whole:
             call(text)
 
-    def _as_shown(self, line: str) -> str:
+    def _render_line(self, line: str) -> str:
         """Prepare an output line with control characters for display.
 
         A line that only has colours is returned as is.  A line with carriage returns or backspaces
@@ -249,12 +261,12 @@ class Pipe:
         for _ in range(READS_MAX):
             if not self._read():
                 break
-        self._lines.show_unfinished()
+        self._lines.emit_unfinished_line()
 
     def close(self) -> None:
         """Close the pipe.  May be called again."""
         if self._descriptor is not None:
-            self._lines.end()
+            self._lines.flush_last_line()
             self._loop.ticks.remove(self._lines.tick)
             self._loop.forget(self._descriptor)
             os.close(self._descriptor)
@@ -290,7 +302,7 @@ class FileTail:
         loop.ticks += [lines.tick, self._tick]
         if from_end:
             with suppress(OSError):
-                descriptor = self._follow()
+                descriptor = self._current_descriptor()
                 self._position = end = os.lseek(descriptor, 0, os.SEEK_END)
                 self._mark = os.pread(descriptor, min(end, MARK_BYTES), max(0, end - MARK_BYTES))
         self.drain()
@@ -304,7 +316,7 @@ class FileTail:
         would be.
         """
         with suppress(OSError):
-            descriptor = self._follow()
+            descriptor = self._current_descriptor()
             begin = os.fstat(descriptor).st_size - self._drained_max
             if begin > self._position:
                 begin += os.pread(descriptor, READ_BYTES, begin).find(b"\n") + 1
@@ -313,19 +325,20 @@ class FileTail:
             for _ in range(self._drained_max // READ_BYTES):
                 if not self._read(descriptor):
                     break
-        self._lines.show_unfinished()
+        self._lines.emit_unfinished_line()
 
     def _tick(self, _now: float) -> float:
         """Read new data from the followed file, and return the seconds until the next read.
 
         Each call reads only one chunk, so that a fast-growing file cannot delay heartbeats.
         """
-        with suppress(OSError):  # Missing or not readable now; the next tick tries again.
-            if self._read(self._follow()):
+        # The file may be missing or unreadable now; the next tick tries again.
+        with suppress(OSError):
+            if self._read(self._current_descriptor()):
                 return 0.0
         return TAIL_EVERY_S
 
-    def _follow(self) -> int:
+    def _current_descriptor(self) -> int:
         """Return an open descriptor for the followed file, handling rotation like `tail -F`.
 
         If a new file has taken over the path, keep returning the old one until it has been read to
@@ -333,7 +346,7 @@ class FileTail:
         """
         if (old := self._descriptor) is not None:
             known = os.fstat(old)
-            if stat.S_ISREG(known.st_mode) and self._is_written_anew(old, known):
+            if stat.S_ISREG(known.st_mode) and self._was_rewritten(old, known):
                 self._position, self._mark = os.lseek(old, 0, os.SEEK_SET), b""
             if self._position < known.st_size or os.path.samestat(known, os.stat(self._path)):
                 return old
@@ -343,7 +356,7 @@ class FileTail:
             os.close(old)
         return self._descriptor
 
-    def _is_written_anew(self, descriptor: int, known: os.stat_result) -> bool:
+    def _was_rewritten(self, descriptor: int, known: os.stat_result) -> bool:
         """Return whether the followed file was overwritten rather than appended to, and so must be
         read from the start.  `known` is its current `stat`.
 
@@ -351,7 +364,9 @@ class FileTail:
         restarts.
         """
         if known.st_size == self._position and self._older_ns not in (None, known.st_mtime_ns):
-            # An append sets the time before the size.  This seek waits for a write in progress.
+            # A new mtime with the same size can also mean that an append is still in progress.
+            # Seek with SEEK_HOLE, which blocks until that write ends, and then check the size
+            # again.
             with suppress(OSError):
                 os.lseek(descriptor, 0, os.SEEK_HOLE)
             os.lseek(descriptor, self._position, os.SEEK_SET)
@@ -360,6 +375,7 @@ class FileTail:
         return os.pread(descriptor, len(self._mark), self._position - len(self._mark)) != self._mark
 
     def _read(self, descriptor: int) -> bool:
+        """Pass the followed file's next chunk to the line splitter.  Return False at its end."""
         if data := os.read(descriptor, READ_BYTES):
             self._position += len(data)
             self._mark, self._older_ns = (self._mark + data)[-MARK_BYTES:], None

@@ -12,7 +12,7 @@ import socket
 import struct
 import time
 
-from cluster_reconciler.executors.node.loop import NEVER, Beat, Loop
+from cluster_reconciler.executors.node.loop import NEVER, Loop, PeriodicHeartbeat
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class SwarmClient:
         self._hello = {"type": "hello", "version": VERSION, **swarm["hello"]}
         self._loop, self._note = loop, note
         self._socket: socket.socket | None = None
-        self._beat: Beat | None = None
+        self._beat: PeriodicHeartbeat | None = None
         """The heartbeat to send, or None until the server has accepted the node."""
         self._outgoing = self._incoming = b""
         self._next_at = 0.0
@@ -68,15 +68,18 @@ class SwarmClient:
             if self._socket is None:
                 self._connect(now)
             else:
-                self._drop("no answer to the hello")
+                self._disconnect_and_retry("no answer to the hello")
         return max(0.0, self._next_at - now)
 
     def leave(self, reason: str) -> None:
         """Tell the heartbeat server why the node ends, and disconnect for good."""
-        # The server counts the node as a member before its welcome arrives here.
+        # Send "leave" even if the server has not replied with "welcome" yet.  The server counts the
+        # node as a member as soon as it receives the "hello".
         has_said_hello = self._socket is not None and not self._outgoing
         if self._beat is not None or has_said_hello:
-            self._send(_frame({"type": "leave", "reason": reason[:LEAVE_REASON_MAX]}))
+            self._send(
+                _encode_with_length_prefix({"type": "leave", "reason": reason[:LEAVE_REASON_MAX]})
+            )
         self._close()
 
     def _close(self) -> None:
@@ -87,20 +90,27 @@ class SwarmClient:
         self._socket, self._beat, self._next_at = None, None, NEVER
 
     def _connect(self, now: float) -> None:
+        """Start connecting to the heartbeat server without blocking, and queue the greeting."""
         family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
         self._socket = connection = socket.socket(family, socket.SOCK_STREAM)
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._incoming, self._outgoing, self._next_at = b"", _frame(self._hello), now + CONNECT_S
-        # If the connection fails, the first write says why.
+        self._incoming, self._outgoing, self._next_at = (
+            b"",
+            _encode_with_length_prefix(self._hello),
+            now + CONNECT_S,
+        )
+        # Send the hello when the socket becomes writable.  That write also reports a failure to
+        # connect.
         self._loop.watch(connection.fileno(), self._send, select.POLLOUT)
         self._loop.watch(connection.fileno(), lambda: self._receive(connection))
         try:
             connection.connect_ex(self._address)
         except OSError as error:
-            self._drop(str(error))
+            self._disconnect_and_retry(str(error))
 
     def _send(self, frame: bytes = b"") -> None:
+        """Queue the message `frame` for the heartbeat server, and send as much as possible now."""
         assert self._socket is not None, "there is no connection"
         self._outgoing += frame
         try:
@@ -110,46 +120,55 @@ class SwarmClient:
         except BlockingIOError:
             self._loop.watch(self._socket.fileno(), self._send, select.POLLOUT)
         except OSError as error:
-            self._drop(str(error))
+            self._disconnect_and_retry(str(error))
 
     def _receive(self, connection: socket.socket) -> None:
+        """Read and handle the heartbeat server's messages.  After an error, reconnect later."""
         try:
             if not (data := connection.recv(65536)):
-                raise ConnectionError("the swarm has closed the connection")
+                raise ConnectionError("the reconciler closed the heartbeat connection")
             self._incoming += data
             while len(self._incoming) >= 4:
                 length = struct.unpack("!I", self._incoming[:4])[0]
                 if length > FRAME_BYTES_MAX:
-                    raise ValueError(f"the swarm sent a frame of {length} bytes")
+                    raise ValueError(
+                        f"the reconciler sent a message with an invalid length of {length} bytes"
+                    )
                 if len(self._incoming) < 4 + length:
                     break
                 body, self._incoming = self._incoming[4 : 4 + length], self._incoming[4 + length :]
-                self._handle(connection, json.loads(body))
+                self._handle_server_message(connection, json.loads(body))
         except BlockingIOError:
             return
         except _FAULTS as error:
-            self._drop(str(error) or type(error).__name__)
+            self._disconnect_and_retry(str(error) or type(error).__name__)
 
-    def _handle(self, connection: socket.socket, message: dict[str, Any]) -> None:
+    def _handle_server_message(self, connection: socket.socket, message: dict[str, Any]) -> None:
         if message.get("type") == "welcome":
             heartbeat_s = float(message["heartbeat_s"])
-            # With 0 or NaN the keeper's loop would never wait.
+            # Reject an unreasonable interval.  With 0 or NaN, the keeper would loop without
+            # pausing.
             if not HEARTBEAT_MIN_S <= heartbeat_s <= HEARTBEAT_MAX_S:
-                raise ValueError(f"the swarm asked for a heartbeat every {heartbeat_s:g} s")
+                raise ValueError(
+                    f"the reconciler asked for an invalid heartbeat interval of {heartbeat_s:g} s"
+                )
             self._retry_s, self._next_at = RETRY_FIRST_S, NEVER
-            heartbeat = _frame({"type": "heartbeat"})
-            self._beat = Beat(connection.fileno(), heartbeat, heartbeat_s, self._send)
+            heartbeat = _encode_with_length_prefix({"type": "heartbeat"})
+            self._beat = PeriodicHeartbeat(connection.fileno(), heartbeat, heartbeat_s, self._send)
             self._beat.at = time.monotonic() + heartbeat_s
         elif message.get("type") == "refused":
             raise ConnectionError(f"the swarm refused this node: {message.get('reason')}")
 
-    def _drop(self, why: str) -> None:
+    def _disconnect_and_retry(self, why: str) -> None:
         self._close()
-        self._note(f"swarm {self._address[0]}:{self._address[1]}: {why}; trying again")
+        self._note(
+            f"cannot send heartbeats to the reconciler at {self._address[0]}:{self._address[1]}: "
+            f"{why}; trying again"
+        )
         self._next_at = time.monotonic() + self._retry_s
         self._retry_s = min(RETRY_MAX_S, self._retry_s * 2)
 
 
-def _frame(message: dict[str, Any]) -> bytes:
+def _encode_with_length_prefix(message: dict[str, Any]) -> bytes:
     body = json.dumps(message).encode()
     return struct.pack("!I", len(body)) + body

@@ -29,7 +29,12 @@ import math
 import os
 from contextlib import contextmanager, suppress
 
-from cluster_reconciler.executors.node.machine import opened, read, read_file, stat
+from cluster_reconciler.executors.node.machine import (
+    open_descriptor,
+    proc_stat_fields,
+    read_file,
+    read_proc,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,17 +48,17 @@ LINE_BYTES = 80
 NO_LIMIT = 999_999_999
 
 
-def find_timer(last: int | None) -> int | None:
-    """Return the pid of the self-destruct timer, or None if none runs.  The pid `last` is tried
-    first.
+def find_self_destruct_pid(last: int | None) -> int | None:
+    """Return the pid of the script that destroys this rented machine at its deadline, or None if it
+    is not running.  The pid `last` is tried first.
     """
-    if last is not None and _is_timer(last):
+    if last is not None and _is_self_destruct_process(last):
         return last
     pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
-    return next(filter(_is_timer, pids), None)
+    return next(filter(_is_self_destruct_process, pids), None)
 
 
-def renew(seconds: float, limit: float | None, margin: float) -> None:
+def renew_self_destruct_timer(seconds: float, limit: float | None, margin: float) -> None:
     """Set the rented machine to destroy itself `seconds` from now.  Raises OSError.
 
     Args:
@@ -61,13 +66,15 @@ def renew(seconds: float, limit: float | None, margin: float) -> None:
             None means no deadline.
         margin: the minimum seconds between a reboot and the self-destruction.
     """
-    with _orders() as orders:
+    with _locked_timer_file() as orders:
         now = _uptime()
         latest = NO_LIMIT if limit is None else int(min(now + limit, NO_LIMIT))
-        _write(orders, math.ceil(now + min(seconds, _wait())), latest, math.ceil(margin))
+        _write_deadline(
+            orders, math.ceil(now + min(seconds, _result_wait_seconds())), latest, math.ceil(margin)
+        )
 
 
-def extend(seconds: float, *, needs_limit: bool = False) -> float:
+def postpone_self_destruct(seconds: float, *, needs_limit: bool = False) -> float:
     """Postpone the rented machine's self-destruction until `seconds` from now, but not past the
     reconciler's hard deadline.
 
@@ -76,27 +83,27 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
 
     Return the seconds until the hard deadline, or infinity if nothing was done.
     """
-    with suppress(OSError, ValueError), _orders() as orders:
+    with suppress(OSError, ValueError), _locked_timer_file() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
         end, latest, margin = map(int, numbers)
         if check == b":".join(reversed(numbers)) and not (needs_limit and latest == NO_LIMIT):
             now = _uptime()
-            wanted = min(max(end, now + seconds), now + _wait())
-            _write(orders, math.ceil(wanted), latest, margin)
+            wanted = min(max(end, now + seconds), now + _result_wait_seconds())
+            _write_deadline(orders, math.ceil(wanted), latest, margin)
             return latest - now
     return math.inf
 
 
-def note_job(seconds: float) -> None:
+def register_job_with_timer(seconds: float) -> None:
     """Tell the rented machine's self-destruct timer that this process is running a job, which may
     take up to `seconds` more.
     """
     if 0 < seconds < math.inf:
-        with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
-            _put(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
+        with suppress(OSError), open_descriptor(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
+            _write_timer_values(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
 
 
-def hold_result(seconds: float | None) -> None:
+def protect_unfetched_results(seconds: float | None) -> None:
     """Keep this rented machine from destroying itself while it has unfetched results.
 
     When its self-destruct timer expires, the machine will instead wait `seconds` for a reconciler
@@ -104,15 +111,17 @@ def hold_result(seconds: float | None) -> None:
 
     This has no effect on a machine that cannot power itself off.  Raises OSError.
     """
-    with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
+    with suppress(FileNotFoundError), open_descriptor(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
         if seconds is None:
             os.ftruncate(mark, 0)
-        else:  # In place, because only root can make files there.
+        else:
+            # Overwrite the file instead of replacing it, because only root can create files in the
+            # folder that holds `OWED`.
             os.write(mark, f"{math.ceil(seconds):<15}\n".encode())
         os.fsync(mark)
 
 
-def seconds_off() -> int | None:
+def seconds_powered_off() -> int | None:
     """Return the total seconds for which this rented machine has been powered off.  Return None if
     the machine cannot power itself off.
     """
@@ -121,7 +130,7 @@ def seconds_off() -> int | None:
     return sum(int(word) for word in read_file(OFF).split() if word.isdigit())
 
 
-def last_failure() -> str | None:
+def last_shutdown_error() -> str | None:
     """Return the error message from the rented machine's last attempt to shut itself down, or None
     if no attempt has failed.
     """
@@ -131,29 +140,44 @@ def last_failure() -> str | None:
     return next(filter(None, map(str.strip, reversed(lines[:-1]))), "without a message")[:200]
 
 
-def _wait() -> float:
+def _result_wait_seconds() -> float:
+    """Return the seconds for which this rented machine waits for its results to be downloaded
+    before it powers off.  Return infinity if no such wait is set.
+    """
     with suppress(ValueError):
         return int(read_file(OWED, LINE_BYTES))
     return math.inf
 
 
-def _is_timer(pid: int) -> bool:
-    return read(pid, "comm").strip() == NAME.encode() and stat(pid)[:1] != [b"Z"]
+def _is_self_destruct_process(pid: int) -> bool:
+    """Return whether `pid` is the running script that destroys this rented machine at its
+    deadline.
+    """
+    return read_proc(pid, "comm").strip() == NAME.encode() and proc_stat_fields(pid)[:1] != [b"Z"]
 
 
 @contextmanager
-def _orders() -> Iterator[int]:
-    with opened(ORDERS, os.O_RDWR | os.O_NOFOLLOW) as descriptor:
-        # A keeper must not write an old limit over a new one.
+def _locked_timer_file() -> Iterator[int]:
+    """Open and lock the file that says when this rented machine destroys itself, and yield its
+    descriptor.  Raises OSError if the file is already locked.
+    """
+    with open_descriptor(ORDERS, os.O_RDWR | os.O_NOFOLLOW) as descriptor:
+        # Lock the file, because the reconciler and the keepers all update it, and a keeper could
+        # write back an outdated deadline.
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield descriptor
 
 
-def _write(orders: int, end: int, latest: int, margin: int) -> None:
-    _put(orders, min(end, latest), latest, margin)
+def _write_deadline(orders: int, end: int, latest: int, margin: int) -> None:
+    """Write the self-destruct time `end` to the timer's file, capped at the limit `latest`."""
+    _write_timer_values(orders, min(end, latest), latest, margin)
 
 
-def _put(file: int, first: int, second: int, third: int) -> None:
+def _write_timer_values(file: int, first: int, second: int, third: int) -> None:
+    """Overwrite a file of the self-destruct timer with three numbers.
+
+    The numbers are repeated in reverse order, so that a reader can detect a partly written line.
+    """
     line = f"{first} {second} {third} {third}:{second}:{first}".ljust(LINE_BYTES - 1)
     os.pwrite(file, f"{line}\n".encode(), 0)
 

@@ -11,7 +11,7 @@ import os
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import replace_file, write_file
+from cluster_reconciler.executors.node.keeper.logs import try_write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file
 
 TYPE_CHECKING = False
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 STOP_FILE, BEAT_FILE = "stop_at", "beat"
 REASON = "was stopped before its machine's wall time"
 NOTICE = "/run/cluster-reconciler-notice"
-TAKEN_BACK = "its machine is being taken back by its cloud"
+PREEMPTED = "its machine is being taken back by its cloud"
 NOTICE_STOP_S = 60.0
 """The time that a command gets to stop after a spot interruption notice.  The other half of the two
 minutes' notice is for fetching outputs.
 """
 TOO_SLOW = f"killed {NOTICE_STOP_S:g} s after the notice of its cloud; make it stop sooner"
-LOOK_S, BEAT_S = 1.0, 10.0
+POLL_S, BEAT_S = 1.0, 10.0
 FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
 """The time reserved for fetching outputs before a machine reaches its time limit, as on Slurm.  It
 is `FETCH_SHARE` of that limit, but between `FETCH_MIN_S` and `FETCH_MAX_S` seconds.
 """
-ASK_S = 8.0
+SQUEUE_TIMEOUT_S = 8.0
 """The seconds to wait for Slurm's answer.  They come out of the time for fetching outputs."""
-THAW_S = 15.0
+AFTER_RESUME_S = 15.0
 """The seconds to wait before checking the wall time again after a suspended job resumes.  The wait
 lets the reconciler update the deadline.
 
@@ -42,7 +42,7 @@ A check that is late by more than this time is taken as a sign of a suspension.
 """
 
 
-class WallTime:
+class MachineEndWatcher:
     """Detects that the node's machine is about to be taken away, either because the scheduler's
     time limit is near or because the cloud is reclaiming a spot instance.
     """
@@ -64,22 +64,22 @@ class WallTime:
         """
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
-            beat(self._folder)
-        if now > self._look_at + THAW_S:
-            self._look_at = now + THAW_S
+            touch_heartbeat(self._folder)
+        if now > self._look_at + AFTER_RESUME_S:
+            self._look_at = now + AFTER_RESUME_S
         elif now >= self._look_at:
-            left = stop_in(self._folder)
+            left = seconds_until_stop(self._folder)
             if left is not None and left <= 0 and not self.is_near and self._put_off():
-                left = stop_in(self._folder)
+                left = seconds_until_stop(self._folder)
             self.has_notice = os.path.exists(NOTICE)
             if self.has_notice:
                 self.kill_at = min(self.kill_at, now + NOTICE_STOP_S)
             self.is_near = self.has_notice or (left is not None and left <= 0)
-            self._look_at = now + (LOOK_S if left is None or left <= 0 else min(left, LOOK_S))
+            self._look_at = now + (POLL_S if left is None or left <= 0 else min(left, POLL_S))
         return min(self._look_at, self._beat_at) - now
 
 
-def last_stop(length: float, stop_time: float) -> float:
+def run_seconds_within_wall_time(length: float, stop_time: float) -> float:
     """Return how many seconds a command may run if the scheduler will end its machine in `length`
     seconds.
 
@@ -90,8 +90,9 @@ def last_stop(length: float, stop_time: float) -> float:
     return length - min(stop_time + fetch, length / 2)
 
 
-def follow_slurm(folder: str, env: Mapping[str, str], stop_time: float) -> bool:
-    """Plan a later stop if Slurm has moved the job's end, and return whether that was done.
+def postpone_stop_to_slurm_end(folder: str, env: Mapping[str, str], stop_time: float) -> bool:
+    """Postpone the planned stop of the node's command if its Slurm job now ends later.  Return
+    whether the stop was postponed.
 
     The end moves when an administrator raises the time limit, or after a suspension.
     """
@@ -102,17 +103,21 @@ def follow_slurm(folder: str, env: Mapping[str, str], stop_time: float) -> bool:
         words = "squeue", "--noheader", f"--jobs={env['SLURM_JOB_ID']}", "--format=%S %e %l"
         env = {**env, "SLURM_TIME_FORMAT": "%s"}
         done = subprocess.run(
-            words, env=env, input=b"", capture_output=True, timeout=ASK_S, check=True
+            words, env=env, input=b"", capture_output=True, timeout=SQUEUE_TIMEOUT_S, check=True
         )
         start, end, limit = done.stdout.split()[-3:]
         if limit == b"UNLIMITED":
-            return plan_stop(folder, None)
-        left = int(start) + last_stop(int(end) - int(start), stop_time) - time.time()
-        return int(end) > first_end and left > LOOK_S and plan_stop(folder, left)
+            return schedule_wall_time_stop(folder, None)
+        left = (
+            int(start)
+            + run_seconds_within_wall_time(int(end) - int(start), stop_time)
+            - time.time()
+        )
+        return int(end) > first_end and left > POLL_S and schedule_wall_time_stop(folder, left)
     return False
 
 
-def stop_in(folder: str) -> float | None:
+def seconds_until_stop(folder: str) -> float | None:
     """Return the seconds until the node's command must stop because of its machine's wall time.
 
     The result is negative if that moment has passed, and None if there is no such deadline.
@@ -122,15 +127,15 @@ def stop_in(folder: str) -> float | None:
     return None
 
 
-def plan_stop(folder: str, seconds: float | None) -> bool:
+def schedule_wall_time_stop(folder: str, seconds: float | None) -> bool:
     """Schedule the node's command to stop in `seconds`, ahead of its machine's wall time.  None
     cancels the stop.  Return whether the deadline could be written to `folder`.
     """
     text = "" if seconds is None else repr(time.time() + seconds)
-    return replace_file(os.path.join(folder, STOP_FILE), text.encode())
+    return try_write_atomically(os.path.join(folder, STOP_FILE), text.encode())
 
 
-def beat(folder: str) -> None:
+def touch_heartbeat(folder: str) -> None:
     """Touch the node's heartbeat file, to show other hosts that the node is in use."""
     with suppress(OSError):
         write_file(os.path.join(folder, BEAT_FILE), b"", os.O_TRUNC)

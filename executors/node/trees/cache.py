@@ -3,6 +3,9 @@
     CACHE/lock         locked by whoever receives, delivers or removes
     CACHE/BOOT/KEY     a whole or partial file; not synced, so valid only until a reboot
 
+The key of an input comes from its path and metadata, which identify its content only on one
+computer.  So in a cache that outlasts its run, BOOT also has an id of the uploading computer.
+
 A node never shares a file with the cache.  A cached file that was modified is detected by its
 modification time, and is uploaded again.  Methods raise OSError.
 """
@@ -19,13 +22,19 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.machine import boot_id
+from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import copy_file
-from cluster_reconciler.executors.node.trees.listing import Entry, Source, Tree, room_for
-from cluster_reconciler.executors.node.trees.stream import Receiver, free_bytes, stamp
+from cluster_reconciler.executors.node.trees.listing import (
+    Entry,
+    FileSource,
+    Tree,
+    disk_bytes_needed,
+)
+from cluster_reconciler.executors.node.trees.stream import Receiver, free_bytes, set_mode_and_mtime
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Collection, Iterator, Sequence
+    from typing import Callable, Collection, Iterator, Sequence
 
     from cluster_reconciler.executors.node.trees.stream import TransferProgress
 
@@ -40,7 +49,16 @@ _NO_CONTENT = Entry("", _MODE)
 _BOOT_OF_MACOS = "/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"
 
 
-class _Sources(dict):  # type: ignore[type-arg]
+class EvictableCacheItem(NamedTuple):
+    """A cached file, or another run's whole cache, that may be removed to free disk space."""
+
+    last_use: float
+    size: int
+    path: str
+    remove: Callable[[str], object]
+
+
+class _CachePaths(dict):  # type: ignore[type-arg]
     """Maps the hash of an uploaded file to its copy in the machine's upload cache.  The paths are
     computed on lookup and not stored, to save memory.
     """
@@ -48,67 +66,77 @@ class _Sources(dict):  # type: ignore[type-arg]
     def __init__(self, folder: str) -> None:
         self._folder = folder
 
-    def __missing__(self, key: str) -> Source:
-        return Source(f"{self._folder}/{key}")
+    def __missing__(self, key: str) -> FileSource:
+        return FileSource(f"{self._folder}/{key}")
 
 
-class Cache:
+class UploadCache:
     """A machine's cache of uploaded files, opened for the duration of one upload.
 
-    The caller must hold the cache folder's lock, with `locked(folder)`, while it uses this object.
+    The caller must hold the cache folder's lock, with `lock_cache(folder)`, while it uses this
+    object.
     """
 
     def __init__(
-        self, folder: str, entries: Sequence[Entry], present: Collection[Entry], *, is_shared: bool
+        self,
+        folder: str,
+        entries: Sequence[Entry],
+        present: Collection[Entry],
+        *,
+        is_shared: bool,
+        sender: str = "",
     ) -> None:
         """Open the cache to supply a node with the files in `entries`, except those in `present`.
 
         If `is_shared` is false, no other node needs the files, so they are moved out of the cache
-        instead of copied.
+        instead of copied.  Files that came from another `sender` are discarded.
         """
-        self._files = os.path.join(folder, boot_id() or _boot_without_proc())
+        self._files = os.path.join(folder, (boot_id() or _boot_id_without_proc()) + sender)
         self._keeps = is_shared
         self._needed = [_NO_CONTENT if entry in present else entry for entry in entries]
         self._uses = Counter(entry.key for entry in self._needed)
-        self.tree = Tree([*entries], _Sources(self._files))
+        self.tree = Tree([*entries], _CachePaths(self._files))
         if not os.path.isdir(self._files):
-            empty(folder)
+            clear_cache(folder)
             os.mkdir(self._files, 0o700)
 
-    def receiver(self, progress: TransferProgress) -> Receiver:
-        """Return a `Receiver` for the files that the cache lacks, after evicting the least recently
-        used files to make room.
+    def evict_and_open_receiver(
+        self, progress: TransferProgress, idle: Sequence[EvictableCacheItem] = ()
+    ) -> Receiver:
+        """Free disk space for an upload, and return the object that receives the files that the
+        cache lacks.  The least recently used files and `idle` caches are deleted first.
         """
-        receiver = Receiver(self._files, self._needed, progress, _stored, is_synced=not self._keeps)
-        copies, free = room_for(self._needed), free_bytes(self._files)
+        receiver = Receiver(
+            self._files, self._needed, progress, _entry_as_cached, is_synced=not self._keeps
+        )
+        copies, free = disk_bytes_needed(self._needed), free_bytes(self._files)
         if receiver.wanted or copies > free:
-            others, cached_bytes = self._others()
-            capacity = free + cached_bytes + sum(size for _, size, _ in others)
+            others, cached_bytes = self._evictable_files()
+            others = sorted([*others, *idle], reverse=True)
+            capacity = free + cached_bytes + sum(other.size for other in others)
             bound = min(BYTES_MAX, capacity // 2)
             self._keeps &= copies <= bound
             allowed = bound - copies if self._keeps else min(bound, capacity - copies)
-            for _, size, path in others:
-                if (allowed := allowed - size) < 0:
-                    os.unlink(path)
+            for other in others:
+                if (allowed := allowed - other.size) < 0:
+                    other.remove(other.path)
         return receiver
 
-    def _others(self) -> tuple[list[tuple[float, int, str]], int]:
-        """Split the cached files into those that the current upload needs and the others, which may
-        be evicted.
-
-        Return a pair.  The first item lists the others as (time of last use, size, path), most
-        recent first.  The second is the total size of the needed files.
-        """
+    def _evictable_files(self) -> tuple[list[EvictableCacheItem], int]:
+        """Return the cached files that this upload does not need, and the size of the rest."""
         others, cached_bytes = [], 0
         for file in os.scandir(self._files):
             info = file.stat(follow_symlinks=False)
             if file.name in self._uses:
                 cached_bytes += 512 * info.st_blocks
             else:
-                others.append((max(info.st_atime, info.st_ctime), 512 * info.st_blocks, file.path))
-        return sorted(others, reverse=True), cached_bytes
+                last_use = max(info.st_atime, info.st_ctime)
+                others.append(
+                    EvictableCacheItem(last_use, 512 * info.st_blocks, file.path, os.unlink)
+                )
+        return others, cached_bytes
 
-    def make(self, entry: Entry, source: Source, full: str) -> None:
+    def place_file(self, entry: Entry, source: FileSource, full: str) -> None:
         """Copy the cached file `source` to the path `full`.  If the cached file will not be needed
         again, move it instead.
         """
@@ -119,16 +147,19 @@ class Cache:
         else:
             try:
                 os.rename(source.path, full)
-            except OSError:  # The node has mounted another disk there.
+            except OSError:
+                # The destination may be on another file system, so copy instead.
                 copy_file(entry, source, full)
                 os.unlink(source.path)
-            stamp(full, entry)
+            set_mode_and_mtime(full, entry)
         self._uses[entry.key] -= 1
 
 
-def is_stored(path: str, entry: Entry) -> bool:
-    """Return whether the cached file at `path` is a complete, unmodified copy of `entry`, judging
-    by its size and mtime.  That must be a whole number of hours after `_TIME_NS`.
+def is_intact_in_cache(path: str, entry: Entry) -> bool:
+    """Return whether the cached file at `path` is a complete, unmodified copy of `entry`.
+
+    This checks the size and the mtime.  The cache sets each mtime to `_TIME_NS` plus a whole number
+    of hours, so any other mtime reveals a write.
     """
     with suppress(OSError):
         info = os.lstat(path)
@@ -136,19 +167,25 @@ def is_stored(path: str, entry: Entry) -> bool:
     return False
 
 
-def renew(path: str) -> None:
-    """Give a complete file the latest date that `is_stored` accepts, so that cleaners spare it."""
+def refresh_mtime(path: str) -> None:
+    """Give a cached file a recent mtime, so that cleaners of old files do not delete it.
+
+    The mtime is rounded so that `is_intact_in_cache` still accepts the file.
+    """
     now = time.time_ns()
     with suppress(OSError):
         os.utime(path, ns=(now, now - (now - _TIME_NS) % _HOUR_NS))
 
 
-def _stored(entry: Entry) -> Entry:
+def _entry_as_cached(entry: Entry) -> Entry:
+    """Describe the file `entry` as the upload cache stores it: named by its content id (`key`),
+    with a fixed mode and mtime.
+    """
     return Entry(entry.key, _MODE, entry.size, _TIME_NS)
 
 
 @lru_cache(maxsize=None)
-def _boot_without_proc() -> str:
+def _boot_id_without_proc() -> str:
     """Return an id for the current boot, on a system without /proc.
 
     macOS provides such an id.  Elsewhere the result is random, so files cached by other processes
@@ -164,21 +201,32 @@ def _boot_without_proc() -> str:
 
 
 @contextmanager
-def locked(folder: str, *, waits: bool = True) -> Iterator[None]:
-    """Create the cache folder if necessary, and lock it exclusively for the `with` block."""
+def lock_cache(folder: str, *, waits: bool = True) -> Iterator[None]:
+    """Lock `folder`, a machine's cache of uploaded files, exclusively for the `with` block.  The
+    folder is created if necessary.
+    """
     path = os.path.join(folder, LOCK)
     while True:
         os.makedirs(folder, 0o700, exist_ok=True)
         with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "rb", 0) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
-            # The cache may have been removed meanwhile.  On NFS the lock then still has a name.
+            # Retry if the lock file was deleted while this process waited for the lock.  Testing
+            # `st_nlink == 0` would miss that on NFS, which only renames a deleted open file.
             if os.path.exists(path) and os.path.samestat(os.stat(path), os.fstat(lock.fileno())):
                 yield
                 return
 
 
-def empty(folder: str) -> None:
-    """Remove all files of an upload cache.  Call this only inside `with locked(folder)`."""
+def cached_files(folder: str) -> Iterator[os.DirEntry[str]]:
+    """Yield the whole and partial files of an upload cache."""
+    for boot in [*os.scandir(folder)]:
+        if boot.is_dir(follow_symlinks=False):
+            with os.scandir(boot.path) as files:
+                yield from files
+
+
+def clear_cache(folder: str) -> None:
+    """Remove all files of an upload cache.  Call this only inside `with lock_cache(folder)`."""
     for boot in os.scandir(folder):
         if boot.is_dir(follow_symlinks=False):
             for file in os.scandir(boot.path):

@@ -27,12 +27,17 @@ from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
     BadStream,
     Changed,
-    Source,
-    content_of,
-    packed,
-    unpacked,
+    FileSource,
+    pack_entries,
+    read_file_pieces,
+    unpack_entries,
 )
-from cluster_reconciler.executors.node.trees.stream import CHECK_BYTES, begin_flush, stamp, write_at
+from cluster_reconciler.executors.node.trees.stream import (
+    CHECK_BYTES,
+    set_mode_and_mtime,
+    start_writeback,
+    write_at,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,25 +47,31 @@ if TYPE_CHECKING:
 
 CODE, INPUTS = "code", "inputs"
 SENT_FILE = "sent.json"
-"""The record of the delivered files as the command has found them.  See `files.note_start`."""
+"""The record of the delivered files as the command has found them.  See
+`files.mark_outputs_unfetched`."""
 _FICLONE = 0x40049409
 _NO_LINKS = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EMLINK
 
 
-def delivered(folder: str, kind: str = CODE) -> str:
+def delivered_version(folder: str, kind: str = CODE) -> str:
     """Return the version name of the code or inputs (`kind`) last uploaded to the node in `folder`,
     or "" if there is no complete upload.
     """
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.name")))
 
 
-def brought(folder: str, kind: str) -> list[str]:
-    """Return the paths in the working folder that were delivered as `kind` ("code" or "inputs")."""
+def delivered_paths(folder: str, kind: str) -> list[str]:
+    """Return the relative paths that the last upload of `kind` ("code" or "inputs") put into the
+    node's working folder.
+    """
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.list"))).split("\0")[:-1]
 
 
-def forget_sent(folder: str) -> None:
-    """Discard `SENT_FILE`, because something other than the command will change those files."""
+def forget_uploaded_file_states(folder: str) -> None:
+    """Delete the record of how the uploaded files looked when the node's command started.
+
+    Call this before changing those files, so that the changes are not attributed to the command.
+    """
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(folder, SENT_FILE))
 
@@ -71,9 +82,11 @@ def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
     """
     unchanged, folders = set(), {""}
     with suppress(BadStream):
-        for entry in unpacked([read_file(os.path.join(folder, f"{kind}.entries"))]):
+        for entry in unpack_entries([read_file(os.path.join(folder, f"{kind}.entries"))]):
             if os.path.dirname(entry.path) not in folders:
-                continue  # What lies behind a link goes when a folder takes that link's place.
+                # The entry's parent is no longer a real folder, so treat the entry as changed.  If
+                # the parent is a symbolic link, the upload might replace it with an empty folder.
+                continue
             with suppress(OSError):
                 info = os.lstat(os.path.join(work, entry.path))
                 is_same = entry[1:4] == (info.st_mode, info.st_size, info.st_mtime_ns)
@@ -84,17 +97,17 @@ def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
     return unchanged
 
 
-def copy_file(entry: Entry, source: Source, full: str, *, is_synced: bool = False) -> None:
+def copy_file(entry: Entry, source: FileSource, full: str, *, is_synced: bool = False) -> None:
     """Copy `source` to the new file `full`, as a copy-on-write clone if the file system can.
 
     `is_synced` says that the caller will sync the file, so that the disk should begin early.
     """
     descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        if entry.size > PIECE_BYTES and _clone(entry, source, descriptor):
-            stamp(descriptor, entry)
+        if entry.size > PIECE_BYTES and _try_reflink(entry, source, descriptor):
+            set_mode_and_mtime(descriptor, entry)
         else:
-            _fill(descriptor, entry, content_of(entry, source), is_synced=is_synced)
+            _write_pieces(descriptor, entry, read_file_pieces(entry, source), is_synced=is_synced)
     finally:
         os.close(descriptor)
 
@@ -103,27 +116,31 @@ def write_file(entry: Entry, pieces: Iterable[tuple[int, bytes]], full: str) -> 
     """Create a new file from pairs of offset and data.  Gaps between the pieces become holes."""
     descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        _fill(descriptor, entry, pieces)
+        _write_pieces(descriptor, entry, pieces)
     finally:
         os.close(descriptor)
 
 
-def _fill(
+def _write_pieces(
     descriptor: int, entry: Entry, pieces: Iterable[tuple[int, bytes]], *, is_synced: bool = False
 ) -> None:
+    """Write (offset, data) pairs to the open file, and give it the size, mode and mtime of
+    `entry`.
+    """
     end = flushed = 0
     for offset, piece in pieces:
         write_at(descriptor, offset, piece)
         end = offset + len(piece)
         if is_synced and end - flushed >= CHECK_BYTES:
-            begin_flush(descriptor, flushed)
+            start_writeback(descriptor, flushed)
             flushed = end
     if end < entry.size:
         os.ftruncate(descriptor, entry.size)
-    stamp(descriptor, entry)
+    set_mode_and_mtime(descriptor, entry)
 
 
-def _clone(entry: Entry, source: Source, descriptor: int) -> bool:
+def _try_reflink(entry: Entry, source: FileSource, descriptor: int) -> bool:
+    """Make the open file a copy-on-write clone of `source`, and return whether that worked."""
     if sys.platform != "linux":
         return False
     with open(source.path, "rb", buffering=0) as file:
@@ -131,7 +148,7 @@ def _clone(entry: Entry, source: Source, descriptor: int) -> bool:
             fcntl.ioctl(descriptor, _FICLONE, file.fileno())
         except OSError:
             return False
-        source.check(file.fileno())
+        source.check_unchanged(file.fileno())
     if os.fstat(descriptor).st_size != entry.size:
         raise Changed(f"{source.path} has changed while it was read")
     return True
@@ -144,7 +161,7 @@ def deliver(
     name: str,
     kind: str = CODE,
     *,
-    make: Callable[[Entry, Source, str], None] = copy_file,
+    make: Callable[[Entry, FileSource, str], None] = copy_file,
     notes_entries: bool = True,
 ) -> None:
     """Update the node's working folder `work` to match the upload `tree`: write new and changed
@@ -157,12 +174,12 @@ def deliver(
     if not os.path.isdir(work):
         os.makedirs(os.path.realpath(work), 0o700, exist_ok=True)
     record = os.path.join(folder, kind)
-    earlier, same = set(brought(folder, kind)), unchanged_files(folder, work, kind)
+    earlier, same = set(delivered_paths(folder, kind)), unchanged_files(folder, work, kind)
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
-    _outdate_records(folder, kind)
+    _invalidate_delivery_records(folder, kind)
     if gone := earlier.difference(entry.path for entry in tree.entries):
-        _take_back(os.path.realpath(work), gone)
-    others = _folders_of_others(folders, work, earlier)
+        _remove_paths(os.path.realpath(work), gone)
+    others = _preexisting_folders(folders, work, earlier)
     paths = (entry.path for entry in tree.entries if entry.path not in others)
     write_atomically(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
     for entry in tree.entries:
@@ -172,29 +189,37 @@ def deliver(
                 _make_folder(full)
         elif entry not in same:
             try:
-                _make(tree, entry, work, make)
-            except FileExistsError:  # It is replaced and not written to: it may be a link.
+                _create_entry(tree, entry, work, make)
+            except FileExistsError:
+                # Replace the existing path instead of writing to it, because it may be a link.
                 (os.rmdir if is_folder(full) else os.unlink)(full)
-                _make(tree, entry, work, make)
+                _create_entry(tree, entry, work, make)
     for entry in reversed(folders):
         if entry.path not in others:
-            stamp(f"{work}/{entry.path}", entry)
+            set_mode_and_mtime(f"{work}/{entry.path}", entry)
     if notes_entries:
-        with suppress(OSError):  # This record only speeds up the next delivery.
-            write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
+        # Save the file list, so that the next upload can skip unchanged files.  A failure is
+        # ignored.
+        with suppress(OSError):
+            write_atomically(f"{record}.entries", b"".join(pack_entries(tree.entries)))
     write_atomically(f"{record}.name", os.fsencode(name))
 
 
-def _outdate_records(folder: str, kind: str) -> None:
+def _invalidate_delivery_records(folder: str, kind: str) -> None:
+    """Erase the saved version and file metadata of the node's last upload of `kind`, such as "code"
+    or "inputs".  Call this before changing the uploaded files.
+    """
     record = os.path.join(folder, kind)
     for outdated in f"{record}.name", f"{record}.entries":
-        if os.path.lexists(outdated):  # Replacing a file makes ext4 write it to the disk at once.
+        # Empty the file only if it exists.  Creating it would slow down the next atomic write,
+        # because ext4 flushes to disk whenever a rename replaces an existing file.
+        if os.path.lexists(outdated):
             write_atomically(outdated, b"")
     if kind in {CODE, INPUTS}:
-        forget_sent(folder)
+        forget_uploaded_file_states(folder)
 
 
-def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
+def _preexisting_folders(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
     """Find which of an upload's `folders` someone else, such as the node's command, has already
     created in `work`.  Return their paths, so that the upload can leave those folders as they are.
 
@@ -212,14 +237,19 @@ def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> se
     return others
 
 
-def _make(tree: Tree, entry: Entry, work: str, make: Callable[[Entry, Source, str], None]) -> None:
+def _create_entry(
+    tree: Tree, entry: Entry, work: str, make: Callable[[Entry, FileSource, str], None]
+) -> None:
+    """Create one uploaded file or link in the folder `work`.  `make` writes a file that has
+    data.
+    """
     if entry.size:
         make(entry, tree.sources[entry.key], f"{work}/{entry.path}")
     else:
-        make_bare(entry, f"{work}/{entry.path}", f"{work}/{entry.link}")
+        create_link_or_empty_file(entry, f"{work}/{entry.path}", f"{work}/{entry.link}")
 
 
-def make_bare(entry: Entry, full: str, first: str) -> None:
+def create_link_or_empty_file(entry: Entry, full: str, first: str) -> None:
     """Create an entry that has no data of its own at the path `full`: a symbolic link, a hard link
     or an empty file.
 
@@ -232,11 +262,11 @@ def make_bare(entry: Entry, full: str, first: str) -> None:
             os.utime(full, ns=(time.time_ns(), entry.mtime_ns), follow_symlinks=False)
     elif not entry.link:
         write_file(entry, (), full)
-    elif not hard_link(first, full):
-        copy_file(entry._replace(size=os.lstat(first).st_size), Source(first), full)
+    elif not try_hard_link(first, full):
+        copy_file(entry._replace(size=os.lstat(first).st_size), FileSource(first), full)
 
 
-def hard_link(first: str, full: str) -> bool:
+def try_hard_link(first: str, full: str) -> bool:
     """Create a hard link to `first` at `full`.  Return False if the file system cannot do that."""
     try:
         os.link(first, full)
@@ -252,13 +282,14 @@ def _make_folder(full: str) -> None:
         os.mkdir(full, 0o700)
     except FileExistsError:
         if is_folder(full):
-            os.chmod(full, 0o700)  # Its files are still to come.
+            # Make the folder writable, since its files are written next.
+            os.chmod(full, 0o700)
         else:
             os.unlink(full)
             os.mkdir(full, 0o700)
 
 
-def _take_back(work: str, paths: set[str]) -> None:
+def _remove_paths(work: str, paths: set[str]) -> None:
     """Delete the relative `paths` from the directory `work`, ignoring errors.
 
     A folder is deleted only if it is empty.  A path is skipped if one of its parents is a symbolic

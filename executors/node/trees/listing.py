@@ -72,7 +72,7 @@ class Entry(NamedTuple):
         return self.mtime_ns / 10**9
 
 
-class Source(NamedTuple):
+class FileSource(NamedTuple):
     """A local file to read for a transfer: its path, and the `stat` values that show whether it has
     changed since it was listed.
     """
@@ -83,11 +83,14 @@ class Source(NamedTuple):
     values may be left out, and are then not checked.
     """
 
-    def check(self, descriptor: int) -> None:
+    def check_unchanged(self, descriptor: int) -> None:
         """Raise Changed if the open file was modified after it was listed for the transfer.  Call
         this after each read.
         """
-        if self.version and version_of(os.fstat(descriptor))[: len(self.version)] != self.version:
+        if (
+            self.version
+            and version_from_stat(os.fstat(descriptor))[: len(self.version)] != self.version
+        ):
             raise Changed(f"{self.path} has changed while it was read")
 
 
@@ -97,7 +100,7 @@ class Tree(NamedTuple):
     """
 
     entries: list[Entry]
-    sources: MutableMapping[str, Source]
+    sources: MutableMapping[str, FileSource]
 
     @property
     def size(self) -> int:
@@ -106,24 +109,28 @@ class Tree(NamedTuple):
 
 
 class Changed(OSError):
-    """Raised when a file has changed since it was listed.  Listing the tree again may help."""
+    """Raised when a file has changed since it was listed for a transfer.  Listing the files again
+    may help.
+    """
 
 
 @lru_cache(maxsize=256)
-def _shared(mode: int) -> int:
+def _intern_mode(mode: int) -> int:
     """Return a cached int equal to `mode`, so that files with the same mode share one object.  This
     cuts the memory of a file list by about 8%.
     """
     return mode
 
 
-def version_of(info: os.stat_result) -> tuple[int, ...]:
+def version_from_stat(info: os.stat_result) -> tuple[int, ...]:
     """Return the file's inode, size, mtime and ctime, which together reveal a change of content."""
     return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
 
-class Lister:
-    """Builds a `Tree` from files on this disk.  Methods raise OSError."""
+class TreeBuilder:
+    """Collects local files, folders and links into a list for a transfer (a `Tree`).  Methods raise
+    OSError.
+    """
 
     def __init__(self, *, checks_ctime: bool = True) -> None:
         """Start an empty listing.  If `checks_ctime` is false, a change of only a file's ctime, as
@@ -135,8 +142,10 @@ class Lister:
         self._first_names: dict[tuple[int, int], str] = {}
 
     def add(self, path: str, full: str, info: os.stat_result) -> None:
-        """Add the file `full` to the tree as `path`.  A symbolic link is followed if `info` comes
-        from `os.stat`, and kept as a link if it comes from `os.lstat`.
+        """Add the local file `full` to the list of files to transfer, under the name `path`.
+
+        A symbolic link is followed if `info` comes from `os.stat`, and kept as a link if it comes
+        from `os.lstat`.
         """
         kind, size, holes, link, key = stat.S_IFMT(info.st_mode), 0, 0, "", ""
         if kind == stat.S_IFREG:
@@ -144,23 +153,26 @@ class Lister:
                 first = self._first_names.setdefault((info.st_dev, info.st_ino), path)
                 link = "" if first == path else first
             if info.st_size and not link:
-                size, key = info.st_size, self._key(full, version_of(info))
+                size, key = info.st_size, self._register_source(full, version_from_stat(info))
                 holes = max(0, size - 512 * info.st_blocks)
         elif kind == stat.S_IFLNK:
             link = os.readlink(full)
         elif kind != stat.S_IFDIR:
             return
-        mode = _shared(kind | info.st_mode & PERMISSIONS)
+        mode = _intern_mode(kind | info.st_mode & PERMISSIONS)
         mtime_ns = max(-_TIME_MAX, min(info.st_mtime_ns, _TIME_MAX))
         self.tree.entries.append(Entry(path, mode, size, mtime_ns, holes, link, key))
 
-    def _key(self, full: str, version: tuple[int, ...]) -> str:
+    def _register_source(self, full: str, version: tuple[int, ...]) -> str:
+        """Remember where to read the file `full`, and return a key that identifies its content."""
         key = self._hash(f"{version}{full}".encode(_CODEC, _ERRORS)).hexdigest()[:32]
-        self.tree.sources[key] = Source(full, version if self._checks_ctime else version[:-1])
+        self.tree.sources[key] = FileSource(full, version if self._checks_ctime else version[:-1])
         return key
 
 
-def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[int, bytes]]:
+def read_file_pieces(
+    entry: Entry, source: FileSource, start: int = 0
+) -> Iterator[tuple[int, bytes]]:
     """Read the file `source` from offset `start`, and yield (offset, bytes) pairs.  Long runs of
     zeros are left out.
 
@@ -171,10 +183,10 @@ def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[i
     try:
         while start < entry.size:
             begin, end = (
-                _next_data(descriptor, start, entry) if entry.holes else (start, entry.size)
+                _next_data_range(descriptor, start, entry) if entry.holes else (start, entry.size)
             )
             piece = os.pread(descriptor, min(PIECE_BYTES, end - begin), begin)
-            source.check(descriptor)
+            source.check_unchanged(descriptor)
             if begin < end and not piece:
                 raise Changed(f"{source.path} has changed while it was read")
             skipped = skipped + 1 if piece == ZEROS and skipped < ZEROS_IN_A_ROW_MAX else 0
@@ -185,7 +197,8 @@ def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[i
         os.close(descriptor)
 
 
-def _next_data(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
+def _next_data_range(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
+    """Return the (start, end) offsets of the next part of a sparse file that is not a hole."""
     try:
         begin = min(os.lseek(descriptor, start, os.SEEK_DATA), entry.size)
         return begin, min(os.lseek(descriptor, begin, os.SEEK_HOLE), entry.size)
@@ -194,7 +207,7 @@ def _next_data(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
         return entry.size if is_last_hole else start, entry.size
 
 
-def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
+def pack_entries(entries: Iterable[Entry]) -> Iterator[bytes]:
     """Encode a file list for sending, as one byte string per entry.  Raises OSError if a path is
     too long or too deeply nested.
     """
@@ -206,45 +219,48 @@ def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
         yield fields + path + link + key.encode()
 
 
-def name_of(entries: Iterable[Entry]) -> str:
+def listing_digest(entries: Iterable[Entry]) -> str:
     """Return a hash that identifies this list of files and their metadata."""
     from hashlib import sha256  # noqa: PLC0415 - as above
 
     total = sha256()
-    for record in packed(entries):
+    for record in pack_entries(entries):
         total.update(record)
     return total.hexdigest()[:32]
 
 
-def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
+def unpack_entries(blocks: Iterable[bytes]) -> list[Entry]:
     """Decode a list of files received from an untrusted sender.  No entry may be split across two
     blocks.
 
     Raises BadStream if the list is malformed or unsafe to unpack.
     """
-    entries, checker = [], Checker()
+    entries, checker = [], ListingValidator()
     for block in blocks:
         at = 0
         while at < len(block):
             if (start := at + _FIELDS.size) > len(block):
-                raise BadStream("the list of files is cut short")
+                raise BadStream("the file transfer failed: received a truncated file list")
             mode, size, mtime_ns, holes, of_path, of_link, of_key = _FIELDS.unpack_from(block, at)
             link_at = start + of_path
             key_at = link_at + of_link
             if (at := key_at + of_key) > len(block):
-                raise BadStream("the list of files is cut short")
+                raise BadStream("the file transfer failed: received a truncated file list")
             path = block[start:link_at].decode(_CODEC, _ERRORS)
             link = block[link_at:key_at].decode(_CODEC, _ERRORS)
             key = block[key_at:at].decode("latin-1")
             if bool(size) != (key.isascii() and key.isalnum()):
-                raise BadStream(f"{path[:200]!r} has a size and a key that do not agree")
-            entry = Entry(path, _shared(mode), size, mtime_ns, holes, link, key)
+                raise BadStream(
+                    "internal error in the file transfer: the listed size and content identifier "
+                    f"of {path[:200]!r} do not agree"
+                )
+            entry = Entry(path, _intern_mode(mode), size, mtime_ns, holes, link, key)
             entries.append(entry)
             checker.add(entry)
     return entries
 
 
-class Checker:
+class ListingValidator:
     """Validates an untrusted list of files, so that unpacking them into an empty folder cannot
     write outside that folder.
 
@@ -264,21 +280,29 @@ class Checker:
         self._bytes += len(path) + len(entry.link.encode(_CODEC, _ERRORS)) + len(entry.key)
         if len(self._modes) > ENTRIES_MAX or self._bytes > NAMES_BYTES_MAX:
             limits = f"{ENTRIES_MAX} files and {NAMES_BYTES_MAX // 10**6} MB of names"
-            raise TooLarge(f"the list is beyond the limit of {limits}; put files into an archive")
-        if why := self._why_not(entry) or why_too_long(path):
+            raise TooLarge(f"the transfer exceeds the limit of {limits}; put files into an archive")
+        if why := self._rejection_reason(entry) or why_too_long(path):
             raise BadStream(f"{entry.path[:200]!r} {why}")
         self._modes[entry.path] = entry.mode
 
-    def _why_not(self, entry: Entry) -> str | None:
+    def _rejection_reason(self, entry: Entry) -> str | None:
+        """Return why this item of a received file list is unsafe to unpack, or None if it is
+        safe.
+        """
         above, slash, name = entry.path.rpartition("/")
         is_inside = stat.S_ISDIR(self._modes.get(above, 0)) and bool(above or not slash)
         if not is_inside or name in {"", ".", ".."} or "\0" in name:
-            return "is outside what was asked for"
+            return "is outside the requested paths"
         if entry.path in self._modes:
             return "comes twice"
-        return None if self._is_possible(entry) else "is no file, folder or link that can be made"
+        return (
+            None
+            if self._is_well_formed(entry)
+            else "is not a file, folder or link that can be made"
+        )
 
-    def _is_possible(self, entry: Entry) -> bool:
+    def _is_well_formed(self, entry: Entry) -> bool:
+        """Return whether `entry` describes a file, folder or link with a valid size and target."""
         kind = entry.mode & ~PERMISSIONS
         if kind == stat.S_IFREG and not entry.link:
             return 0 <= entry.holes <= entry.size <= SIZE_MAX
@@ -295,7 +319,9 @@ def why_too_long(path: bytes) -> str | None:
     """Return why `path` is too long or too deeply nested to transfer, or None if it is
     acceptable.
     """
-    if len(path) < DEPTH_MAX:  # DEPTH_MAX is the smallest of the limits.
+    # Accept a short path at once.  With fewer than DEPTH_MAX bytes, it cannot exceed any limit
+    # below.
+    if len(path) < DEPTH_MAX:
         return None
     if len(path) > PATH_BYTES_MAX:
         return f"has a path of more than {PATH_BYTES_MAX} bytes"
@@ -306,6 +332,6 @@ def why_too_long(path: bytes) -> str | None:
     return None
 
 
-def room_for(entries: Sequence[Entry]) -> int:
-    """Return the approximate disk space that the entries need, in bytes."""
+def disk_bytes_needed(entries: Sequence[Entry]) -> int:
+    """Estimate the disk space that these files need, leaving out the holes of sparse files."""
     return sum(entry.size - entry.holes for entry in entries)

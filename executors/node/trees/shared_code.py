@@ -16,16 +16,21 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
-from cluster_reconciler.executors.node.machine import names_in, opened, read_file
-from cluster_reconciler.executors.node.trees.cache import is_stored, renew
-from cluster_reconciler.executors.node.trees.delivery import INPUTS, brought, deliver, delivered
+from cluster_reconciler.executors.node.machine import names_in, open_descriptor, read_file
+from cluster_reconciler.executors.node.trees.cache import is_intact_in_cache, refresh_mtime
+from cluster_reconciler.executors.node.trees.delivery import (
+    INPUTS,
+    deliver,
+    delivered_paths,
+    delivered_version,
+)
 from cluster_reconciler.executors.node.trees.listing import (
     BadStream,
-    Source,
+    FileSource,
     Tree,
-    packed,
-    room_for,
-    unpacked,
+    disk_bytes_needed,
+    pack_entries,
+    unpack_entries,
 )
 from cluster_reconciler.executors.node.trees.stream import free_bytes
 
@@ -49,34 +54,38 @@ class SharedCode:
 
     def __init__(self, root: str, run: str, entries: Sequence[Entry]) -> None:
         self.folder = os.path.join(root, FOLDER, run)
-        # Unlike a look at one name, a listing makes NFS ask its server.
+        # Check whether the run's folder exists by listing its parent.  On NFS, a listing asks the
+        # server, whereas `os.path.exists` may return an outdated answer from the cache.
         self.is_used = run in names_in(os.path.dirname(self.folder))
         names = set(names_in(self.folder))
         self.present = {
             entry
             for entry in entries
-            if entry.key in names and is_stored(self.path_of(entry), entry)
+            if entry.key in names and is_intact_in_cache(self.path_of(entry), entry)
         }
         self._keys = {entry.key for entry in self.present}
         if self.is_used and (lacking := [entry for entry in entries if entry not in self.present]):
-            self.is_used = room_for(lacking) + room_for(entries) <= free_bytes(self.folder) // 2
+            self.is_used = (
+                disk_bytes_needed(lacking) + disk_bytes_needed(entries)
+                <= free_bytes(self.folder) // 2
+            )
 
     def path_of(self, entry: Entry) -> str:
         """Return the path at which the uploaded file `entry` is stored on the shared disk."""
         return f"{self.folder}/{entry.key}"
 
-    def take(self, entry: Entry, received: str) -> None:
+    def store_file(self, entry: Entry, received: str) -> None:
         """Move the uploaded file at the path `received` into the shared folder.  Skip the move if
         the folder already has the same content.
         """
-        if entry.key not in self._keys and not is_stored(self.path_of(entry), entry):
-            with opened(received) as file:
+        if entry.key not in self._keys and not is_intact_in_cache(self.path_of(entry), entry):
+            with open_descriptor(received) as file:
                 os.fsync(file)
-            renew(received)
+            refresh_mtime(received)
             os.rename(received, self.path_of(entry))
         self._keys.add(entry.key)
 
-    def defer(self, tree: Tree, folder: str, version: str) -> None:
+    def stage_for_queued_node(self, tree: Tree, folder: str, version: str) -> None:
         """Make the code `tree` available to a queued node, without giving the node its own copy
         yet.
 
@@ -84,39 +93,42 @@ class SharedCode:
         The node copies them when it starts.  This saves disk space when many jobs are queued.
         """
         for entry in (entry for entry in tree.entries if entry.size):
-            self.take(entry, tree.sources[entry.key].path)
+            self.store_file(entry, tree.sources[entry.key].path)
         head = os.fsencode(f"{self.folder}\0{version}\0")
-        write_atomically(os.path.join(folder, DUE_FILE), b"".join([head, *packed(tree.entries)]))
+        write_atomically(
+            os.path.join(folder, DUE_FILE), b"".join([head, *pack_entries(tree.entries)])
+        )
 
 
-def deliver_deferred(folder: str, work: str) -> None:
+def copy_deferred_code(folder: str, work: str) -> None:
     """Copy the node's code from the shared disk into `work`, if that was postponed while the node
-    was queued.  See `SharedCode.defer`.
+    was queued.  See `SharedCode.stage_for_queued_node`.
     """
     path = os.path.join(folder, DUE_FILE)
-    if os.path.exists(path) and not delivered(folder):
+    if os.path.exists(path) and not delivered_version(folder):
         try:
             files, version, listed = read_file(path).split(b"\0", 2)
-            entries = unpacked([listed])
+            entries = unpack_entries([listed])
         except (ValueError, BadStream) as error:
             raise OSError(f"{path} cannot be read") from error
-        inputs = set(brought(folder, INPUTS))  # They win, as if they had come after the code.
+        # Skip code files that would overwrite one of the node's input files.
+        inputs = set(delivered_paths(folder, INPUTS))
         entries = [
             entry for entry in entries if stat.S_ISDIR(entry.mode) or entry.path not in inputs
         ]
-        sources = {entry.key: Source(f"{os.fsdecode(files)}/{entry.key}") for entry in entries}
+        sources = {entry.key: FileSource(f"{os.fsdecode(files)}/{entry.key}") for entry in entries}
         deliver(Tree(entries, sources), folder, work, os.fsdecode(version))
 
 
-def share(root: str, run: str) -> None:
-    """Create the run's shared code folder, which its nodes use from then on."""
+def create_shared_code_folder(root: str, run: str) -> None:
+    """Create the folder on a shared disk that holds one copy of a run's code for all its nodes."""
     os.makedirs(root, 0o700, exist_ok=True)
     folder = os.path.join(root, FOLDER, run)
     os.makedirs(folder, 0o700, exist_ok=True)
     os.utime(folder)
 
 
-def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
+def remove_shared_code(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
     """Delete the uploaded code of the finished run named `ended` from the shared disk at `root`.
 
     Also delete the code of any run that has not touched it for `FORGOTTEN_S` seconds, as happens

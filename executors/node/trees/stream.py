@@ -1,10 +1,10 @@
 """Transfers a tree of files over a connection.  Each step is a section, which is a series of
 blocks:
 
-    sender                            receiver
-    `section(packed(entries))`   ->   `unpacked(reader.section())`
-    `wanted_in(...)`             <-   `Receiver.request()`
-    `content(...)`               ->   `Receiver.receive(...)`
+    sender                                       receiver
+    `encode_section(pack_entries(entries))`  ->  `unpack_entries(reader.read_section())`
+    `decode_wanted_files(...)`                    <-  `Receiver.request()`
+    `encode_content(...)`                    ->  `Receiver.receive(...)`
 
 The files on the receiver's disk are the only state.  After a break both sides begin again, and the
 receiver asks for the rest of each file.  The receiver trusts nothing that it reads.
@@ -26,16 +26,16 @@ from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
     BadStream,
     Changed,
-    content_of,
+    read_file_pieces,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Callable, Iterable, Iterator, Sequence
 
-    from cluster_reconciler.executors.node.trees.listing import Entry, Source, Tree
+    from cluster_reconciler.executors.node.trees.listing import Entry, FileSource, Tree
 
-    Read = Callable[[Entry, Source, int], Iterable["tuple[int, bytes]"]]
+    Read = Callable[[Entry, FileSource, int], Iterable["tuple[int, bytes]"]]
 
 BLOCK_BYTES_MAX = 4 * PIECE_BYTES
 RESERVE_BYTES = 100 * 10**6
@@ -54,18 +54,19 @@ therefore gets an empty last chunk.
 BEAT = _BLOCK.pack(_PLAIN, 0)
 """An empty block that may be sent between any two blocks as a heartbeat."""
 END = _BLOCK.pack(_END, 0)
-_F_SETPIPE_SZ = 1031  # Python 3.8 lacks the name.
+# The `fcntl` module of Python 3.8 lacks this constant.
+_F_SETPIPE_SZ = 1031
 _IF_POSSIBLE = suppress(OSError, OverflowError)
 
 
-def plain(data: bytes) -> bytes:
-    """Encode the data as one uncompressed block of the transfer protocol.  Unlike `section`, this
+def encode_uncompressed_block(data: bytes) -> bytes:
+    """Encode the data as one uncompressed block of a file transfer.  Unlike `encode_section`, this
     does not wait to collect more data.
     """
     return _BLOCK.pack(_PLAIN, len(data)) + data
 
 
-def section(records: Iterable[bytes]) -> Iterator[bytes]:
+def encode_section(records: Iterable[bytes]) -> Iterator[bytes]:
     """Batch the records into blocks for sending.  Yield each block, and finally an end marker.
 
     The caller must send each block before taking the next.  This generator times those pauses to
@@ -75,10 +76,10 @@ def section(records: Iterable[bytes]) -> Iterator[bytes]:
     for record in records:
         batch.append(record)
         if (size := size + len(record)) >= PIECE_BYTES:
-            yield from compressor.block(batch)
+            yield from compressor.encode_block(batch)
             batch, size = [], 0
     if batch:
-        yield from compressor.block(batch)
+        yield from compressor.encode_block(batch)
     yield END
 
 
@@ -88,10 +89,11 @@ class _Compressor:
     """
 
     def __init__(self) -> None:
-        self._seconds, self._bytes = 0.1, 1e6  # Until more is known, the connection is slow.
+        # Assume a slow connection until its speed has been measured.
+        self._seconds, self._bytes = 0.1, 1e6
         self._rests = self._pause = 0
 
-    def block(self, records: list[bytes]) -> Iterator[bytes]:
+    def encode_block(self, records: list[bytes]) -> Iterator[bytes]:
         """Join the byte strings `records` into one block to send, compressed if that saves time.
 
         The block is yielded so that this method can time the sending, and so estimate the
@@ -122,26 +124,26 @@ class SectionReader:
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces, self._rest = iter(pieces), memoryview(b"")
 
-    def section(self) -> Iterator[bytes]:
+    def read_section(self) -> Iterator[bytes]:
         """Read the stream up to the next end marker, and yield the data of each block,
         decompressed.
         """
         while True:
-            kind, size = _BLOCK.unpack(self._take(_BLOCK.size))
+            kind, size = _BLOCK.unpack(self._read_exactly(_BLOCK.size))
             if kind not in {_PLAIN, _COMPRESSED, _END} or size > BLOCK_BYTES_MAX:
-                raise BadStream("the stream is damaged")
-            data = self._take(size)
+                raise BadStream("the file transfer failed, because the received data is damaged")
+            data = self._read_exactly(size)
             if kind == _END:
                 return
             if data:
                 yield data if kind == _PLAIN else _decompressed(data)
 
-    def _take(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         parts = []
         while size:
             if not self._rest:
                 if (more := next(self._pieces, None)) is None:
-                    raise BadStream("the transfer has ended early")
+                    raise BadStream("the file transfer ended early; some files were not received")
                 self._rest = memoryview(more)
             parts.append(self._rest[:size])
             self._rest, size = self._rest[size:], size - len(parts[-1])
@@ -154,30 +156,34 @@ def _decompressed(data: bytes) -> bytes:
         plain = decompressor.decompress(data, BLOCK_BYTES_MAX)
         if decompressor.eof:
             return plain
-    raise BadStream("the stream has a damaged block")
+    raise BadStream("the file transfer failed, because the received data has a damaged block")
 
 
-def wanted_in(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, int]:
-    """Decode a receiver's request into the start offset of each wanted file, by entry index.
+def decode_wanted_files(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, int]:
+    """Decode the message that says which files the receiver of a transfer still needs.  Return
+    {index in `entries`: offset to send from}.
 
     Raises BadStream.
     """
     wanted: dict[int, int] = {}
     for block in blocks:
         if len(block) % _WANT.size:
-            raise BadStream("the request is cut short")
+            raise BadStream("the file transfer failed: received a truncated request")
         for index, offset in _WANT.iter_unpack(block):
             if index in wanted or index >= len(entries) or offset >= entries[index].size:
-                raise BadStream("the request names what is not in the list")
+                raise BadStream(
+                    "internal error in the file transfer: the receiver requested a file that is "
+                    "not in the list of offered files"
+                )
             wanted[index] = offset
     return wanted
 
 
-def naming(indexes: Iterable[int]) -> Iterator[bytes]:
-    """Encode a message that names files by their indexes in the listing.  `wanted_in`
-    decodes it.
+def encode_indexes(indexes: Iterable[int]) -> Iterator[bytes]:
+    """Encode a message that selects files by their positions in a transfer's file list.
+    `decode_wanted_files` decodes it.
     """
-    return section(_WANT.pack(index, 0) for index in indexes)
+    return encode_section(_WANT.pack(index, 0) for index in indexes)
 
 
 class Digest:
@@ -208,7 +214,9 @@ def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
     return digest.value()
 
 
-def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iterator[bytes]:
+def encode_digests(
+    tree: Tree, indexes: Iterable[int], read: Read = read_file_pieces
+) -> Iterator[bytes]:
     """Yield the encoded hash of each file in `tree` with one of these indexes, and then an end
     marker.
 
@@ -216,7 +224,7 @@ def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iter
     is reported then.
     """
     for entry in (tree.entries[index] for index in indexes):
-        yield plain(digest_of(read(entry, tree.sources[entry.key], 0)) or b"?")
+        yield encode_uncompressed_block(digest_of(read(entry, tree.sources[entry.key], 0)) or b"?")
     yield END
 
 
@@ -241,8 +249,8 @@ class TransferProgress:
         self.files, self.size = self.files_total - len(wanted), self.size_total - size
 
 
-def content(
-    tree: Tree, wanted: dict[int, int], progress: TransferProgress, read: Read = content_of
+def encode_content(
+    tree: Tree, wanted: dict[int, int], progress: TransferProgress, read: Read = read_file_pieces
 ) -> Iterator[bytes]:
     """Encode the content of the `wanted` files of `tree` for sending.
 
@@ -250,14 +258,17 @@ def content(
     error, and the rest are still sent.
     """
 
-    records = _records_of(tree, wanted, progress, read)
+    records = _content_records(tree, wanted, progress, read)
     progress.begin(tree.entries, wanted)
-    return section(_RECORD.pack(kind, n, at, len(data)) + data for kind, n, at, data in records)
+    return encode_section(
+        _RECORD.pack(kind, n, at, len(data)) + data for kind, n, at, data in records
+    )
 
 
-def _records_of(
+def _content_records(
     tree: Tree, wanted: dict[int, int], progress: TransferProgress, read: Read
 ) -> Iterator[_ContentRecord]:
+    """Yield the messages that carry the data of the `wanted` files, or their read errors."""
     for index, position in wanted.items():
         entry, kind, reason, at = tree.entries[index], _DATA, b"", position
         try:
@@ -312,38 +323,47 @@ class Receiver:
         listing.  The error is a `Changed` if the file was modified or deleted meanwhile.
         """
         self._unchecked = 0
-        paths, names = set(), set(os.listdir(folder))  # That saves a look for each new file.
+        # List the folder once, to avoid a `stat` call for each file that does not exist yet.
+        paths, names = set(), set(os.listdir(folder))
         for index, entry in enumerate(map(stored, entries)):
             if entry.size and entry.path not in paths:
                 paths.add(entry.path)
-                present = self._present(entry) if entry.path.partition("/")[0] in names else 0
+                present = (
+                    self._resume_offset_or_discard(entry)
+                    if entry.path.partition("/")[0] in names
+                    else 0
+                )
                 if present < entry.size:
                     self.wanted[index] = present
         progress.begin(entries, self.wanted)
 
     @property
-    def needs(self) -> int:
+    def remaining_bytes(self) -> int:
         """Estimate how many bytes of disk space the rest of this transfer needs."""
         rests = ((self._entries[index], offset) for index, offset in self.wanted.items())
         return sum(max(0, entry.size - entry.holes - offset) for entry, offset in rests)
 
-    def lacking(self) -> list[int]:
-        """Return the indexes of the files that are not complete yet."""
+    def incomplete_indexes(self) -> list[int]:
+        """Return the positions, in the transfer's file list, of the files not yet fully
+        received.
+        """
         files = ((index, self._stored(self._entries[index])) for index in self.wanted)
-        return [index for index, entry in files if self._present(entry) < entry.size]
+        return [
+            index for index, entry in files if self._resume_offset_or_discard(entry) < entry.size
+        ]
 
     def request(self) -> Iterator[bytes]:
         """Return the encoded request that asks the sender for the missing data.  Raises OSError if
         the disk has no room for that data.
         """
-        check_room(self._folder, self.needs, len(self.wanted))
-        return section(_WANT.pack(*item) for item in self.wanted.items())
+        check_disk_space(self._folder, self.remaining_bytes, len(self.wanted))
+        return encode_section(_WANT.pack(*item) for item in self.wanted.items())
 
     def receive(self, blocks: Iterable[bytes]) -> None:
         """Decode the sender's `blocks` of file data, and write the files to disk.  Afterwards each
         file is complete or listed in `self.failed`.
         """
-        self._take(_records(blocks))
+        self._write_files(_decode_records(blocks))
 
     def copy(self, tree: Tree, go_on: Callable[[], None]) -> None:
         """Complete the transfer by copying from the local files in `tree`.  `go_on` is called
@@ -351,47 +371,62 @@ class Receiver:
         """
 
         def records() -> Iterator[_ContentRecord]:
-            for record in _records_of(tree, self.wanted, TransferProgress(), content_of):
+            """Yield the chunks of the wanted files, letting `go_on` abort before each one."""
+            for record in _content_records(tree, self.wanted, TransferProgress(), read_file_pieces):
                 go_on()
                 yield record
 
-        self._take(records())
+        self._write_files(records())
 
-    def _take(self, records: Iterator[_ContentRecord]) -> None:
+    def _write_files(self, records: Iterator[_ContentRecord]) -> None:
         for index in self.wanted:
             entry = self._stored(self._entries[index])
             path = self._folder + entry.path
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
             try:
-                self._fill(descriptor, index, entry, records)
+                self._write_file(descriptor, index, entry, records)
             finally:
                 os.close(descriptor)
             self._progress.files += 1
         if next(records, None) is not None:
-            raise BadStream("the stream has what was not asked for")
+            raise BadStream(
+                "internal error in the file transfer: the sender sent data that was not requested"
+            )
 
-    def _present(self, entry: Entry) -> int:
+    def _resume_offset_or_discard(self, entry: Entry) -> int:
+        """Return how many bytes of the file were already received, deleting an unusable copy."""
         try:
             info = os.lstat(self._folder + entry.path)
         except FileNotFoundError:
             return 0
-        is_stamped = abs(info.st_mtime_ns - entry.mtime_ns) <= 2 * 10**9  # FAT is that coarse.
+        # Allow two seconds of difference, which is the precision of mtimes on FAT.
+        is_stamped = abs(info.st_mtime_ns - entry.mtime_ns) <= 2 * 10**9
         is_begun = info.st_size < entry.size and info.st_mode & 0o200
         if is_begun or (info.st_size == entry.size and is_stamped):
             return info.st_size
         os.unlink(self._folder + entry.path)
         return 0
 
-    def _fill(
+    def _write_file(
         self, descriptor: int, index: int, entry: Entry, records: Iterator[_ContentRecord]
     ) -> None:
+        """Write the incoming chunks (`records`) of one file to `descriptor` until the file is
+        complete.  If the sender reports a read error, save it in `self.failed`.
+        """
         position = self.wanted[index]
-        if position and os.fstat(descriptor).st_size < position:  # It would become a hole.
-            raise OSError("the part that had arrived was removed; try again")
+        # Fail if the partial file has shrunk.  Resuming would fill the missing part with zeros.
+        if position and os.fstat(descriptor).st_size < position:
+            raise OSError(
+                "the partly transferred file was removed before the transfer could resume; try "
+                "again"
+            )
         for kind, record_index, offset, data in records:
             size = len(data) if kind == _DATA else 0
             if record_index != index or not position <= offset <= entry.size - size:
-                raise BadStream(f"the stream has what was not asked for in {entry.path[:200]!r}")
+                raise BadStream(
+                    "internal error in the file transfer: the sender sent data that was not "
+                    f"requested for {entry.path[:200]!r}"
+                )
             self._progress.size += offset + size - position
             position = offset + size
             if kind != _DATA:
@@ -403,19 +438,22 @@ class Receiver:
             if position == entry.size:
                 if not size:
                     os.ftruncate(descriptor, entry.size)
-                stamp(descriptor, entry)
+                set_mode_and_mtime(descriptor, entry)
                 return
-        raise BadStream(f"the stream lacks {entry.path[:200]!r}")
+        raise BadStream(
+            "internal error in the file transfer: the sender did not send all of "
+            f"{entry.path[:200]!r}"
+        )
 
     def _write(self, descriptor: int, offset: int, data: bytes | memoryview) -> None:
-        # Recheck the free space regularly: the sender may have understated a sparse file's data,
-        # and each piece takes at least one disk block.
+        # Recheck the free space every `CHECK_BYTES`, because a sparse file can need more than the
+        # sender announced.  Even a tiny write counts as one disk block.
         self._unchecked += max(len(data), 4096)
         if self._unchecked > CHECK_BYTES:
             self._unchecked = 0
-            check_room(self._folder, len(data), 0)
+            check_disk_space(self._folder, len(data), 0)
             if offset > CHECK_BYTES and self._is_synced:
-                begin_flush(descriptor, offset - CHECK_BYTES)
+                start_writeback(descriptor, offset - CHECK_BYTES)
         write_at(descriptor, offset, data)
 
 
@@ -423,16 +461,23 @@ if TYPE_CHECKING:
     _ContentRecord = tuple[int, int, int, bytes | memoryview]
 
 
-def _records(blocks: Iterable[bytes]) -> Iterator[_ContentRecord]:
+def _decode_records(blocks: Iterable[bytes]) -> Iterator[_ContentRecord]:
+    """Split the received `blocks` into chunks of file data or read errors.  Yield each as (type,
+    file index, offset, bytes).  Raises BadStream.
+    """
     for block in (memoryview(data) for data in blocks):
         at = 0
         while at < len(block):
             if (start := at + _RECORD.size) > len(block):
-                raise BadStream("the stream has a damaged block")
+                raise BadStream(
+                    "the file transfer failed, because the received data has a damaged block"
+                )
             kind, index, offset, size = _RECORD.unpack_from(block, at)
             at = start + size
             if at > len(block) or kind > _CHANGED:
-                raise BadStream("the stream has a damaged block")
+                raise BadStream(
+                    "the file transfer failed, because the received data has a damaged block"
+                )
             yield kind, index, offset, block[start:at]
 
 
@@ -443,26 +488,29 @@ def write_at(descriptor: int, offset: int, data: bytes | memoryview) -> None:
         done += os.pwrite(descriptor, data[done:], offset + done)
 
 
-def begin_flush(descriptor: int, offset: int) -> None:
+def start_writeback(descriptor: int, offset: int) -> None:
     """Let the disk begin to write the file from `offset` on, so that a later sync is short."""
     if hasattr(os, "posix_fadvise"):
         with _IF_POSSIBLE:
             os.posix_fadvise(descriptor, offset, 0, os.POSIX_FADV_DONTNEED)
 
 
-def widen(pipe: int) -> None:
-    """Let a pipe hold a whole block, so that neither end wakes up several times for each."""
+def enlarge_pipe(pipe: int) -> None:
+    """Grow a pipe's buffer to hold a whole chunk of a file transfer, so that its reader and writer
+    wake up less often.
+    """
     if sys.platform == "linux":
-        with _IF_POSSIBLE:  # It may be a socket, or the user's pipes may be at their limit.
+        # Ignore a failure: `pipe` may be a socket, or the user's pipe memory may be used up.
+        with _IF_POSSIBLE:
             fcntl.fcntl(pipe, _F_SETPIPE_SZ, 2 * PIECE_BYTES)
 
 
-def stamp(file: int | str, entry: Entry) -> None:
+def set_mode_and_mtime(file: int | str, entry: Entry) -> None:
     """Set the mode and mtime of a file or folder from `entry`, if the file system supports that."""
     with _IF_POSSIBLE:
         os.chmod(file, entry.mode & PERMISSIONS)
     with _IF_POSSIBLE:
-        # Cleaners of scratch disks delete files with an old access time.
+        # Set the access time to now, because scratch disks delete files that seem long unused.
         os.utime(file, ns=(time.time_ns(), entry.mtime_ns))
 
 
@@ -470,16 +518,18 @@ def free_bytes(folder: str) -> int:
     """Return the bytes that a transfer may write to `folder`: the free disk space less a safety
     reserve.
     """
-    return _free_on(os.statvfs(folder))
+    return _usable_bytes(os.statvfs(folder))
 
 
-def _free_on(disk: os.statvfs_result) -> int:
-    if not disk.f_blocks:  # Some network disks do not tell.
+def _usable_bytes(disk: os.statvfs_result) -> int:
+    """Return the disk's free bytes, less a safety reserve that transfers must not use."""
+    # Some network disks report no size, so treat them as unlimited.
+    if not disk.f_blocks:
         return 2**63
     return disk.f_bavail * disk.f_frsize - min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 100)
 
 
-class Room:
+class DiskSpaceChecker:
     """Checks that incoming files fit on the disk when their total size is not known in advance.  To
     save time, the free space is not queried for every file.
     """
@@ -487,25 +537,29 @@ class Room:
     def __init__(self) -> None:
         self._bytes = self._files = 0
 
-    def take(self, path: str, size: int) -> None:
+    def reserve_space(self, path: str, size: int) -> None:
         """Check that the disk has room to create `size` bytes at `path`, and subtract them from the
         running estimate of free space.  Raises OSError if there is no room.
         """
         size = max(size, 4096)
         if size > self._bytes or not self._files:
             folder = os.path.dirname(path) or "."
-            self._bytes, self._files = min(check_room(folder, size, 1), CHECK_BYTES), 100
+            self._bytes, self._files = min(check_disk_space(folder, size, 1), CHECK_BYTES), 100
         self._bytes, self._files = self._bytes - size, self._files - 1
 
 
-def check_room(folder: str, size: int, files: int) -> int:
+def check_disk_space(folder: str, size: int, files: int) -> int:
     """Raise OSError with ENOSPC unless the folder's disk has room for `size` bytes and `files`
     files.  Otherwise return its `free_bytes`.
     """
     disk = os.statvfs(folder)
-    free = _free_on(disk)
-    if disk.f_files and 0 <= disk.f_favail < files:  # CephFS says -1.
-        raise OSError(errno.ENOSPC, f"the disk has room for {disk.f_favail} of {files} files")
+    free = _usable_bytes(disk)
+    # Check that enough inodes are free.  Ignore a negative count, which CephFS reports.
+    if disk.f_files and 0 <= disk.f_favail < files:
+        raise OSError(
+            errno.ENOSPC,
+            f"the disk has free inodes for only {disk.f_favail} of {files} files to be copied",
+        )
     if size and size > free:
         room = f"{size / 1e6:.1f} MB are needed, and {max(0, free) / 1e6:.1f} MB are free"
         raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({room})")

@@ -35,7 +35,7 @@ _NAME_BYTES_MAX, _NUMBERS = 100, range(8**11)
 _OWNERS, _BLANKS, _GNU, _POSIX = b"0000000\0" * 2, b" " * 8, tarfile.GNU_MAGIC, tarfile.POSIX_MAGIC
 
 
-def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterator[bytes]:
+def encode_member(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterator[bytes]:
     """Yield the bytes that represent one file, folder or link in a tar archive.  `pieces` is the
     file's content as (offset, bytes) pairs.
     """
@@ -47,9 +47,9 @@ def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterato
     if fraction and entry.mtime_ns > 0:
         record = b" mtime=%d.%09d\n" % (seconds, fraction)
         record = b"%d%s" % (len(record) + 2, record)
-        yield _header(Entry("PaxHeader", 0o644, len(record)), tarfile.XHDTYPE, 0)
+        yield _encode_header(Entry("PaxHeader", 0o644, len(record)), tarfile.XHDTYPE, 0)
         yield record.ljust(BLOCK, b"\0")
-    yield _header(entry, kind, seconds)
+    yield _encode_header(entry, kind, seconds)
     end = 0
     for offset, piece in pieces:
         yield from _zeros(offset - end)
@@ -58,7 +58,8 @@ def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterato
     yield from _zeros(entry.size - end + -entry.size % BLOCK)
 
 
-def _header(entry: Entry, kind: bytes, seconds: int) -> bytes:
+def _encode_header(entry: Entry, kind: bytes, seconds: int) -> bytes:
+    """Return the tar header for `entry`, with the type flag `kind` and the mtime `seconds`."""
     name, link = (text.encode("utf-8", "surrogateescape") for text in (entry.path, entry.link))
     mode, size = entry.mode & PERMISSIONS, entry.size
     if max(len(name), len(link)) < _NAME_BYTES_MAX and size in _NUMBERS and seconds in _NUMBERS:
@@ -72,14 +73,14 @@ def _header(entry: Entry, kind: bytes, seconds: int) -> bytes:
     return member.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape")
 
 
-def _member_in(block: bytes) -> tarfile.TarInfo:
+def _parse_header(block: bytes) -> tarfile.TarInfo:
     """Parse one tar header block.  Raises HeaderError and ValueError."""
     name, mode, _, size, seconds, checksum, kind, link, _, prefix = _HEADER.unpack(block)
     with suppress(ValueError):
         is_right = int(checksum.rstrip(b"\0 "), 8) == sum(block) - sum(checksum) + sum(_BLANKS)
         if is_right and kind in b"012x" and prefix == b"\0":
-            member = tarfile.TarInfo(_text(name))
-            member.type, member.linkname = kind, _text(link)
+            member = tarfile.TarInfo(_decode_text_field(name))
+            member.type, member.linkname = kind, _decode_text_field(link)
             member.mode, member.size, member.mtime = (
                 int(field.rstrip(b"\0 "), 8) for field in (mode, size, seconds)
             )
@@ -87,22 +88,23 @@ def _member_in(block: bytes) -> tarfile.TarInfo:
     return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
 
 
-def _text(field: bytes) -> str:
+def _decode_text_field(field: bytes) -> str:
     return field.partition(b"\0")[0].decode("utf-8", "surrogateescape")
 
 
 def _zeros(size: int) -> Iterator[bytes]:
+    """Yield `size` zero bytes, in chunks of at most `PIECE_BYTES`."""
     return (ZEROS[: size - done] for done in range(0, size, PIECE_BYTES))
 
 
-def entry_of(member: tarfile.TarInfo, path: str, first: str) -> Entry | None:
+def entry_from_tar_member(member: tarfile.TarInfo, path: str, first: str) -> Entry | None:
     """Convert a tar member to an `Entry` at `path`, or return None for a pipe or device.
 
     `first` is the target path if the member is a hard link.  The entry's content id (`key`) is left
     empty.
     """
     exact = member.pax_headers.get("mtime")
-    mtime_ns = _nanoseconds(exact) if exact else int(member.mtime) * 10**9
+    mtime_ns = _parse_time_as_nanoseconds(exact) if exact else int(member.mtime) * 10**9
     mode = member.mode & PERMISSIONS
     if member.isreg():
         return Entry(path, stat.S_IFREG | mode, member.size, mtime_ns)
@@ -115,7 +117,7 @@ def entry_of(member: tarfile.TarInfo, path: str, first: str) -> Entry | None:
     )
 
 
-def _nanoseconds(text: str) -> int:
+def _parse_time_as_nanoseconds(text: str) -> int:
     seconds, _, fraction = text[:40].partition(".")
     return int(seconds + fraction[:9].ljust(9, "0"))
 
@@ -136,38 +138,43 @@ class TarStream:
         """Yield each member of the archive, up to the end marker."""
         extended: dict[str, str] = {}
         headers = 0
-        while any(block := self._joined(BLOCK)):
+        while any(block := self._read_exactly(BLOCK)):
             try:
-                member = _member_in(block)
+                member = _parse_header(block)
                 if member.type in {tarfile.XHDTYPE, tarfile.XGLTYPE, *_LONG}:
                     headers += 1
-                    extended.update(self._extension(member, headers))
+                    extended.update(self._read_extended_header(member, headers))
                     continue
                 member.name = extended.get("path", member.name)
                 member.linkname = extended.get("linkpath", member.linkname)
                 member.size = int(extended.get("size", member.size))
                 if "mtime" in extended:
-                    _nanoseconds(extended["mtime"])
+                    _parse_time_as_nanoseconds(extended["mtime"])
                     member.pax_headers = {"mtime": extended["mtime"]}
             except (tarfile.HeaderError, ValueError) as error:
-                raise BadStream(f"the archive is damaged ({error})") from error
+                raise BadStream(
+                    f"cannot unpack the archive, because a tar header is damaged ({error})"
+                ) from error
             if member.size < 0 or member.issparse():
-                raise BadStream(f"the archive has a member that cannot be read: {member.name!r}")
+                raise BadStream(
+                    f"cannot unpack {member.name!r} from the archive: sparse files and "
+                    "negative sizes are not supported"
+                )
             extended = {}
             headers = 0
             size = member.size if member.isreg() else 0
             self._unread = size
             yield member
-            for _ in self._take(self._unread + -size % BLOCK):
+            for _ in self._read_pieces(self._unread + -size % BLOCK):
                 pass
 
     def content(self) -> Iterator[memoryview]:
-        """Yield the unread content of the current member."""
-        for piece in self._take(self._unread):
+        """Yield the unread content of the archive's current file."""
+        for piece in self._read_pieces(self._unread):
             self._unread -= len(piece)
             yield piece
 
-    def data(self, progress: Callable[[int], object]) -> Iterator[tuple[int, bytes]]:
+    def sparse_content(self, progress: Callable[[int], object]) -> Iterator[tuple[int, bytes]]:
         """Yield the current member's content as pairs of offset and data, skipping long runs of
         zeros.
 
@@ -181,24 +188,32 @@ class TarStream:
             progress(len(piece))
 
     def read(self, size: int = -1, /) -> bytes:
-        """Read up to `size` bytes of the current member's content, like a file object."""
+        """Read up to `size` bytes of the archive's current file, like a file object."""
         size = size if 0 <= size < self._unread else self._unread
         self._unread -= size
-        return self._joined(size)
+        return self._read_exactly(size)
 
-    def _extension(self, member: tarfile.TarInfo, number: int) -> dict[str, str]:
+    def _read_extended_header(self, member: tarfile.TarInfo, number: int) -> dict[str, str]:
+        """Read a pax or GNU tar header, and return the fields that it sets for the next file, such
+        as a long path.  `number` counts that file's headers so far.
+        """
         if number > HEADERS_MAX:
-            raise ValueError(f"more than {HEADERS_MAX} headers for one file")
+            raise ValueError(
+                f"cannot unpack an archive with more than {HEADERS_MAX} tar headers for one file"
+            )
         if not 0 <= member.size <= HEADER_BYTES_MAX:
-            raise ValueError(f"a header of {member.size} bytes")
-        data = self._joined(member.size + -member.size % BLOCK)[: member.size]
+            raise ValueError(
+                f"cannot unpack an archive whose tar header has an invalid size of {member.size} "
+                "bytes"
+            )
+        data = self._read_exactly(member.size + -member.size % BLOCK)[: member.size]
         if member.type in _LONG:
             return {_LONG[member.type]: data.rstrip(b"\0").decode("utf-8", "surrogateescape")}
         fields, start = {}, 0
         while start < len(data) and member.type == tarfile.XHDTYPE:
             blank = data.index(b" ", start)
             if (end := start + int(data[start:blank])) <= blank:
-                raise ValueError("an empty record")
+                raise ValueError("cannot unpack an archive whose tar header has an empty record")
             key, _, value = (
                 data[blank + 1 : end - 1].decode("utf-8", "surrogateescape").partition("=")
             )
@@ -207,17 +222,18 @@ class TarStream:
             start = end
         return fields
 
-    def _joined(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         if size > len(self._rest):
-            return b"".join(self._take(size))
+            return b"".join(self._read_pieces(size))
         piece, self._rest = self._rest[:size], self._rest[size:]
         return bytes(piece)
 
-    def _take(self, size: int) -> Iterator[memoryview]:
+    def _read_pieces(self, size: int) -> Iterator[memoryview]:
+        """Yield the archive's next `size` bytes in chunks.  Raises BadStream if it ends early."""
         while size:
             if not self._rest:
                 if (more := next(self._pieces, None)) is None:
-                    raise BadStream("the transfer has ended early")
+                    raise BadStream("the file transfer ended early; some files were not received")
                 self._rest = memoryview(more)
             piece, self._rest = self._rest[:size], self._rest[size:]
             size -= len(piece)

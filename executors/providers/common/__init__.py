@@ -1,1 +1,4 @@
-"""The code that the built-in providers share."""
+"""The code that the built-in providers share, such as building a node's spec and fetching outputs.
+
+Read `node_spec.py` first.
+"""

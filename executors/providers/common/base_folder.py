@@ -15,19 +15,19 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.agent.send import COARSE_NS
-from cluster_reconciler.executors.node.trees.delivery import hard_link, write_file
+from cluster_reconciler.executors.node.agent.send import TIMESTAMP_RESOLUTION_NS
+from cluster_reconciler.executors.node.trees.delivery import try_hard_link, write_file
 from cluster_reconciler.executors.node.trees.listing import (
     BadStream,
     Entry,
-    Source,
-    content_of,
-    version_of,
+    FileSource,
+    read_file_pieces,
+    version_from_stat,
 )
-from cluster_reconciler.executors.node.trees.stream import Digest, Room
+from cluster_reconciler.executors.node.trees.stream import Digest, DiskSpaceChecker
 
 
-class Base(Struct, frozen=True):
+class BaseFolder(Struct, frozen=True):
     """A local folder from which a download takes files that are already there, instead of
     transferring them again.  Files are matched by their relative paths.
     """
@@ -51,15 +51,14 @@ class DownloadSender(Protocol):
         list.  A transfer calls this only once.
         """
 
-    def keep_waiting(self) -> None:
+    def send_keep_alive(self) -> None:
         """Tell the remote end of a download that we are still busy, so that it does not time out.
         This is called often.
         """
 
 
-def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
-    """Describe a finished download of `entries` into `folder`, so that the next download can reuse
-    its files.
+def describe_reusable_folder(folder: str, entries: Iterable[Entry], *, links: bool) -> BaseFolder:
+    """Record which files of a finished download in `folder` the next download may reuse.
 
     The result records each file's `stat` data, to detect later edits.  `links` says whether files
     may be hard-linked instead of copied.
@@ -68,9 +67,9 @@ def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
     for entry in (entry for entry in entries if entry.size):
         with suppress(OSError):
             info = os.lstat(f"{folder}/{entry.path}")
-            if _is_like(entry, info):
-                known[entry.key] = version_of(info)
-    return Base(folder, links, known)
+            if _has_same_metadata(entry, info):
+                known[entry.key] = version_from_stat(info)
+    return BaseFolder(folder, links, known)
 
 
 class FileReuse:
@@ -78,12 +77,12 @@ class FileReuse:
     transfer's staging folder.
     """
 
-    def __init__(self, base: Base, entries: Sequence[Entry], content: str) -> None:
+    def __init__(self, base: BaseFolder, entries: Sequence[Entry], content: str) -> None:
         self._base, self._entries, self._content = base, entries, content
-        self._top, self._room = os.path.realpath(base.folder), Room()
+        self._top, self._room = os.path.realpath(base.folder), DiskSpaceChecker()
         self._linked: set[int] = set()
 
-    def take(self, sender: DownloadSender, count: Callable[[int], None]) -> None:
+    def reuse_files(self, sender: DownloadSender, count: Callable[[int], None]) -> None:
         """Find the files of this download that already exist locally, and link or copy them into
         the download's temporary folder.
 
@@ -92,35 +91,41 @@ class FileReuse:
         answer is invalid, and lets the sender's own exceptions through.
         """
 
-        def go_on(size: int) -> None:
+        def report_progress(size: int) -> None:
+            """Count `size` locally read bytes, and keep the remote end from timing out."""
             count(size)
-            sender.keep_waiting()
+            sender.send_keep_alive()
 
         entries = self._entries
         known = self._base.known
         new = f"{self._content}/.new"
-        candidates = dict(self._candidates(go_on))
+        candidates = dict(self._possibly_unchanged_files(report_progress))
         asked = [
             index
             for index, info in candidates.items()
-            if known.get(entries[index].key) != version_of(info)
+            if known.get(entries[index].key) != version_from_stat(info)
         ]
         answers = [
             digest[:64] for digest in itertools.islice(sender.digests(asked), len(asked) + 1)
         ]
         if len(answers) != len(asked):
-            raise BadStream("the digests are not those that were asked for")
+            raise BadStream(
+                "internal error in the file transfer: the node sent a different number of file "
+                "checksums than was requested"
+            )
         digests = dict(zip(asked, answers, strict=True))
         for index, info in candidates.items():
             entry = entries[index]
             with suppress(OSError):
-                if self._make(entry, info, new, digests.get(index), go_on):
+                if self._link_or_copy(entry, info, new, digests.get(index), report_progress):
                     os.rename(new, f"{self._content}/{entry.key}")
                     continue
             with suppress(FileNotFoundError):
                 os.unlink(new)
 
-    def _candidates(self, go_on: Callable[[int], None]) -> Iterator[tuple[int, os.stat_result]]:
+    def _possibly_unchanged_files(
+        self, go_on: Callable[[int], None]
+    ) -> Iterator[tuple[int, os.stat_result]]:
         """Find remote files that may not need downloading, because a local file has the same path,
         the same size and nearly the same mtime.
 
@@ -135,11 +140,11 @@ class FileReuse:
             if entry.size and entry.key not in staged and is_direct(os.path.dirname(path)):
                 with suppress(OSError):
                     info = os.lstat(path)
-                    is_near = abs(info.st_mtime_ns - entry.mtime_ns) <= COARSE_NS
+                    is_near = abs(info.st_mtime_ns - entry.mtime_ns) <= TIMESTAMP_RESOLUTION_NS
                     if stat.S_ISREG(info.st_mode) and info.st_size == entry.size and is_near:
                         yield index, info
 
-    def _make(
+    def _link_or_copy(
         self,
         entry: Entry,
         info: os.stat_result,
@@ -157,28 +162,39 @@ class FileReuse:
         """
         path, ours = f"{self._top}/{entry.path}", Digest()
 
-        def pieces(source: Source) -> Iterator[tuple[int, bytes]]:
-            for offset, piece in content_of(entry, source):
+        def read_and_hash_chunks(source: FileSource) -> Iterator[tuple[int, bytes]]:
+            """Yield the local file's (offset, bytes) chunks, while hashing and counting them."""
+            for offset, piece in read_file_pieces(entry, source):
                 go_on(len(piece))
                 ours.add(offset, piece)
                 yield offset, piece
 
         go_on(0)
-        if theirs is None and version_of(os.lstat(path)) != version_of(info):
+        if theirs is None and version_from_stat(os.lstat(path)) != version_from_stat(info):
             return False
-        # Hard links share their mode and time, and must not join files that are separate at the
-        # sender.
-        may_link = self._base.links and _is_like(entry, info) and info.st_ino not in self._linked
-        if may_link and hard_link(path, new):
+        # Link only if mode and mtime match, since hard links share them.  Link each file only once,
+        # so that files which are separate at the sender stay separate.
+        may_link = (
+            self._base.links and _has_same_metadata(entry, info) and info.st_ino not in self._linked
+        )
+        if may_link and try_hard_link(path, new):
             self._linked.add(info.st_ino)
             if theirs is not None:
-                deque(pieces(Source(new, version_of(os.lstat(new)))), maxlen=0)
+                deque(
+                    read_and_hash_chunks(FileSource(new, version_from_stat(os.lstat(new)))),
+                    maxlen=0,
+                )
         else:
-            self._room.take(new, entry.size - entry.holes)
-            write_file(entry, pieces(Source(path, () if theirs else version_of(info))), new)
+            self._room.reserve_space(new, entry.size - entry.holes)
+            write_file(
+                entry,
+                read_and_hash_chunks(FileSource(path, () if theirs else version_from_stat(info))),
+                new,
+            )
         return theirs is None or theirs == ours.value()
 
 
-def _is_like(entry: Entry, info: os.stat_result) -> bool:
+def _has_same_metadata(entry: Entry, info: os.stat_result) -> bool:
+    """Return whether the remote file `entry` has the mode, size and mtime given in `info`."""
     facts = info.st_mode, info.st_size, info.st_mtime_ns
     return facts == (entry.mode, entry.size, entry.mtime_ns)

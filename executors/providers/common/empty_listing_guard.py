@@ -26,11 +26,13 @@ class EmptyListingGuard:
         """
 
     @property
-    def is_on(self) -> bool:
-        """Return whether a machine counts as lost because of a suspiciously empty machine list."""
+    def is_active(self) -> bool:
+        """Return whether, since the last `reset`, any machine has been treated as lost because the
+        provider listed no machines at all.
+        """
         return bool(self.tried)
 
-    def gives_up(self, identity: AttemptIdentity, now: float) -> bool:
+    def should_treat_as_lost(self, identity: AttemptIdentity, now: float) -> bool:
         """Decide whether to treat this node's machine as lost, given that the provider lists no
         machines at all.  `now` is the current time in seconds.
         """
@@ -44,7 +46,7 @@ class EmptyListingGuard:
         self.spared.add(identity)
         return False
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """Reset this guard, because the provider's machine list is no longer unexpectedly empty.
 
         Call this when the list shows a machine again, or when the run expects no machines.

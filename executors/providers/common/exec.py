@@ -8,13 +8,13 @@ import shlex
 from msgspec import Struct
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
-from cluster_reconciler.executors.node.exec.client import ExecOrder
-from cluster_reconciler.executors.node.frames import SIZE, FrameKind, framed
+from cluster_reconciler.executors.node.exec.client import ExecRequest
+from cluster_reconciler.executors.node.frames import SIZE, FrameKind, encode_frames
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import exec_program
 
-NO_MACHINE = "it has no machine to look into now; see `status`"
+NO_MACHINE = "the node has no machine to connect to now; see `status`"
 WORDS_BYTES_MAX = 120_000
 """The size limit of an `exec` command.  The node's shell gets it as one argument, and Linux limits
 an argument to 128 KiB.
@@ -22,7 +22,7 @@ an argument to 128 KiB.
 _USERS_SHELL = 'exec "$(command -v "${SHELL:-bash}" || echo /bin/sh)"'
 
 
-class Setting(Struct, frozen=True):
+class ExecSettings(Struct, frozen=True):
     """The environment and shell with which `exec` runs commands on a node.  It contains secrets."""
 
     env: dict[str, str] = {}
@@ -33,7 +33,7 @@ class Setting(Struct, frozen=True):
     """
 
     @classmethod
-    def of(cls, spec: Spec | None) -> "Setting":
+    def of(cls, spec: Spec | None) -> "ExecSettings":
         """Return the environment variables and shell that `exec` should use on the node with this
         `spec`.
 
@@ -42,12 +42,13 @@ class Setting(Struct, frozen=True):
         """
         if spec is None:
             return cls(
-                note="`env` is not set: this reconciler has not started the node's command\n"
+                note="the group's `env` is not set here, because this reconciler has not started "
+                "the node's command\n"
             )
         return cls(spec["env"], spec.get("shell", []))
 
     def arguments(self, run: Run) -> list[str]:
-        """Return the arguments with which the node's shell runs the command.
+        """Return the arguments that make the node's shell run the user's `exec` command, `run`.
 
         The shell is used because it may set up an environment, as `bash -l` does.
         """
@@ -55,33 +56,36 @@ class Setting(Struct, frozen=True):
             return ["-c", "exec " + shlex.join(map(os.fsdecode, run.words))]
         return [] if self.shell else ["-c", _USERS_SHELL]
 
-    def variables(self, run: Run) -> dict[str, str]:
+    def env_for(self, run: Run) -> dict[str, str]:
         """Return the node's environment variables, plus TERM if the command has a terminal."""
         return self.env | ({"TERM": run.terminal.name} if run.terminal else {})
 
 
-def check(request: Request | Sync) -> None:
+def validate_request(request: Request | Sync) -> None:
     """Raise ProviderError if the request has an invalid port, path, command or terminal size."""
     match request:
         case Connect(port):
             if not 0 < port < 65536:
-                raise ProviderError(f"a port is a number from 1 to 65535, found {port}")
+                raise ProviderError(f"a port must be a number from 1 to 65535, found {port}")
         case Read(path) | Write(path) | Sync(path):
             if b"\0" in path:
                 raise ProviderError("the path has a NUL character; remove it")
         case Run(words, terminal):
             if any(b"\0" in word for word in words) or (terminal and "\0" in terminal.name):
                 raise ProviderError("the command has a NUL character; remove it")
-            if len(os.fsencode(Setting().arguments(request)[-1])) > WORDS_BYTES_MAX:
+            if len(os.fsencode(ExecSettings().arguments(request)[-1])) > WORDS_BYTES_MAX:
                 raise ProviderError(
-                    f"the command is longer than {WORDS_BYTES_MAX} bytes; give it as a file"
+                    f"the command is longer than {WORDS_BYTES_MAX} bytes; put it in a script "
+                    "file, and run that"
                 )
             if terminal and not (0 <= terminal.rows < 65536 and 0 <= terminal.columns < 65536):
-                raise ProviderError("a terminal has at most 65535 rows and columns")
+                raise ProviderError(
+                    "the terminal is too large: it may have at most 65535 rows and columns"
+                )
 
 
-def first_bytes(
-    request: Request | Sync, setting: Setting, where: ExecOrder, *, compiled: bool
+def encode_exec_input(
+    request: Request | Sync, setting: ExecSettings, where: ExecRequest, *, compiled: bool
 ) -> bytes:
     """Build the input that makes a Python interpreter on a node carry out `request`, such as
     running a command or reading a file.  The input is a helper program followed by the encoded
@@ -90,8 +94,8 @@ def first_bytes(
     `setting` gives the node's shell and environment.  `where` has extra fields from the provider,
     such as the node's folder.  Raises OSError or ProviderError.
     """
-    check(request)
-    order: ExecOrder
+    validate_request(request)
+    order: ExecRequest
     match request:
         case Connect(port):
             order = {"t": "connect", "port": port}
@@ -106,10 +110,11 @@ def first_bytes(
             size = SIZE.pack(terminal.rows, terminal.columns) if terminal else None
             words = [*(setting.shell or ["/bin/sh"]), *setting.arguments(request)]
             order = {"t": "run", "words": [*map(os.fsencode, words)], "terminal": size}
-            order |= {"env": setting.variables(request), "note": setting.note}
-    # marshal takes no subclass of str, which a secret may be.
+            order |= {"env": setting.env_for(request), "note": setting.note}
+    # Convert to plain strings with `join`: a secret may be a subclass of str, which marshal
+    # rejects.
     env = {**where.get("env", {}), **order.get("env", {})}
     order = {**where, **order, "env": {"".join(name): "".join(env[name]) for name in env}}
     data = marshal.dumps(dict(order), 4)
     program = exec_program(order["t"], is_local=not order.get("is_remote"), compiled=compiled)
-    return program + framed(FrameKind.DATA, data) + framed(FrameKind.END)
+    return program + encode_frames(FrameKind.DATA, data) + encode_frames(FrameKind.END)

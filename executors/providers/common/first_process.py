@@ -10,10 +10,13 @@ from contextlib import suppress
 from functools import cache
 
 from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK, UNATTENDED
-from cluster_reconciler.executors.node.keeper.life import aged
-from cluster_reconciler.executors.node.keeper.presence import LAST_WORDS, UNWRITABLE
-from cluster_reconciler.executors.providers.common.keeper_program import in_new_python, source_of
-from cluster_reconciler.executors.providers.common.reporter import life_end
+from cluster_reconciler.executors.node.keeper.life import with_age
+from cluster_reconciler.executors.node.keeper.presence import END_PREFIX, UNWRITABLE
+from cluster_reconciler.executors.providers.common.keeper_program import (
+    source_of,
+    with_python_fallback,
+)
+from cluster_reconciler.executors.providers.common.reporter import parse_life_end
 from cluster_reconciler.messages import LifeEnd
 
 UNUSED_MIN_S, UNUSED_MAX_S = 300.0, 900.0
@@ -28,7 +31,7 @@ _FOR_READERS = re.compile(
 )
 
 
-def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
+def first_process_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
     """Return the command line for the main process of the pod or Slurm job `name`.
 
     That process keeps the job alive, but exits if no reconciler connects within `timeout` seconds.
@@ -36,7 +39,7 @@ def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
 
     `python` is the interpreter to use, and may contain shell variables.
     """
-    return *_run(python, "batch.first_process"), _key(name), f"{timeout:.1f}"
+    return *_python_command(python, "batch.first_process"), _socket_key(name), f"{timeout:.1f}"
 
 
 def unused_timeout(unattended: float, poll_interval: float) -> float:
@@ -56,7 +59,7 @@ def handover_words(python: str, name: str) -> tuple[str, ...]:
 
     `python` is the interpreter to use there.
     """
-    return *_run(python, "batch.handover"), _key(name)
+    return *_python_command(python, "batch.handover"), _socket_key(name)
 
 
 def cause_of_exit(code: int) -> str:
@@ -66,7 +69,9 @@ def cause_of_exit(code: int) -> str:
     return _CAUSES.get(code, "")
 
 
-def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] | None:
+def parse_termination_message(
+    last_words: str, folder: str | None = None
+) -> tuple[LifeEnd, bool] | None:
     """Parse a job's or pod's termination message.  Return how its command ended, and whether
     unfetched outputs were lost with the machine.
 
@@ -74,24 +79,24 @@ def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] |
     another node directory.
     """
     with suppress(ValueError, LookupError, TypeError, OverflowError):
-        end = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
+        end = json.loads(last_words.partition(END_PREFIX)[2].partition("\n")[0])
         if folder is None or end["folder"] == folder:
-            return life_end(aged(end)), bool(end["holds"])
+            return parse_life_end(with_age(end)), bool(end["holds"])
     return None
 
 
-def for_people(last_words: str) -> str:
+def without_status_line(last_words: str) -> str:
     """Prepare the final message of a scheduler job or pod for display, by removing the status line
     that is only meant to be parsed.
     """
-    return re.sub(f"{LAST_WORDS}.*\n?", "", last_words)
+    return re.sub(f"{END_PREFIX}.*\n?", "", last_words)
 
 
-def _run(python: str, module: str) -> tuple[str, ...]:
-    return "/bin/sh", "-c", f'exec {python} -I -S -c "$@"', "sh", _source(module)
+def _python_command(python: str, module: str) -> tuple[str, ...]:
+    return "/bin/sh", "-c", f'exec {python} -I -S -c "$@"', "sh", _minified_source(module)
 
 
-def _key(name: str) -> str:
+def _socket_key(name: str) -> str:
     """Hash a machine's name so that it fits into a socket name.  The hash function must not change,
     because a later release has to reach machines that this one started.
     """
@@ -99,9 +104,9 @@ def _key(name: str) -> str:
 
 
 @cache
-def _source(module: str) -> str:
+def _minified_source(module: str) -> str:
     """Return the module's source without docstrings, trailing comments and most type hints, to
     shorten command lines.
     """
-    text = in_new_python(_FOR_READERS.sub("", source_of(module)))
+    text = with_python_fallback(_FOR_READERS.sub("", source_of(module)))
     return re.sub(r"(?m)^(    )+", lambda indent: " " * (len(indent[0]) // 4), text)

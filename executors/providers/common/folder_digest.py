@@ -42,15 +42,17 @@ def _digest_of_file(path: str, go_on: Callable[[], None]) -> bytes:
         for offset in _offsets_with_data(file.fileno(), size):
             go_on()
             piece = os.pread(file.fileno(), PIECE_BYTES, offset)
-            if not _ZEROS.startswith(piece):  # Written zeros must count the same as a hole.
+            # Skip zeros, so that they give the same digest as a hole in a sparse file.
+            if not _ZEROS.startswith(piece):
                 digest.update(b"%d " % offset)
                 digest.update(piece)
     return digest.digest()
 
 
 def _offsets_with_data(descriptor: int, size: int) -> Iterator[int]:
-    """Yield where each piece of the file begins, except for those that lie in a hole."""
-    if sys.platform != "linux":  # macOS may skip data when it is asked for the next data.
+    """Yield the offset of each chunk of the file, skipping the holes of a sparse file."""
+    # On macOS, SEEK_DATA may skip real data, so read the whole file.
+    if sys.platform != "linux":
         yield from range(0, size, PIECE_BYTES)
         return
     offset = 0
@@ -60,7 +62,8 @@ def _offsets_with_data(descriptor: int, size: int) -> Iterator[int]:
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return
-            data = offset  # This disk cannot tell where the holes are.
+            # This file system does not support SEEK_DATA, so assume that there is data here.
+            data = offset
         offset = data - data % PIECE_BYTES
         yield offset
         offset += PIECE_BYTES

@@ -37,8 +37,9 @@ MODULES = (
     "keeper.command",
     "keeper.layer_record",
     "keeper.mentions",
-    "keeper.python_environment",
     "environments.software",
+    "environments.hidden",
+    "keeper.python_environment",
     "keeper.used_software",
     "keeper.http_check",
     "keeper.readiness",
@@ -83,6 +84,7 @@ _AGENTS = (
     "gpus.ledger",
     "agent.usage",
     "agent.bulk",
+    "agent.caches",
     "agent.uploads",
     "agent.send",
     "agent.send_checkpoints",
@@ -167,16 +169,17 @@ from {package}.{entry} import {function}
 """A script that holds a package.  Unlike `_LOADER`, it compiles only what is imported."""
 
 
-def in_new_python(source: str) -> str:
-    """Return a program that runs `source`, in another Python on the PATH if its own is too old.
+def with_python_fallback(source: str) -> str:
+    """Wrap `source` so that it switches to a newer Python on the PATH if started in an old one.
 
-    On RHEL 8, `python3` is 3.6 also where `python3.11` is installed.  The search is not left to the
-    shell, because a login shell may be of any kind.  `source` must have no triple quotes.
+    For example, `python3` is 3.6 on RHEL 8, even if `python3.11` is installed.  The search is
+    written in Python, because the login shell may be of any kind.  `source` must have no triple
+    quotes.
     """
     return f'source = r"""{source}\n"""{_IN_NEW_PYTHON}'
 
 
-def python_line(python: str) -> str:
+def python_stdin_command(python: str) -> str:
     """Return a shell command that starts the interpreter `python`, and makes it run a program sent
     to its standard input, such as the result of `agent_program`.
     """
@@ -191,7 +194,7 @@ def keeper_program(*, compiled: bool) -> bytes:
     With `compiled`, the code is bytecode, which starts faster but needs the same Python version as
     this process.
     """
-    return _packed(MODULES, compiled=compiled)
+    return _pack_modules(MODULES, compiled=compiled)
 
 
 @cache
@@ -199,7 +202,7 @@ def fork_server_program(*, compiled: bool) -> bytes:
     """Return the code of the server that forks a supervisor for each local node, packed for Python
     to run from standard input.
     """
-    return _packed((*MODULES, "keeper.next_task", "keeper.fork_server"), compiled=compiled)
+    return _pack_modules((*MODULES, "keeper.next_task", "keeper.fork_server"), compiled=compiled)
 
 
 @cache
@@ -211,7 +214,7 @@ def agent_program() -> bytes:
     any other.  Compression keeps the total at about the size of the plain source.
     """
     forms = {
-        key: zlib.compress(_marshalled((*MODULES, *_AGENTS), compiled=key is not None), 1)
+        key: zlib.compress(_marshal_modules((*MODULES, *_AGENTS), compiled=key is not None), 1)
         for key in (None, (sys.implementation.cache_tag, "final"))
         if key is None or sys.version_info.releaselevel == "final"
     }
@@ -220,26 +223,33 @@ def agent_program() -> bytes:
 
 @cache
 def stored_start_program() -> bytes:
-    """Return the packed program with which a queued job starts its node without a reconciler.  It
-    has no bytecode, because the job's Python version is not known.
+    """Return the program that lets a queued scheduler job start its node without a reconciler.
+
+    It is packed as source, because the job's Python version is not known.
     """
     names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1]
-    return _with_loader(marshal.dumps({None: zlib.compress(_marshalled(names, compiled=False))}, 4))
+    return _with_loader(
+        marshal.dumps({None: zlib.compress(_marshal_modules(names, compiled=False))}, 4)
+    )
 
 
 @cache
 def login_build_program() -> bytes:
-    """Return the packed keeper that builds an environment on a login node."""
+    """Return the program that builds a Python environment on a cluster's login node, bundled for
+    Python to run from standard input.
+    """
     names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1], "agent.login_build"
-    return _packed(names, compiled=False)
+    return _pack_modules(names, compiled=False)
 
 
 @cache
-def disk_program() -> bytes:
-    """Return the packed program that surveys a host's state directory for `gc --disk`."""
+def disk_inspection_program() -> bytes:
+    """Return the program that inspects a host's state directory for `gc --disk`, bundled for Python
+    to run from standard input.
+    """
     own = "disk.verdict", "disk.survey", "disk.users", "disk.main"
     names = *MODULES, *_AGENTS[: _AGENTS.index("shared_directories") + 1]
-    return _packed((*names, "agent.uploads", *own), compiled=False)
+    return _pack_modules((*names, "agent.caches", *own), compiled=False)
 
 
 @cache
@@ -253,23 +263,23 @@ def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
     """
     shared, extra = _EXEC_NEEDS.get(order, ((), ()))
     names = *(shared if is_local else ()), "frames", "exec.client", *extra, "exec.main"
-    return _packed(names, compiled=compiled)
+    return _pack_modules(names, compiled=compiled)
 
 
 @cache
 def relay_program() -> bytes:
-    """Return the packed program that runs many commands on a cluster's login host over one SSH
-    connection.
+    """Return the program that runs many commands on a cluster's login host over one SSH connection,
+    bundled for Python to run from standard input.
     """
-    return _packed(("batch.relay",), compiled=False)
+    return _pack_modules(("batch.relay",), compiled=False)
 
 
 @cache
 def environment_program(entry: str = "main", function: str = "main") -> str:
-    """Return the script that finds or builds the environment of `requirements`.
+    """Return the script that a node runs to find or build its Python environment.
 
-    Keepers of earlier releases run it too, so it must stay a text, with the same arguments.
-    `doctor` lets it call another `function`, of the module `entry`.
+    Keepers of earlier releases run it too, so it must remain source text and keep its arguments.
+    The script calls `function` in the module `entry`.  Only `doctor` changes these.
     """
     package = f"{PACKAGE}.environments"
     names = sorted(file.name for file in files(PACKAGE).joinpath("environments").iterdir())
@@ -283,7 +293,7 @@ def environment_program(entry: str = "main", function: str = "main") -> str:
     )
 
 
-def program_with_trees(*modules: ModuleType) -> bytes:
+def program_with_file_transfer(*modules: ModuleType) -> bytes:
     """Pack `modules` and the file transfer code into a program that Python runs from standard
     input.  `modules` must not import any other part of this package.
     """
@@ -300,19 +310,20 @@ def source_of(module: str) -> str:
     return files(PACKAGE).joinpath(module.replace(".", "/") + ".py").read_text("utf-8")
 
 
-def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
+def _pack_modules(names: tuple[str, ...], *, compiled: bool) -> bytes:
     """Pack the named modules into a program that runs the last module's `main`."""
-    return _with_loader(_marshalled(names, compiled=compiled))
+    return _with_loader(_marshal_modules(names, compiled=compiled))
 
 
-def _marshalled(names: tuple[str, ...], *, compiled: bool) -> bytes:
-    read = _compiled if compiled else source_of
+def _marshal_modules(names: tuple[str, ...], *, compiled: bool) -> bytes:
+    read = _bytecode_of if compiled else source_of
     modules = [(f"{PACKAGE}.{module}", read(module)) for module in names]
-    # Every Python since 3.4 reads texts in version 4.  Compiled code may need a later one.
+    # Use marshal version 4 for source code, because every Python since 3.4 reads it.  Use the
+    # current version for bytecode, which may need it.
     return marshal.dumps(modules, marshal.version if compiled else 4)
 
 
-def _compiled(module: str) -> CodeType:
+def _bytecode_of(module: str) -> CodeType:
     """Return the module's bytecode, from Python's cache if possible: compiling all modules takes
     0.1 s.
     """
@@ -323,4 +334,5 @@ def _compiled(module: str) -> CodeType:
 
 
 def _with_loader(data: bytes) -> bytes:
-    return f"{in_new_python(_LOADER.format(size=len(data)))!r}\n".encode() + data
+    """Prefix the marshalled modules `data` with a line of Python that loads and runs them."""
+    return f"{with_python_fallback(_LOADER.format(size=len(data)))!r}\n".encode() + data

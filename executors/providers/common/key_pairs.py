@@ -12,13 +12,14 @@ from types import ModuleType
 KEYGEN_S = 30.0
 
 
-def create(path: Path) -> None:
+def ensure_private_key(path: Path) -> None:
     """Create a private key at `path` unless one exists.  Raises OSError.
 
     If two processes race, both end up using the first one's key.
     """
     if path.exists():
-        if path.stat().st_mode & 0o077:  # A copy of the state directory may have lost the mode.
+        # Make the key private again, since copying the state directory may have changed its mode.
+        if path.stat().st_mode & 0o077:
             path.chmod(0o600)
         return
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -26,7 +27,9 @@ def create(path: Path) -> None:
         new = Path(folder, "key")
         if not shutil.which("ssh-keygen"):
             new.touch(0o600)
-            new.write_bytes(_asyncssh().generate_private_key("ssh-ed25519").export_private_key())
+            new.write_bytes(
+                _import_asyncssh().generate_private_key("ssh-ed25519").export_private_key()
+            )
         elif (done := _keygen("-q", "-t", "ed25519", "-N", "", "-C", "", "-f", new)).returncode:
             raise OSError(done.stderr.strip())
         with new.open("rb") as file:
@@ -43,22 +46,29 @@ def public_key(path: Path) -> str | None:
     data = path.read_bytes()
     if not shutil.which("ssh-keygen"):
         with suppress(ValueError):
-            return _plain(_asyncssh().import_private_key(data).export_public_key().decode())
+            return _without_comment(
+                _import_asyncssh().import_private_key(data).export_public_key().decode()
+            )
         return None
     done = _keygen("-y", "-P", "", "-f", path)
     if "too open" in done.stderr:
-        raise PermissionError("others can read it, so `ssh` refuses it")
-    # This failure does not show that the key is damaged.
+        raise PermissionError(
+            "other users can read the private key, so `ssh` refuses it; run `chmod 600` on the key"
+        )
+    # A "Load key" error means that the key is damaged or has a passphrase, which gives None below.
+    # Raise any other failure of `ssh-keygen`.
     if done.returncode and "Load key" not in done.stderr:
         raise OSError(done.stderr.strip() or "`ssh-keygen` fails")
-    return _plain(done.stdout) or None
+    return _without_comment(done.stdout) or None
 
 
-def _plain(line: str) -> str:
+def _without_comment(line: str) -> str:
+    """Return the type and data of an SSH public key line, without the comment that follows them."""
     return " ".join(line.split()[:2])
 
 
 def _keygen(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run `ssh-keygen` with the arguments `words`, and capture its output.  Raises OSError."""
     try:
         return subprocess.run(
             ["ssh-keygen", *words],
@@ -71,12 +81,16 @@ def _keygen(*words: str | Path) -> subprocess.CompletedProcess[str]:
             start_new_session=True,
         )
     except subprocess.TimeoutExpired:
-        raise TimeoutError(f"`ssh-keygen` has not ended within {KEYGEN_S:g} s") from None
+        raise TimeoutError(f"`ssh-keygen` timed out after {KEYGEN_S:g} s") from None
 
 
-def _asyncssh() -> ModuleType:
+def _import_asyncssh() -> ModuleType:
+    """Import and return asyncssh, the fallback for a missing `ssh-keygen`.  Raises
+    FileNotFoundError if that library is missing too.
+    """
     try:
-        with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+        # Silence the warnings about deprecated ciphers that importing asyncssh causes.
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             import asyncssh  # noqa: PLC0415 - an extra
     except ImportError:

@@ -17,7 +17,7 @@ CONTINENTS = {
 EXPECTED = f'a country\'s ISO code, such as "DE" or "GB", or one of {", ".join(CONTINENTS)}'
 
 
-def countries(locations: Iterable[str]) -> frozenset[str]:
+def expand_to_country_codes(locations: Iterable[str]) -> frozenset[str]:
     """Expand continent names and country codes into a set of country codes.
 
     Raises ValueError with a description of the valid values.

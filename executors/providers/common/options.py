@@ -47,7 +47,7 @@ OF_DOCKER = (
 )
 
 
-def ignored(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
+def options_set_but_not_enabled(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
     """Return the options that the user has set but forgotten to enable.
 
     `opt_in` names the options that take effect only if they are also listed in `options["enable"]`.
@@ -71,10 +71,10 @@ class ProviderOptions(Struct, frozen=True):
     def of(cls, options: Mapping[str, str], **defaults: object) -> Self:
         """Decode the string options into this class.  `defaults` override the fields' own
         defaults."""
-        values, unread = defaults, ignored(options, cls.opt_in)
+        values, unread = defaults, options_set_but_not_enabled(options, cls.opt_in)
         for name, default in zip(cls.__struct_fields__, cls.__struct_defaults__, strict=True):
             if name in options and name not in unread:
-                values[name] = _decoded(options[name], default)
+                values[name] = _decode_option(options[name], default)
         return cls(**values)
 
 
@@ -90,7 +90,10 @@ class RemoteOptions(ProviderOptions, frozen=True):
     spot: bool = False
 
 
-def _decoded(text: str, default: object) -> object:
+def _decode_option(text: str, default: object) -> object:
+    """Convert an option's text to the type of its `default`: a boolean, a tuple of words or a
+    string.  An invalid boolean gives the default.
+    """
     if isinstance(default, bool):
         return {"true": True, "false": False}.get(text, default)
     return tuple(text.split()) if isinstance(default, tuple) else text

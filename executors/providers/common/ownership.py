@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.run_lock import RunFileLock, lock_run
-from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
+from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_random_id
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeAttemptId, RunId
 
 OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
@@ -37,8 +37,8 @@ class Ownership:
 
         Raises ProviderError if that directory cannot be written.
         """
-        who = ("owner", owner) if owner else (user_text(create=True),)
-        self.owner = _hashed(*who, kind)
+        who = ("owner", owner) if owner else (user_random_id(create=True),)
+        self.owner = _short_hash(*who, kind)
         self._locks = default_state_dir() / "locks" / self.owner
 
     def name(self, identity: AttemptIdentity) -> str:
@@ -46,7 +46,8 @@ class Ownership:
         letters, digits and dashes.
         """
         node = re.sub("[^a-z0-9]+", "-", identity.node.lower())[-24:].strip("-")
-        return f"cr-{node}-{identity.attempt}-{_hashed(self.owner, identity.run_id, identity.node)}"
+        digest = _short_hash(self.owner, identity.run_id, identity.node)
+        return f"cr-{node}-{identity.attempt}-{digest}"
 
     def tags_of_run(self, run_id: RunId) -> dict[str, str]:
         """Return the tags that all machines of the run have."""
@@ -59,7 +60,7 @@ class Ownership:
         attempt_tags = {NODE: str(identity.node), ATTEMPT: str(identity.attempt)}
         return self.tags_of_run(identity.run_id) | attempt_tags
 
-    def identity(self, tags: Mapping[str, str]) -> AttemptIdentity | None:
+    def identity_from_tags(self, tags: Mapping[str, str]) -> AttemptIdentity | None:
         """Return the run, node and attempt that a machine's tags name, or None if the machine does
         not belong to this user.
         """
@@ -76,27 +77,31 @@ class Ownership:
         """
         return self._locks / f"{name}-{run_id}"
 
-    def runs(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
+    def run_ids_from_tags(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
         """Return the ids of this owner's runs, given the tags of each machine."""
         return sorted(
-            {identity.run_id for identity in map(self.identity, tagged) if identity is not None}
+            {
+                identity.run_id
+                for identity in map(self.identity_from_tags, tagged)
+                if identity is not None
+            }
         )
 
     def lock_run(self, run_id: RunId) -> RunFileLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""
         try:
-            make_private(self._locks)
+            make_private_folder(self._locks)
             return lock_run(self._locks, run_id)
         except OSError as error:
             raise ProviderError(f"{error}; set XDG_STATE_HOME to another folder") from error
 
 
-def name_tag(run_name: str) -> dict[str, str]:
+def run_name_hash_tag(run_name: str) -> dict[str, str]:
     """Return the machine tag with the hash of the run's name, or {} if the run has no name.  The
     hash does not depend on the user.
     """
-    return {NAME: _hashed("name", run_name)} if run_name else {}
+    return {NAME: _short_hash("name", run_name)} if run_name else {}
 
 
-def _hashed(*values: object) -> str:
+def _short_hash(*values: object) -> str:
     return sha256(msgspec.json.encode(values)).hexdigest()[:12]

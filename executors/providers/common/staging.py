@@ -23,17 +23,17 @@ from functools import cache, lru_cache
 from time import monotonic
 
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.node.globs import parts_of
-from cluster_reconciler.executors.node.machine import boot_id, remove_flat
+from cluster_reconciler.executors.node.globs import path_parts
+from cluster_reconciler.executors.node.machine import boot_id, remove_flat_folder
 from cluster_reconciler.executors.node.trees.delivery import (
-    hard_link,
+    create_link_or_empty_file,
     is_folder,
-    make_bare,
+    try_hard_link,
     write_file,
 )
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream, Entry
-from cluster_reconciler.executors.node.trees.stream import Room, stamp
-from cluster_reconciler.executors.synced import sync_files
+from cluster_reconciler.executors.node.trees.stream import DiskSpaceChecker, set_mode_and_mtime
+from cluster_reconciler.executors.support.synced import sync_files
 
 STAGED = ".fetching-"
 STALE_S = 24 * 3600
@@ -47,7 +47,7 @@ _NO_SYMLINKS = errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS
 _STAGING = threading.Lock()
 
 
-class Staging:
+class StagingFolder:
     """A temporary folder in which downloaded outputs are assembled before they move to their
     destination.
 
@@ -58,18 +58,21 @@ class Staging:
         above, name = os.path.split(folder)
         if not os.path.isdir(above):
             os.makedirs(above, exist_ok=True)
-        self.path = os.path.join(above, f"{STAGED}{name[:100]}-{_boot()}")
+        self.path = os.path.join(above, f"{STAGED}{name[:100]}-{_boot_key()}")
         with ExitStack() as stale, _STAGING, ExitStack() as making:
-            with suppress(OSError):  # Some file systems cannot lock a folder.
-                fcntl.flock(_opened(above, making), fcntl.LOCK_EX)
-            for other in _staged_in(above, monotonic() // SEARCH_S):
-                if other != self.path and _is_stale(other, self.path, stale):
-                    stale.callback(remove, other)
+            # Lock the parent folder while staging folders are checked and created.  Continue
+            # without the lock if the file system cannot lock folders.
+            with suppress(OSError):
+                fcntl.flock(_open_descriptor(above, making), fcntl.LOCK_EX)
+            for other in _staging_folders(above, monotonic() // SEARCH_S):
+                if other != self.path and _is_abandoned_staging(other, self.path, stale):
+                    stale.callback(remove_tree, other)
             os.makedirs(self.path, 0o700, exist_ok=True)
-            if _lock(self.path, stack) is False:  # Another run fetches into the same folder.
+            # If another run's download holds this staging folder, use one with a random name.
+            if _try_lock_folder(self.path, stack) is False:
                 self.path += uuid.uuid4().hex
                 os.mkdir(self.path, 0o700)
-                _lock(self.path, stack)
+                _try_lock_folder(self.path, stack)
         self.content, self.tree = f"{self.path}/content", f"{self.path}/tree"
         self.refused: list[str] = []
         """The symbolic links that were skipped, because they leave the tree or this disk has no
@@ -79,23 +82,24 @@ class Staging:
         """The new path of each entry whose name clashed, as `Log` and `log` do on a Mac.  The later
         entry gets a suffix such as `~2`.
         """
-        self._folders, self._room = {""}, Room()
+        self._folders, self._room = {""}, DiskSpaceChecker()
         self._files = 0
         self._to_sync: list[str] = []
         if os.path.lexists(self.tree):
-            remove(self.tree)
+            remove_tree(self.tree)
         os.mkdir(self.tree)
 
     def remove(self) -> None:
-        """Delete the temporary folder, and ignore errors."""
-        # Once the tree has been moved into place, only the plain files of `content` are left.
-        remove_flat(self.content)
+        """Delete the download's temporary folder with its contents, and ignore errors."""
+        # After a successful fetch, only plain files in `content` remain, so try deleting just
+        # those.  Fall back on the slower recursive removal if anything else is left.
+        remove_flat_folder(self.content)
         try:
             os.rmdir(self.path)
         except OSError:
-            remove(self.path)
+            remove_tree(self.path)
 
-    def keep_only(self, entries: Sequence[Entry]) -> None:
+    def delete_unusable_leftovers(self, entries: Sequence[Entry]) -> None:
         """Prepare to resume an interrupted download, by deleting the leftover files that cannot be
         used.
 
@@ -130,8 +134,8 @@ class Staging:
         `pieces` yields the file's data as (offset, bytes) pairs.  Omit it if the data has already
         been downloaded to `self.content`.
 
-        This does not check that the path is safe.  First pass all entries through a `Checker`, in
-        the same order.
+        This does not check that the path is safe.  Pass all entries to a `ListingValidator`
+        first, in the same order.
         """
         if not stat.S_ISLNK(entry.mode):
             self._create(entry, pieces)
@@ -143,10 +147,10 @@ class Staging:
         """
         for entry in (entry for entry in entries if stat.S_ISLNK(entry.mode)):
             go_on()
-            self._link(entry)
-        counted = self._count()
+            self._create_symlink_if_safe(entry)
+        counted = self._count_files()
         for entry in reversed([entry for entry in entries if stat.S_ISDIR(entry.mode)]):
-            stamp(self._full(entry.path), entry)
+            set_mode_and_mtime(self._full_path(entry.path), entry)
         return counted
 
     def sync(self) -> None:
@@ -154,12 +158,13 @@ class Staging:
         try:
             sync_files(self._to_sync)
         except OSError as error:
-            # A mode may forbid opening, and some file systems cannot sync a folder.
+            # Flush all disks instead if a file's permissions prevent opening it (EACCES), or if the
+            # file system cannot flush a folder (EINVAL).
             if error.errno not in {errno.EACCES, errno.EINVAL}:
                 raise
             os.sync()
 
-    def _count(self) -> tuple[int, int]:
+    def _count_files(self) -> tuple[int, int]:
         """Return the number and total size of the files in the temporary folder.  Also collect
         their paths, which `sync` later flushes to disk.
 
@@ -184,16 +189,21 @@ class Staging:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         return files, sum(sizes.values())
 
-    def _full(self, path: str) -> str:
+    def _full_path(self, path: str) -> str:
+        """Return the location on disk of the output `path`, inside the temporary folder."""
         return f"{self.tree}/{self.staged_path(path)}"
 
-    def _link(self, entry: Entry) -> None:
+    def _create_symlink_if_safe(self, entry: Entry) -> None:
+        """Create a downloaded symlink.  If it might lead outside the download folder, or the disk
+        has no symlinks, add it to `self.refused` instead.
+        """
         try:
-            if link := self._within(entry):
+            if link := self._safe_link_target(entry):
                 self._create(entry._replace(link=link), None)
                 return
         except OSError as error:
-            # Skipping the link loses no content, because its target is fetched too.
+            # Skip the link if the file system has no symlinks.  No content is lost, because the
+            # link's target is fetched too.
             if error.errno not in _NO_SYMLINKS:
                 raise
         self.refused.append(entry.path)
@@ -206,32 +216,40 @@ class Staging:
         """
         destination = plain = self.staged_path(entry.path)
         if pieces is not None or not entry.size:
-            self._room.take(self.tree, entry.size)
+            self._room.reserve_space(self.tree, entry.size)
         for number in range(2, CLASHES_MAX):
             try:
-                self._make(entry, pieces, f"{self.tree}/{destination}")
+                self._write_entry(entry, pieces, f"{self.tree}/{destination}")
                 break
             except FileExistsError:
                 destination = f"{plain}~{number}"
         else:
-            raise BadStream(f"this disk takes too many names for {entry.path[:200]!r}")
+            raise BadStream(
+                f"cannot save the output {entry.path[:200]!r}: its name collides with too many "
+                "other outputs on the destination file system; rename them on the node"
+            )
         self._files += not stat.S_ISDIR(entry.mode)
         if destination != plain:
             self.renamed[entry.path] = destination
 
-    def _make(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None, full: str) -> None:
+    def _write_entry(
+        self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None, full: str
+    ) -> None:
+        """Create the downloaded file, folder or link `entry` at the path `full`.  A file's data
+        comes from `pieces`, or else from its copy in the folder `self.content`.
+        """
         if stat.S_ISDIR(entry.mode):
             os.mkdir(full, 0o700)
             self._folders.add(entry.path)
         elif not entry.size:
-            make_bare(entry, full, self._full(entry.link))
+            create_link_or_empty_file(entry, full, self._full_path(entry.link))
         elif pieces is not None:
             write_file(entry, pieces, full)
-        elif not hard_link(source := f"{self.content}/{entry.key}", full):
+        elif not try_hard_link(source := f"{self.content}/{entry.key}", full):
             os.close(os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
             os.replace(source, full)
 
-    def _within(self, entry: Entry) -> str:
+    def _safe_link_target(self, entry: Entry) -> str:
         """Return the target to give the downloaded symbolic link `entry`, or "" if the link might
         point outside the download folder.
 
@@ -239,19 +257,19 @@ class Staging:
         unsafe, because `a` might itself be a link to somewhere else.
         """
         at = above = posixpath.dirname(entry.path)
-        for name in parts_of(entry.link):
+        for name in path_parts(entry.link):
             if name == ".." and not (at and at in self._folders):
                 return ""
             at = posixpath.dirname(at) if name == ".." else posixpath.join(at, name)
         if entry.link.startswith("/"):
             return ""
         if (self.staged_path(at), self.staged_path(above)) != (at, above):
-            return os.path.relpath(self._full(at), self._full(above))
+            return os.path.relpath(self._full_path(at), self._full_path(above))
         plain = posixpath.normpath(entry.link)
-        return entry.link if parts_of(entry.link) == parts_of(plain) else plain
+        return entry.link if path_parts(entry.link) == path_parts(plain) else plain
 
 
-def remove(path: str) -> None:
+def remove_tree(path: str) -> None:
     """Delete a folder recursively, including read-only subfolders, and ignore errors."""
     shutil.rmtree(path, ignore_errors=True)
     if is_folder(path):
@@ -262,47 +280,49 @@ def remove(path: str) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def remove_copy(folder: str) -> None:
+def remove_checkpoint_copy(folder: str) -> None:
     """Delete a saved copy of checkpoints, and ignore errors.
 
     The folder is renamed first, so that a partly deleted copy never looks complete.
     """
     home, name = os.path.split(folder)
     with suppress(OSError):
-        origins.drop_file(folder)
+        origins.remove_origin_file(folder)
         old = f"{home}/{STAGED}{name}"
         os.rename(folder, old)
-        remove(old)
+        remove_tree(old)
 
 
-def remove_if_empty(home: str) -> None:
+def remove_empty_checkpoint_folder(home: str) -> None:
     """Remove a node's checkpoint folder and its parent, if they are empty."""
     for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
         with suppress(OSError):
             os.rmdir(empty)
 
 
-def remove_unless_held(path: str) -> None:
-    """Delete a staging folder, unless a running fetch has it locked."""
+def remove_staging_unless_locked(path: str) -> None:
+    """Delete a download's temporary folder, unless a running download has it locked."""
     with ExitStack() as stack:
-        if _lock(path, stack) is not False:
-            remove(path)
+        if _try_lock_folder(path, stack) is not False:
+            remove_tree(path)
 
 
-def are_same(ours: str, theirs: str) -> bool:
+def are_same_folders(ours: str, theirs: str) -> bool:
     """Return whether two folders have the same names, modes and content."""
     try:
         names = sorted(os.listdir(ours))
         return (
             is_folder(theirs)
             and names == sorted(os.listdir(theirs))
-            and all(_is_same(f"{ours}/{name}", f"{theirs}/{name}") for name in names)
+            and all(
+                _has_same_content_and_mode(f"{ours}/{name}", f"{theirs}/{name}") for name in names
+            )
         )
     except (PermissionError, NotADirectoryError):
         return False
 
 
-def copy_times(ours: str, theirs: str) -> None:
+def copy_mtimes(ours: str, theirs: str) -> None:
     """Give each file under the folder `theirs` the mtime of the matching file under `ours`.
 
     The mtimes matter because they are later used to tell whether a job wrote a file before or after
@@ -316,7 +336,7 @@ def copy_times(ours: str, theirs: str) -> None:
                     os.utime(other, ns=(info.st_atime_ns, mtime), follow_symlinks=False)
 
 
-def subtract(folder: str, result: str) -> None:
+def remove_duplicates(folder: str, result: str) -> None:
     """Delete each file under `folder` that has an identical copy at the same path under the folder
     `result`.  Folders that end up empty are deleted too.
     """
@@ -325,14 +345,14 @@ def subtract(folder: str, result: str) -> None:
         ours, theirs = f"{folder}/{name}", f"{result}/{name}"
         with suppress(OSError):
             if is_folder(ours) and is_folder(theirs):
-                subtract(ours, theirs)
-            elif _is_same(ours, theirs):
+                remove_duplicates(ours, theirs)
+            elif _has_same_content_and_mode(ours, theirs):
                 os.unlink(ours)
     if not os.listdir(folder):
         os.rmdir(folder)
 
 
-def _is_same(ours: str, theirs: str) -> bool:
+def _has_same_content_and_mode(ours: str, theirs: str) -> bool:
     info, other_info = os.lstat(ours), os.lstat(theirs)
     if os.path.samestat(info, other_info):
         return True
@@ -341,7 +361,7 @@ def _is_same(ours: str, theirs: str) -> bool:
     if info.st_mode & ~stat.S_ISGID != other_info.st_mode & ~stat.S_ISGID:
         return False
     if stat.S_ISDIR(info.st_mode):
-        return are_same(ours, theirs)
+        return are_same_folders(ours, theirs)
     if info.st_size != other_info.st_size:
         return False
     with open(ours, "rb") as file, open(theirs, "rb") as other:
@@ -352,7 +372,7 @@ def _is_same(ours: str, theirs: str) -> bool:
 
 
 @cache
-def _boot() -> str:
+def _boot_key() -> str:
     """Return an id that changes at each reboot.  A partial download is resumed only under the same
     id, since a reboot may have corrupted its files.
 
@@ -362,34 +382,42 @@ def _boot() -> str:
 
 
 @lru_cache(maxsize=64)
-def _staged_in(folder: str, _period: float) -> tuple[str, ...]:
+def _staging_folders(folder: str, _period: float) -> tuple[str, ...]:
     """List the unfinished downloads in `folder`.  The list is cached until `_period` changes.
 
-    The folder has an entry for each task, so a listing for each fetch would take quadratic time.
+    Without the cache, a sweep would take quadratic time: each task's fetch would list a folder that
+    has an entry for each task.
     """
     return tuple(
         os.path.join(folder, name) for name in os.listdir(folder) if name.startswith(STAGED)
     )
 
 
-def _is_stale(path: str, ours: str, stack: ExitStack) -> bool:
+def _is_abandoned_staging(path: str, ours: str, stack: ExitStack) -> bool:
+    """Return whether the temporary folder `path` is left over from an old download.
+
+    If so, it stays locked, where possible, until `stack` is closed.  `ours` is the current
+    download's temporary folder.
+    """
     stem, _, boot = path.rpartition("-")
     with suppress(OSError):
-        if boot == _boot() and time.time() < os.stat(f"{path}/content").st_mtime + STALE_S:
+        if boot == _boot_key() and time.time() < os.stat(f"{path}/content").st_mtime + STALE_S:
             return False
-    has_lock = _lock(path, stack)
-    # Without locks, only this node's own staging folder is certainly unused.
+    has_lock = _try_lock_folder(path, stack)
+    # Getting the lock proves that the folder is abandoned.  On a file system without locks
+    # (`has_lock` is None), count only this node's own folders as abandoned, because another node's
+    # download might still be running.
     return stem == ours.rpartition("-")[0] if has_lock is None else has_lock
 
 
-def _lock(path: str, stack: ExitStack) -> bool | None:
+def _try_lock_folder(path: str, stack: ExitStack) -> bool | None:
     """Try to lock the folder until `stack` is closed, without waiting.
 
     Return True on success and False if someone else holds the lock.  Return None on any other
     error, for example if the file system has no locks.
     """
     try:
-        fcntl.flock(_opened(path, stack), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(_open_descriptor(path, stack), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:
@@ -397,7 +425,8 @@ def _lock(path: str, stack: ExitStack) -> bool | None:
     return True
 
 
-def _opened(path: str, stack: ExitStack) -> int:
+def _open_descriptor(path: str, stack: ExitStack) -> int:
+    """Open `path` for reading, and return a descriptor that is closed together with `stack`."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     stack.callback(os.close, descriptor)
     return descriptor

@@ -8,7 +8,7 @@ from cluster_reconciler.executors.node.gpus.records import Load
 from cluster_reconciler.executors.usage import GpuReading, Reading
 
 GPU_ANSWER_S = 20.0
-GPU_REST_S = 600.0
+GPU_BACKOFF_S = 600.0
 """The seconds to wait before running `nvidia-smi` again after it has hung.  It cannot be killed
 while the driver hangs, so further calls would pile up.
 """
@@ -21,9 +21,9 @@ class GpuQueryTimeout:
     def __init__(self) -> None:
         self._hung_at: dict[str, float] = {}
 
-    def seconds(self, machine: str) -> float:
+    def timeout_for(self, machine: str) -> float:
         """Return the timeout for `nvidia-smi` on this machine, or 0 if it must not be run now."""
-        if machine in self._hung_at and monotonic() > self._hung_at[machine] + GPU_REST_S:
+        if machine in self._hung_at and monotonic() > self._hung_at[machine] + GPU_BACKOFF_S:
             del self._hung_at[machine]
         return 0.0 if machine in self._hung_at else GPU_ANSWER_S
 
@@ -32,21 +32,23 @@ class GpuQueryTimeout:
         self._hung_at[machine] = monotonic()
 
 
-def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
+def parse_readings(answer: dict[str, Any]) -> dict[str, Reading]:
     """Parse a host's usage report into each node's CPU, memory and GPU usage, keyed by the node's
     folder.
     """
     at, loads = answer["at"], answer.get("loads")
     readings = {}
     for folder, node in answer["nodes"].items():
-        gpus = gpus_of(node["uuids"], loads)
+        gpus = gpu_readings_for(node["uuids"], loads)
         readings[folder] = Reading(
             at, node["cpu_seconds"], node["memory"], gpus, node["age"], node["computes"]
         )
     return readings
 
 
-def gpus_of(uuids: Collection[str] | None, loads: Sequence[Load] | None) -> tuple[GpuReading, ...]:
+def gpu_readings_for(
+    uuids: Collection[str] | None, loads: Sequence[Load] | None
+) -> tuple[GpuReading, ...]:
     """Pick the usage of the GPUs `uuids` from `loads`, the measurements of `nvidia-smi`.  If
     `uuids` is None, pick all GPUs.
 

@@ -1,4 +1,4 @@
-"""Runs nodes as containers of a Docker or Podman engine.
+"""Runs nodes as containers of a Docker or Podman engine.  Read `provider.py` first.
 
 The provider is imported when it is first used, because checking a shape file does not need it.
 """
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.providers.docker.provider import (
         DockerProvider as DockerProvider,
     )
-else:  # A type checker must not see this `__getattr__`: it would accept any name.
+else:  # Hide `__getattr__` from type checkers, or they would accept any name from this module.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__, {f"{__name__}.provider": ("DockerProvider",)}
     )

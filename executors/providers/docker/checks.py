@@ -15,9 +15,12 @@ from cluster_reconciler.executors.providers.docker.engine.configuration import l
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.engine.host_config import (
     PODMAN_WITH_CDI,
-    mounted_paths,
+    mounted_host_paths,
 )
-from cluster_reconciler.executors.providers.docker.engine.pull import CHECK_THE_NAME, advice_for
+from cluster_reconciler.executors.providers.docker.engine.pull import (
+    CHECK_THE_NAME,
+    pull_error_advice,
+)
 from cluster_reconciler.executors.renting import Finding
 
 _REGISTRY_S = 20.0
@@ -33,27 +36,33 @@ def diagnose(engine: Engine, requests: Mapping[str, Json]) -> Iterator[Finding]:
     version = engine.version()
     if version.system not in {"", "linux"}:
         text = f"{version} at {engine.location.url} runs {version.system} containers"
-        yield Finding("engine", "error", text, "switch it to Linux containers")
+        yield Finding("engine", "error", text, "switch the engine to Linux containers")
         return
     yield Finding("engine", "ok", f"{version} answers at {engine.location.url}")
     for image in dict.fromkeys(request["Image"] for request in requests.values()):
-        yield _image(engine, image, version.architecture)
+        yield _check_image(engine, image, version.architecture)
     configs = {group: request["HostConfig"] for group, request in requests.items()}
     if groups := [group for group, config in configs.items() if config.get("DeviceRequests")]:
-        yield _gpus(engine, ", ".join(groups), version)
+        yield _check_gpus(engine, ", ".join(groups), version)
     networks = {config["NetworkMode"] for config in configs.values()}
     for network in sorted(networks - {"default", "bridge", "host", "none"}):
         if engine.find(f"/networks/{network}") is None:
             advice = f"run `docker network create {network}`, or change network"
             yield Finding("network", "error", f"the engine has no network {network}", advice)
-    for source in sorted({path for config in configs.values() for path in mounted_paths(config)}):
-        # A warning, because an engine behind a socket file may run in a virtual machine.
+    for source in sorted(
+        {path for config in configs.values() for path in mounted_host_paths(config)}
+    ):
+        # Make a missing mount source a warning and not an error.  The engine may run in a virtual
+        # machine, where the path could exist.
         if engine.location.url.startswith("unix:") and not os.path.exists(source):
-            advice = "make it on the engine's machine, or change mounts"
+            advice = "create that path on the engine's machine, or change mounts"
             yield Finding("mounts", "warning", f"{source} does not exist here", advice)
 
 
-def _image(engine: Engine, image: str, architecture: str) -> Finding:
+def _check_image(engine: Engine, image: str, architecture: str) -> Finding:
+    """Check for `doctor` that the image is present, or that its registry has it for the CPU
+    `architecture`.  Nothing is pulled.
+    """
     if engine.image(image) is not None:
         return Finding("image", "ok", f"{image} is present")
     headers, no_login = login_headers(image)
@@ -61,7 +70,7 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
         with engine.stream(f"GET /distribution/{image}/json", _REGISTRY_S, headers) as response:
             platforms = json.load(response).get("Platforms") or ()
     except (EngineRefused, OSError, HTTPException, ValueError) as error:
-        if (advice := advice_for(str(error), image)) == CHECK_THE_NAME:
+        if (advice := pull_error_advice(str(error), image)) == CHECK_THE_NAME:
             advice = no_login or advice
             return Finding("image", "error", f"{image} cannot be pulled: {error}", advice)
         text = f"{image} is not present, and the engine cannot tell if it can be pulled: {error}"
@@ -73,7 +82,7 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
     return Finding("image", "ok", f"{image} is in its registry, and is pulled at the first start")
 
 
-def _gpus(engine: Engine, groups: str, version: EngineVersion) -> Finding:
+def _check_gpus(engine: Engine, groups: str, version: EngineVersion) -> Finding:
     """Check whether Docker or Podman can give GPUs to containers.  `groups` names the groups that
     need them, for the message.
 

@@ -9,8 +9,12 @@ from collections.abc import Mapping, Sequence
 from cluster_reconciler.executors.images import ImageId
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.node_spec import join_after_of
-from cluster_reconciler.executors.providers.common.resources import cpus, memory, size
+from cluster_reconciler.executors.providers.common.node_spec import parse_join_after
+from cluster_reconciler.executors.providers.common.resources import (
+    parse_cpus,
+    parse_memory,
+    parse_size,
+)
 from cluster_reconciler.executors.providers.docker import settings
 from cluster_reconciler.executors.providers.docker.engine import host_config
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json
@@ -46,14 +50,14 @@ _ADVICE = {
     "CDI devices": "see which CDI devices the engine's machine has in /etc/cdi and /var/run/cdi",
     "/dev/": "check devices against the engine's machine",
     "rlimit": "the engine may not allow so much; lower ulimits",
-    "source path does not exist": "make it on the engine's machine, or change mounts",
+    "source path does not exist": "create that path on the engine's machine, or change mounts",
     "already allocated": "only one node can have a port of the host; change ports",
     "already in use": "only one program can have a port of the host; change ports",
     "network": "see `docker network ls`",
 }
 
 
-def describe(
+def container_creation_request(
     spec: LogicalNodeSpec,
     defaults: Mapping[str, str],
     common_mounts: Sequence[str],
@@ -70,16 +74,18 @@ def describe(
     default_texts = {key: defaults.get(key, "") for key in settings.OPTIONS}
     options = DockerOptions.of(spec.shape.options, **default_texts, **default_lists)
     if not (image := spec.shape.image or defaults["image"]):
-        raise ProviderError("no image is named", advice="set image for the provider or the group")
+        raise ProviderError(
+            "no image is set for the container", advice="set image for the provider or the group"
+        )
     texts = {key: getattr(options, key) for key in settings.OPTIONS} | {"image": image}
     try:
-        settings.check(texts, {key: getattr(options, key) for key in settings.LISTS})
+        settings.validate_settings(texts, {key: getattr(options, key) for key in settings.LISTS})
     except ValueError as error:
         raise ProviderError(str(error)) from None
     published: dict[str, list[Json]] = {}
-    for address, outer, inner in map(settings.port, options.ports):
+    for address, outer, inner in map(settings.parse_port_mapping, options.ports):
         published.setdefault(inner, []).append({"HostIp": address, "HostPort": outer})
-    times = {JOIN_AFTER: join_after_of(options.join_after), STOP_TIME: spec.boot.stop_time}
+    times = {JOIN_AFTER: parse_join_after(options.join_after), STOP_TIME: spec.boot.stop_time}
     labels = {key: str(span.total_seconds()) for key, span in times.items()}
     first_process = node_scripts.FIRST_PROCESS
     if spec.boot.lifecycle is not None:
@@ -87,8 +93,9 @@ def describe(
     elif folder := options.copy:
         labels[COPY_OF] = os.path.abspath(os.path.expanduser(folder))
         if not os.path.isdir(labels[COPY_OF]):
-            raise ProviderError(f"{folder} is no folder; check `copy`")
-    # The engine stores some 70 bytes with each line, so ten files hold what is kept of a job.
+            raise ProviderError(f"{folder} is not a folder; check `copy`")
+    # Give a job ten rotated log files instead of two.  A job keeps much output, and Docker adds
+    # about 70 bytes to each line.
     log_files = "10" if spec.boot.lifecycle is not None and spec.boot.lifecycle.is_job else "2"
     return {
         "Image": image,
@@ -96,9 +103,12 @@ def describe(
         "Entrypoint": ["/bin/sh", "-c", first_process, "keeper"],
         "Cmd": [str(math.ceil(alone_max))],
         "Labels": {**spec.shape.provider_labels, **labels, **tags},
-        # The image's check would run without the node's variables, and also between lives.
+        # Disable the image's health check.  Docker would run it without the node's environment
+        # variables, and even while the node's command is not running.
         "Healthcheck": {"Test": ["NONE"]},
-        "StopSignal": "SIGTERM",  # The first process sends the command's own.
+        # Always stop the container with SIGTERM.  Its first process then sends the group's
+        # `stop_signal` to the command.
+        "StopSignal": "SIGTERM",
         "StopTimeout": math.ceil(spec.boot.stop_time.total_seconds()) + 1,
         "ExposedPorts": {inner: {} for inner in published},
         "HostConfig": {
@@ -107,17 +117,19 @@ def describe(
             "LogConfig": {"Type": "json-file", "Config": {"max-size": "8m", "max-file": log_files}},
             "NetworkMode": options.network or "default",
             "PortBindings": published,
-            **host_config.describe_mounts(common_mounts, spec.boot.mounts),
-            **host_config.describe_devices(options.gpus, options.devices),
-            **_resources(options),
-            **_rights(options),
+            **host_config.mount_fields(common_mounts, spec.boot.mounts),
+            **host_config.device_fields(options.gpus, options.devices),
+            **_resource_limit_fields(options),
+            **_privilege_fields(options),
         },
     }
 
 
-def _rights(options: DockerOptions) -> Json:
-    """Return the `HostConfig` fields for privileges and ulimits.  Unset options are omitted."""
-    limits = map(settings.ulimit, options.ulimits)
+def _privilege_fields(options: DockerOptions) -> Json:
+    """Return the Docker API fields (`HostConfig`) for a container's privileges and ulimits.  Unset
+    options are omitted.
+    """
+    limits = map(settings.parse_ulimit, options.ulimits)
     fields = {
         "IpcMode": options.ipc,
         "Ulimits": [{"Name": name, "Soft": soft, "Hard": hard} for name, soft, hard in limits],
@@ -130,18 +142,19 @@ def _rights(options: DockerOptions) -> Json:
     return {field: value for field, value in fields.items() if value}
 
 
-def _resources(options: DockerOptions) -> Json:
+def _resource_limit_fields(options: DockerOptions) -> Json:
+    """Return the Docker API fields that limit a container's memory, CPUs and shared memory."""
     fields: Json = {}
     if text := options.memory:
-        fields["Memory"] = fields["MemorySwap"] = memory(text)
+        fields["Memory"] = fields["MemorySwap"] = parse_memory(text)
     if text := options.cpus:
-        fields |= {"CpuPeriod": 100_000, "CpuQuota": round(cpus(text) * 100_000)}
+        fields |= {"CpuPeriod": 100_000, "CpuQuota": round(parse_cpus(text) * 100_000)}
     if text := options.shm_size:
-        fields["ShmSize"] = size(text)
+        fields["ShmSize"] = parse_size(text)
     return fields
 
 
-def warnings_for(request: Json, made: Json) -> list[str]:
+def container_creation_warnings(request: Json, made: Json) -> list[str]:
     """Return the warnings to show about a new container.  `request` is what Docker or Podman was
     asked to create, and `made` is its response.
 
@@ -156,40 +169,40 @@ def warnings_for(request: Json, made: Json) -> list[str]:
     return [" ".join(text.split()) for text in warnings]
 
 
-def with_folder(request: Json, engine: Engine) -> Json:
+def with_working_dir(request: Json, engine: Engine) -> Json:
     """Return the request for creating a container, with a default `WorkingDir` added if needed.
 
     The default is needed if the node uses a working folder and its image does not define one.
     """
     needs_folder = request["Labels"].keys() & {LIVES, COPY_OF}
-    if needs_folder and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
+    if needs_folder and not image_working_dir(engine.call(f"GET /images/{request['Image']}/json")):
         return request | {"WorkingDir": OWN_FOLDER}
     return request
 
 
-def image_id(text: str) -> ImageId:
+def short_image_id(text: str) -> ImageId:
     """Shorten an image id to the 12 digits that `docker images` shows."""
     return ImageId(text.removeprefix("sha256:")[:12])
 
 
-def folder_of(image: Json) -> str:
+def image_working_dir(image: Json) -> str:
     """Return the image's working folder, or "" if it is unset or the root."""
     return str((image.get("Config") or {}).get("WorkingDir") or "").rstrip("/")
 
 
-def has_lives(container: Json) -> bool:
+def outlives_command(container: Json) -> bool:
     """Return whether the container stays up after its command ends, so that the command can restart
     in it.
     """
     return LIVES in container["Config"]["Labels"]
 
 
-def is_kept(listed: Json) -> bool:
+def is_kept_for_results(listed: Json) -> bool:
     """Return whether the listed container was renamed and kept because it has unfetched results."""
     return any(re.search("-kept-[0-9a-f]{6}$", name) for name in listed.get("Names") or ())
 
 
-def why_refused(message: str) -> str:
+def explain_start_error(message: str) -> str:
     """Reword Docker's or Podman's error about a container that cannot start, and add advice if the
     cause is known.
     """
@@ -198,12 +211,12 @@ def why_refused(message: str) -> str:
     return f"the container cannot start: {cause}{advice}"
 
 
-def runs(container: Json | None) -> bool:
+def is_running(container: Json | None) -> bool:
     """Return whether the container exists and is running or paused."""
     return container is not None and container["State"]["Status"] not in ENDED | NOT_STARTED
 
 
-def own_address(container: Json) -> str | None:
+def container_ip_address(container: Json) -> str | None:
     """Return the container's IP address, or None if it has no network of its own."""
     networks = (container["NetworkSettings"].get("Networks") or {}).values()
     addresses = (
@@ -233,9 +246,9 @@ def stop_time_of(container: Json, spec: Spec | None) -> float:
     return spec["stop_time"] if spec else float(container["Config"]["Labels"][STOP_TIME])
 
 
-def command_of(image: Json, args: Sequence[str]) -> str:
+def image_command_line(image: Json, args: Sequence[str]) -> str:
     """Return the command line that `docker run IMAGE ARGS` would run.  Raises ProviderError."""
     config = image.get("Config") or {}
     if words := [*(config.get("Entrypoint") or ()), *(args or config.get("Cmd") or ())]:
         return f"exec {shlex.join(words)}"
-    raise ProviderError("neither the group nor its image has a command; set command")
+    raise ProviderError("neither the group nor its image has a command; set `command`")

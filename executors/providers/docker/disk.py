@@ -26,11 +26,11 @@ from cluster_reconciler.executors.providers.docker.engine.api import (
     WORK_S,
     Engine,
     EngineRefused,
-    Frames,
+    FrameParser,
     Json,
     NoEngineAnswer,
-    answer,
-    send,
+    read_response,
+    send_engine_request,
     start_exec,
 )
 from cluster_reconciler.executors.providers.docker.scripts.node import KEPT
@@ -39,7 +39,7 @@ PIECE_BYTES = 256 * 1024
 _DONE = b"\0done"
 
 
-class DiskNote(Struct, frozen=True):
+class ContainerStateFile(Struct, frozen=True):
     """The content, modification time and age of a small state file that was read from a
     container.
     """
@@ -50,9 +50,9 @@ class DiskNote(Struct, frozen=True):
     age: float
 
 
-class Disk:
-    """Accesses one container's files through the engine.  It is thread-safe, and its methods raise
-    NoEngineAnswer or EngineRefused.
+class ContainerDisk:
+    """Accesses one container's files through the API of Docker or Podman.  It is thread-safe, and
+    its methods raise NoEngineAnswer or EngineRefused.
     """
 
     def __init__(self, engine: Engine, container: Json) -> None:
@@ -84,22 +84,23 @@ class Disk:
         """
         try:
             with self.get(path, "HEAD") as response:
-                return _stat_of(response) if response else None
-        except EngineRefused:  # An answer to HEAD has no text that tells why.
+                return _file_stat_from_header(response) if response else None
+        except EngineRefused:
+            # The answer to HEAD has no error text, so repeat the request with GET.
             with self.get(path) as response:
-                return _stat_of(response) if response else None
+                return _file_stat_from_header(response) if response else None
 
     @contextmanager
     def get(self, path: str, method: str = "GET") -> Iterator[HTTPResponse | None]:
-        """Yield a tar stream of the file or folder, or None if it does not exist.
+        """Yield a tar stream of the container's file or folder `path`, or None if it is missing.
 
         The stream's top member has the last component of `path` as its name.
         """
         request = f"{method} {self._url}/archive?path={quote(fsencode(path))}"
         with self.engine.connection() as connection:
             try:
-                with _broken_as_no_answer():
-                    response = send(connection, request, None, WORK_S)
+                with _translate_connection_errors():
+                    response = send_engine_request(connection, request, None, WORK_S)
             except EngineRefused as refused:
                 if refused.status != 404 and "not a directory" not in str(refused):
                     raise
@@ -108,37 +109,40 @@ class Disk:
             with response:
                 yield response
 
-    def note(self, name: str) -> DiskNote | None:
+    def read_state_file(self, name: str) -> ContainerStateFile | None:
         """Read the file `name` from the container's persistent state folder (`KEPT`), or return
         None if it is missing.
         """
         asked = time.time()
-        with self.get(f"{KEPT}/{name}") as response, _broken_as_no_answer():
+        with self.get(f"{KEPT}/{name}") as response, _translate_connection_errors():
             if response is None:
                 return None
             with tarfile.open(fileobj=io.BytesIO(response.read())) as tar:
                 file = tar.extractfile(tar.getmembers()[0])
                 data = file.read() if file else b""
-            changed = datetime.fromisoformat(_stat_of(response)["mtime"]).timestamp()
-            return DiskNote(data, changed, max(0.0, _engine_time(response, asked) - changed))
+            changed = datetime.fromisoformat(_file_stat_from_header(response)["mtime"]).timestamp()
+            return ContainerStateFile(
+                data, changed, max(0.0, _engine_time(response, asked) - changed)
+            )
 
-    def keep(self, notes: Mapping[str, bytes]) -> None:
+    def write_state_files(self, notes: Mapping[str, bytes]) -> None:
         """Write these files, given by name, to the container's persistent state folder (`KEPT`).
         Any user in the container may change them.
         """
 
-        def fill(tar: tarfile.TarFile) -> None:
-            tar.addfile(entry(KEPT[1:], 0o777, tarfile.DIRTYPE))
+        def add_state_files_to_tar(tar: tarfile.TarFile) -> None:
+            """Add the state folder and the files in `notes` to the archive to upload."""
+            tar.addfile(tar_member(KEPT[1:], 0o777, tarfile.DIRTYPE))
             for name, data in notes.items():
-                member = entry(f"{KEPT[1:]}/{name}", 0o666)
+                member = tar_member(f"{KEPT[1:]}/{name}", 0o666)
                 member.size = len(data)
                 tar.addfile(member, io.BytesIO(data))
 
-        self.put("/", fill)
+        self.put("/", add_state_files_to_tar)
 
-    def make_shared_folder(self, path: str) -> None:
+    def make_world_writable_folder(self, path: str) -> None:
         """Make a folder in which any user of the container may create files."""
-        self.put("/", lambda tar: tar.addfile(entry(path[1:], 0o1777, tarfile.DIRTYPE)))
+        self.put("/", lambda tar: tar.addfile(tar_member(path[1:], 0o1777, tarfile.DIRTYPE)))
 
     def put(
         self,
@@ -155,15 +159,18 @@ class Disk:
             http = connection.http
 
             def write(data: bytes) -> None:
+                """Send the next part of the tar archive to Docker or Podman, as one HTTP chunk."""
                 goes_on()
-                with _broken_as_no_answer():
+                with _translate_connection_errors():
                     try:
                         http.send(b"%x\r\n%b\r\n" % (len(data), data))
-                    except ConnectionError:  # An engine that refuses does not read on.
-                        answer(connection).close()
+                    except ConnectionError:
+                        # Docker closes the connection when it rejects an upload.  If Docker sent a
+                        # reason first, `read_response` raises an error with that reason.
+                        read_response(connection).close()
                         raise
 
-            with _broken_as_no_answer():
+            with _translate_connection_errors():
                 connection.socket.settimeout(WORK_S)
                 http.putrequest("PUT", connection.api + url)
                 http.putheader("Content-Type", "application/x-tar")
@@ -174,19 +181,21 @@ class Disk:
                 with tarfile.open(fileobj=target, mode="w|", bufsize=PIECE_BYTES) as tar:
                     fill(tar)
             finally:
-                target.write = len  # A stream that has failed flushes when it is collected.
-            with _broken_as_no_answer():
+                # After an error, the tar stream writes once more when it is garbage-collected.
+                # Discard that write: `len` accepts the data and sends nothing.
+                target.write = len
+            with _translate_connection_errors():
                 with suppress(ConnectionError):
                     http.send(b"0\r\n\r\n")
-                answer(connection).close()
+                read_response(connection).close()
 
     def run(self, code: str, seconds: float = WORK_S, *, user: str = "") -> bytes | None:
         """Run shell code in the container's working folder, and return its output.  Return None if
         the shell did not reach the end of the code.  `user` replaces the container's user.
         """
         exec_id = self.engine.new_exec(self.container["Id"], user=user)
-        frames, printed = Frames(), bytearray()
-        with self.engine.connection() as connection, _broken_as_no_answer():
+        frames, printed = FrameParser(), bytearray()
+        with self.engine.connection() as connection, _translate_connection_errors():
             start_exec(connection, exec_id, seconds).close()
             text = f"{{ {code}\nprintf '\\000done'; exit; }} 2>/dev/null\n"
             with suppress(ConnectionError):
@@ -196,21 +205,22 @@ class Disk:
         return bytes(printed.removesuffix(_DONE)) if printed.endswith(_DONE) else None
 
 
-def entry(name: str, mode: int, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInfo:
-    """Build a tar member with the current time, for `Disk.put`."""
+def tar_member(name: str, mode: int, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInfo:
+    """Build a tar member with the current time, for `ContainerDisk.put`."""
     member = tarfile.TarInfo(name)
     member.mode, member.type, member.mtime = mode, kind, int(time.time())
     return member
 
 
-def pieces_of(response: HTTPResponse) -> Iterator[bytes]:
+def read_body_chunks(response: HTTPResponse) -> Iterator[bytes]:
     """Yield the body of a response in pieces.  Raises NoEngineAnswer if the connection breaks."""
-    with _broken_as_no_answer():
+    with _translate_connection_errors():
         while data := response.read(PIECE_BYTES):
             yield data
 
 
-def _stat_of(response: HTTPResponse) -> Json:
+def _file_stat_from_header(response: HTTPResponse) -> Json:
+    """Decode the metadata of a container's file from the header of Docker's `response`."""
     encoded = response.headers["X-Docker-Container-Path-Stat"]
     return dict(json.loads(base64.urlsafe_b64decode(encoded)))
 
@@ -230,7 +240,10 @@ def _engine_time(response: HTTPResponse, asked: float) -> float:
 
 
 @contextmanager
-def _broken_as_no_answer() -> Iterator[None]:
+def _translate_connection_errors() -> Iterator[None]:
+    """Re-raise socket, HTTP and tar errors in the `with` block as `NoEngineAnswer`, which says that
+    the connection to Docker broke.
+    """
     try:
         yield
     except (OSError, HTTPException, tarfile.TarError) as error:

@@ -16,17 +16,25 @@ from time import monotonic, sleep
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.gpus import nvidia_smi
-from cluster_reconciler.executors.node.gpus.ledger import LABEL, VISIBLE, uuids_of
-from cluster_reconciler.executors.node.gpus.records import Claim, Survey
+from cluster_reconciler.executors.node.gpus.ledger import LABEL, VISIBLE, gpu_uuids_in_labels
+from cluster_reconciler.executors.node.gpus.records import GpuClaim, GpuSurvey
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.engine import host_config
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, EngineRefused, Json
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
-from cluster_reconciler.executors.providers.docker.leases import Leases
-from cluster_reconciler.executors.providers.gpus.choice import needs_gpu, new_holder, variables
-from cluster_reconciler.executors.providers.gpus.queue import GpuQueue, gpu_findings, with_variables
-from cluster_reconciler.executors.providers.gpus.sites import ThisMachine
+from cluster_reconciler.executors.providers.docker.leases import ContainerLeases
+from cluster_reconciler.executors.providers.gpus.choice import (
+    build_gpu_holder,
+    gpu_environment,
+    needs_gpu,
+)
+from cluster_reconciler.executors.providers.gpus.queue import (
+    GpuQueue,
+    gpu_findings,
+    with_gpu_variables,
+)
+from cluster_reconciler.executors.providers.gpus.sites import LocalGpuHost
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -45,7 +53,7 @@ ANSWERS_S = 5.0
 """How long the output of `nvidia-smi` from a probe container is cached."""
 
 
-class EngineSite(ThisMachine):
+class EngineGpuHost(LocalGpuHost):
     """Lists the GPUs of a Docker or Podman host, and reserves them for nodes.  A reservation names
     the node's container as its holder.
     """
@@ -66,11 +74,13 @@ class EngineSite(ThisMachine):
         """Remove any container that is running `nvidia-smi`, and wait briefly until it is gone."""
         self._is_closed = True
         if probe := self._probe:
-            self._remove(probe)
-        if self._probing.acquire(timeout=ANSWERS_S):  # A probe may be starting right now.
+            self._remove_container_and_wait(probe)
+        # Another thread may be starting an `nvidia-smi` container right now.  Wait until that
+        # thread has removed its container and released the lock.
+        if self._probing.acquire(timeout=ANSWERS_S):
             self._probing.release()
 
-    def is_here(self) -> bool:
+    def is_local(self) -> bool:
         """Return whether `nvidia-smi` on this machine shows the container engine's GPUs.  Host
         names are compared, because even a local socket may be forwarded to another machine.
         """
@@ -79,83 +89,95 @@ class EngineSite(ThisMachine):
         name = self._engine.call("GET /info", seconds=ANSWER_S).get("Name")
         return bool(name == socket.gethostname())
 
-    def survey(self) -> Survey:
-        """Return the engine's GPUs and the nodes that hold them, according to both the local claim
-        files and the containers' labels.
+    def list_gpus(self) -> GpuSurvey:
+        """Return the GPUs of the Docker or Podman host and the nodes that use them, according to
+        both this computer's GPU records and the containers' labels.
         """
-        survey = self._ledger.survey(None if self.is_here() else self._ask)
-        holders = {uuid: container for container in self._holders() for uuid in _uuids(container)}
+        survey = self._ledger.survey(None if self.is_local() else self._cached_nvidia_smi)
+        holders = {
+            uuid: container
+            for container in self._containers_with_gpus()
+            for uuid in _gpu_uuids_of(container)
+        }
         for device in survey["devices"]:
             if container := holders.get(device["uuid"]):
                 key, title = (container["Labels"].get(label, "") for label in (KEY, TITLE))
                 if not (device["holder"] and device["holder"]["key"] == key):
-                    device["holder"] = new_holder(key, title, "stays")
+                    device["holder"] = build_gpu_holder(key, title, "stays")
         return survey
 
-    def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
+    def claim_gpus(self, claim: GpuClaim, uuids: Sequence[str]) -> bool:
         """Try to reserve the GPUs `uuids` for the container that `claim` describes, and return
         whether that succeeded.  When two containers compete for a GPU, the older one gets it.
         """
-        existing, rivals = self.rivals(claim["home"], uuids)
+        existing, rivals = self.find_gpu_conflicts(claim["home"], uuids)
         if any(existing is None or rival["Created"] < existing["Created"] for rival in rivals):
             return False
-        return super().take(
+        return super().claim_gpus(
             {**claim, "engine": self._socket, "is_made": existing is not None}, uuids
         )
 
-    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+    def lend(self, claim: GpuClaim, uuids: Sequence[str]) -> None:
         """Record that the node holding these GPUs cannot start until the rest of its group gets
         GPUs.
 
         Despite the method's name, no other node can borrow them: a container's GPUs are recorded in
         its labels, which cannot be changed.
         """
-        self.take({**claim, "is_blocked": True}, uuids)
+        self.claim_gpus({**claim, "is_blocked": True}, uuids)
 
     def forget(self, key: str) -> None:
-        """Delete the GPU claims of a removed container.  Otherwise its GPUs would count as taken
-        whenever the engine cannot confirm that it is gone.
+        """Delete the local records that a removed container uses GPUs.  Otherwise its GPUs would
+        count as taken whenever Docker or Podman cannot confirm that it is gone.
         """
         with suppress(OSError):
             self._ledger.forget(key)
 
-    def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
+    def find_gpu_conflicts(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
         """Return a pair: the container `name` (None unless it holds GPUs), and the other containers
         that hold any of the GPUs in `uuids`.
         """
-        holders = self._holders()
+        holders = self._containers_with_gpus()
         named = next((holder for holder in holders if f"/{name}" in holder["Names"]), None)
         return named, [
-            holder for holder in holders if holder is not named and {*uuids} & {*_uuids(holder)}
+            holder
+            for holder in holders
+            if holder is not named and {*uuids} & {*_gpu_uuids_of(holder)}
         ]
 
-    def _holders(self) -> list[Json]:
+    def _containers_with_gpus(self) -> list[Json]:
         listed = self._engine.containers([LABEL], ANSWER_S)
         return [
             container
             for container in listed
-            if _uuids(container) and not containers.is_kept(container)
+            if _gpu_uuids_of(container) and not containers.is_kept_for_results(container)
         ]
 
-    def _ask(self, query: str) -> str:
+    def _cached_nvidia_smi(self, query: str) -> str:
+        """Return the output of `nvidia-smi` for `query`.  It is run in a temporary container,
+        unless an answer from the last `ANSWERS_S` seconds is cached.
+        """
         if query not in self._answers or monotonic() > self._answers[query][0]:
             try:
                 with self._probing:
-                    answer = self._run(query)
+                    answer = self._run_nvidia_smi(query)
             except EngineRefused as refused:
-                why = containers.why_refused(str(refused))
+                why = containers.explain_start_error(str(refused))
                 raise ProviderError(f"nvidia-smi cannot be run: {why}", needs_user=True) from None
             self._answers[query] = monotonic() + ANSWERS_S, answer
         return self._answers[query][1]
 
-    def _run(self, query: str) -> str:
+    def _run_nvidia_smi(self, query: str) -> str:
         """Run `nvidia-smi` in a temporary container, and return its output.
 
         NVIDIA's runtime adds the program to any image that gets GPUs.
         """
         self._refuse_if_closed()
         if not self.image:
-            raise ProviderError("no image is known yet in which nvidia-smi could run")
+            raise ProviderError(
+                "the Docker host's GPUs cannot be listed until a node's image is available, "
+                "because `nvidia-smi` runs in a container of that image"
+            )
         request = {
             "Image": self.image,
             "Entrypoint": ["nvidia-smi"],
@@ -165,27 +187,32 @@ class EngineSite(ThisMachine):
             "HostConfig": {"AutoRemove": True, "NetworkMode": "none"},
         }
         engine = self._engine
-        request = host_config.for_engine(host_config.with_gpus(request, -1), engine)
+        request = host_config.adapt_to_engine(host_config.with_gpus(request, -1), engine)
         self._probe = name = engine.call("POST /containers/create", request)["Id"]
         attach = f"POST /containers/{name}/attach?stream=1&stdout=1&stderr=1"
         try:
             self._refuse_if_closed()
-            with engine.stream(attach, nvidia_smi.ANSWER_S) as response:
+            with engine.stream(attach, nvidia_smi.TIMEOUT_S) as response:
                 engine.call(f"POST /containers/{name}/start")
                 answer = response.read().decode(errors="replace")
         except (ConnectionError, HTTPException) as error:
-            raise ProviderError(f"the answer of nvidia-smi was cut off: {error}") from error
+            raise ProviderError(
+                "the connection to the Docker engine broke while `nvidia-smi` was checking the "
+                f"GPUs: {error}"
+            ) from error
         finally:
-            self._remove(name)
+            self._remove_container_and_wait(name)
             self._probe = ""
-        self._refuse_if_closed()  # That may have cut the answer short.
+        # Raise if `close` has removed the container meanwhile, because `answer` may be incomplete.
+        self._refuse_if_closed()
         return answer
 
     def _refuse_if_closed(self) -> None:
+        """Raise ProviderError if the Docker provider has been shut down."""
         if self._is_closed:
             raise ProviderError("the provider is closed")
 
-    def _remove(self, name: str) -> None:
+    def _remove_container_and_wait(self, name: str) -> None:
         """Remove the container and wait until it is gone.  If the engine is already removing it,
         the request alone returns too early.
         """
@@ -197,17 +224,18 @@ class EngineSite(ThisMachine):
                 sleep(0.02)
 
 
-def _uuids(listed: Json) -> list[str]:
+def _gpu_uuids_of(listed: Json) -> list[str]:
+    """Return the UUIDs of the GPUs that a container occupies, given its item in Docker's list."""
     runs = listed["State"] not in containers.ENDED | containers.NOT_STARTED
-    return uuids_of(listed["Labels"], runs=runs)
+    return gpu_uuids_in_labels(listed["Labels"], runs=runs)
 
 
 class DockerGpus(GpuQueue):
     """Queues nodes for the GPUs of one container engine, and assigns the GPUs to their
     containers."""
 
-    def __init__(self, leases: Leases, run_name: str) -> None:
-        self.site, self._leases = EngineSite(leases.engine), leases
+    def __init__(self, leases: ContainerLeases, run_name: str) -> None:
+        self.site, self._leases = EngineGpuHost(leases.engine), leases
         super().__init__(
             leases.kind,
             leases.ownership.owner,
@@ -217,7 +245,7 @@ class DockerGpus(GpuQueue):
             notices=leases.notices,
         )
 
-    def prepare_for(
+    def reserve_gpus_or_defer(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, request: Json
     ) -> CreateDeferred | None:
         """Reserve the node's GPUs, or return a `CreateDeferred` while it must wait for them or its
@@ -225,29 +253,31 @@ class DockerGpus(GpuQueue):
 
         The image is pulled first, so that no GPU is idle during the pull.
         """
-        _refuse_both(request)
+        _refuse_gpus_option(request)
         wait = None
         try:
-            wait = self._leases.wait_for_image(request["Image"])
+            wait = self._leases.start_or_poll_image_pull(request["Image"])
         finally:
             if wait or self.site.image != request["Image"]:
                 self._notices().waits(identity, wait)
         if wait:
             return CreateDeferred(timedelta(seconds=1))
         self.site.image = request["Image"]
-        return self.prepare(identity, spec)
+        return self.reserve_or_defer(identity, spec)
 
     def room_for(self, spec: LogicalNodeSpec, request: Json) -> Room:
         """Return whether the task's GPUs are free, without pulling an image."""
-        _refuse_both(request)
-        if not (self.site.image or self.site.is_here()):
+        _refuse_gpus_option(request)
+        if not (self.site.image or self.site.is_local()):
             if self._leases.engine.image(request["Image"]) is None:
-                return Room.UNKNOWN  # Only a container can list the devices of this engine.
+                # The capacity is unknown until the image is pulled, because this engine's GPUs can
+                # be listed only by running `nvidia-smi` in a container.
+                return Room.UNKNOWN
             self.site.image = request["Image"]
-        return self.room_among([(self.site, None)], spec)
+        return self.free_capacity([(self.site, None)], spec)
 
     @contextmanager
-    def given_to(
+    def assign_gpus(
         self,
         identity: AttemptIdentity,
         spec: LogicalNodeSpec,
@@ -261,49 +291,56 @@ class DockerGpus(GpuQueue):
         remove the container, and raise Throttled.
         """
         if needs_gpu(spec):
-            _refuse_both(request)
+            _refuse_gpus_option(request)
             self.site.image = request["Image"]
-        with self.creating(identity, spec) as uuids:
+        with self.claim_for_creation(identity, spec) as uuids:
             if not uuids:
                 yield request
                 return
-            key, title = self._grants.key(identity), self._grants.title(identity)
+            key, title = self._grants.claim_key(identity), self._grants.claim_title(identity)
             labels = {LABEL: ",".join(uuids), KEY: key, TITLE: title}
             yield host_config.with_gpus(request | {"Labels": request["Labels"] | labels}, uuids)
-            try:  # Of two containers that start at once, at least one sees the other.
-                if not self.site.rivals(self._leases.ownership.name(identity), uuids)[1]:
+            # Now that the container exists, check whether another one holds the same GPUs.  If two
+            # runs take a GPU at the same time, at least one of them notices here.
+            try:
+                if not self.site.find_gpu_conflicts(self._leases.ownership.name(identity), uuids)[
+                    1
+                ]:
                     return
                 undo()
             except ProviderError as error:
                 raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
-            raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
+            raise Throttled(
+                "another run has taken the GPUs chosen for this node; retrying",
+                retry_after=0,
+            )
 
-    def in_context(self, context: BootstrapContext, container: Json) -> BootstrapContext:
+    def claim_container_gpus(self, context: BootstrapContext, container: Json) -> BootstrapContext:
         """Claim the container's GPUs, and return `context` with the environment variables that name
         them.
 
         The GPUs are numbered from 0, because the container sees no others.
         """
-        if not (uuids := uuids_of(container["Config"]["Labels"], runs=True)):
+        if not (uuids := gpu_uuids_in_labels(container["Config"]["Labels"], runs=True)):
             return context
         self.site.image = self.site.image or container["Image"]
-        self.note(context.identity, self.site, uuids)
-        self.hold(context.identity)
+        self.record_grant(context.identity, self.site, uuids)
+        self.confirm_claim(context.identity)
         numbers = {VISIBLE: ",".join(map(str, range(len(uuids))))}
-        return with_variables(context, variables(uuids) | numbers)
+        return with_gpu_variables(context, gpu_environment(uuids) | numbers)
 
     def release(self, identity: AttemptIdentity) -> None:
         """Release the node's GPUs, even if they were reserved before the reconciler restarted."""
         super().release(identity)
         with self._grants.lock:
-            if (key := self._grants.key(identity)) not in self._grants.by_key:
+            if (key := self._grants.claim_key(identity)) not in self._grants.by_key:
                 self.site.forget(key)
 
     def findings(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
         """Yield the `doctor` findings about the group's GPUs, without starting a container."""
         if not needs_gpu(group):
             return
-        if self.site.is_here():
+        if self.site.is_local():
             yield from gpu_findings(group, [self.site])
         else:
             text = "not checked: only a container can list the devices of this engine"
@@ -311,12 +348,12 @@ class DockerGpus(GpuQueue):
             yield Finding(f"gpu of {group.group_id}", "warning", text, advice)
 
 
-def _refuse_both(request: Json) -> None:
+def _refuse_gpus_option(request: Json) -> None:
     """Raise ProviderError if Docker's create `request` already asks for GPUs through the option
     `gpus`.
 
     Call this only for nodes that set the similarly named option `gpu`.  The two cannot be combined.
     """
     if any("Capabilities" in device for device in request["HostConfig"].get("DeviceRequests", ())):
-        cause = "gpu hands out devices, and gpus names them whoever uses them"
+        cause = "`gpu` gives each node devices of its own, and `gpus` gives all nodes the same"
         raise ProviderError(cause, needs_user=True, advice="remove one of them")

@@ -1,4 +1,4 @@
-"""Rents machines at Amazon EC2.
+"""Rents machines at Amazon EC2.  Read `machines.py` first.
 
 machines.py        the `Machines`: offers, rents, lists and destroys instances
 catalog.py         the types, images and subnets that fit a shape, and what they cost

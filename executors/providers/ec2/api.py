@@ -45,7 +45,7 @@ _GET_CREDENTIALS = (
     "run `aws configure` or `aws sso login`, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or "
     "name a profile"
 )
-_NEEDED = {
+_REQUIRED_FIELDS = {
     "RunInstances": "Instances.+.InstanceId",
     "DescribeInstances": "Reservations.*.OwnerId "
     "Reservations.*.Instances.*.InstanceId,InstanceType,LaunchTime,Placement",
@@ -80,12 +80,12 @@ class AwsRefused(ProviderError):
     """The error message from AWS, with secrets masked."""
 
 
-def needs_user(cause: str, advice: str) -> ProviderError:
+def user_action_error(cause: str, advice: str) -> ProviderError:
     """Build a ProviderError for a problem that only the user can fix."""
     return ProviderError(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
 
 
-def filters(**values: str | list[str]) -> list[Json]:
+def build_filters(**values: str | list[str]) -> list[Json]:
     """Build the `Filters` of a request.  An underscore in a name stands for a dash."""
     return [
         {"Name": name.replace("_", "-"), "Values": [value] if isinstance(value, str) else value}
@@ -93,7 +93,7 @@ def filters(**values: str | list[str]) -> list[Json]:
     ]
 
 
-class Api:
+class AwsApi:
     """Calls AWS for one account and region.  Thread-safe.  Methods raise only ProviderError."""
 
     def __init__(self, region: str, profile: str | None) -> None:
@@ -101,8 +101,10 @@ class Api:
         self._lock = threading.Lock()
         self._session: Any = None
         self._clients: dict[str, Any] = {}
-        # Now, because `gc` sets other variables for its next provider.  A call repeats the error.
+        # Ignore errors here, because the first API call raises them again.
         with suppress(exceptions.BotoCoreError, exceptions.ClientError, ValueError):
+            # Create the client now, so that it reads the current AWS environment variables.  The
+            # `gc` subcommand later changes them to check other providers.
             self._client("ec2")
 
     def call(self, action: str, **request: object) -> Json:
@@ -115,33 +117,40 @@ class Api:
         try:
             client = self._client("service-quotas" if service == "servicequotas" else service)
         except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
-            raise self._without_credentials(error) from None
+            raise self._credentials_error(error) from None
         try:
             answer: Json = getattr(client, method)(**request)
         except exceptions.ClientError as error:
-            if error.operation_name != operation:  # It comes from the renewal of a role.
-                raise self._without_credentials(error) from None
-            raise self._refusal(action, error.response) from None
+            # Report a credentials error if the failed operation is not the one that we called.
+            # boto3 makes such extra calls to renew the credentials of an assumed role.
+            if error.operation_name != operation:
+                raise self._credentials_error(error) from None
+            raise self._error_from_response(action, error.response) from None
         except exceptions.ConnectionError as error:
-            # Only a failure of TLS can come after the request has left.
+            # Unlike other connection errors, a TLS failure can occur after the request was sent, so
+            # AWS might have carried out the request.
             is_sent = isinstance(error, exceptions.SSLError)
             reason, advice = f"AWS cannot be reached ({error})", "check the network and the region"
-            raise ProviderError(reason, _disposition(is_sent), advice=advice) from None
+            raise ProviderError(reason, _failure_disposition(is_sent), advice=advice) from None
         except exceptions.ParamValidationError as error:
-            raise needs_user(f"{action}: {_one_line(error)}", "check the group's keys") from None
+            raise user_action_error(
+                f"{action}: {_error_as_one_line(error)}", "check the group's keys"
+            ) from None
         except Exception as error:  # noqa: BLE001 - botocore's parser raises errors of any type
             if re.search("Credential|Token|Login|SSO", type(error).__name__):
-                raise self._without_credentials(error) from None
-            reason = f"{action} got no answer ({_one_line(self._masked(str(error)))})"
+                raise self._credentials_error(error) from None
+            reason = (
+                f"{action} got no answer ({_error_as_one_line(self._mask_secrets(str(error)))})"
+            )
             raise ProviderError(reason, Disposition.AMBIGUOUS) from None
-        for path in _NEEDED[operation].split():
-            if lack := _lack(answer, path.split(".")):
+        for path in _REQUIRED_FIELDS[operation].split():
+            if lack := _missing_field(answer, path.split(".")):
                 cause = f"the answer to {action} has no {lack}"
                 advice = "check the endpoint"
                 raise ProviderError(cause, Disposition.AMBIGUOUS, advice=advice)
         return answer
 
-    def pages(self, action: str, key: str, **request: object) -> list[Any]:
+    def call_all_pages(self, action: str, key: str, **request: object) -> list[Any]:
         """Call a paginated action, and return the entries of `key` from all pages."""
         entries: list[Any] = []
         while True:
@@ -159,7 +168,7 @@ class Api:
                 credentials = self._session.get_credentials() if self._session else None
             frozen = credentials and credentials.get_frozen_credentials()
         except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
-            raise self._without_credentials(error) from None
+            raise self._credentials_error(error) from None
         return [secret for secret in (frozen.secret_key, frozen.token) if secret] if frozen else []
 
     def close(self) -> None:
@@ -170,6 +179,7 @@ class Api:
             client.close()
 
     def _client(self, service: str) -> Any:  # noqa: ANN401 - boto3 has no types
+        """Return the boto3 client for an AWS service such as "ec2", creating it on first use."""
         with self._lock:
             if service not in self._clients:
                 self._session = self._session or boto3.Session(
@@ -185,27 +195,30 @@ class Api:
                 self._clients[service] = self._session.client(service, region, config=config)
             return self._clients[service]
 
-    def _without_credentials(self, error: Exception) -> ProviderError:
+    def _credentials_error(self, error: Exception) -> ProviderError:
+        """Return the error for unusable AWS credentials, and make the next call reload them."""
         self.close()
         if isinstance(error, exceptions.NoCredentialsError):
-            return needs_user("there are no AWS credentials", _GET_CREDENTIALS)
-        cause = f"the AWS credentials or settings cannot be used ({_one_line(error)})"
-        return needs_user(cause, _GET_CREDENTIALS)
+            return user_action_error("there are no AWS credentials", _GET_CREDENTIALS)
+        cause = f"the AWS credentials or settings cannot be used ({_error_as_one_line(error)})"
+        return user_action_error(cause, _GET_CREDENTIALS)
 
-    def _masked(self, text: str) -> str:
+    def _mask_secrets(self, text: str) -> str:
         try:
             return mask(text, self.secrets())
         except ProviderError:
-            return "its words are withheld"
+            return "the error text is withheld"
 
-    def _refusal(self, action: str, response: Json) -> ProviderError:
+    def _error_from_response(self, action: str, response: Json) -> ProviderError:
         details = response.get("Error", {})
         status = response["ResponseMetadata"]["HTTPStatusCode"]
-        if not (code := details.get("Code")):  # Something between us and AWS has answered.
+        # Treat a response without an AWS error code as no answer.  It came from a proxy or similar.
+        if not (code := details.get("Code")):
             return ProviderError(f"{action} got no answer (HTTP {status})", Disposition.AMBIGUOUS)
-        # What follows is of no use to a reader, and may repeat the request with its session token.
+        # Keep only the start of the message.  The rest does not help the user, and may repeat the
+        # request with its session token.
         message = re.split(r"\n|Encoded authorization", details.get("Message") or "")[0]
-        message = _one_line(self._masked(message))
+        message = _error_as_one_line(self._mask_secrets(message))
         if code in _THROTTLED:
             return Throttled(f"AWS limits the rate of {action}", retry_after=THROTTLED_S)
         advice = ""
@@ -221,12 +234,12 @@ class Api:
         if advice:
             refused = AwsRefused(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
         else:
-            refused = AwsRefused(cause, _disposition(not 400 <= status < 500))
+            refused = AwsRefused(cause, _failure_disposition(not 400 <= status < 500))
         refused.code, refused.said = code, message
         return refused
 
 
-def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer
+def _missing_field(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer
     """Return the name of the first required field that the AWS response `value` lacks, or "".
 
     `path` has one item per level of nesting.  For example, `["A", "*", "B,C"]` requires a list A
@@ -241,12 +254,14 @@ def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an 
         if missing:
             return missing[0]
         value = [value[key] for key in path[0].split(",")]
-    return next(filter(None, (_lack(item, path[1:]) for item in value)), "")
+    return next(filter(None, (_missing_field(item, path[1:]) for item in value)), "")
 
 
-def _disposition(may_have_acted: bool) -> Disposition:
+def _failure_disposition(may_have_acted: bool) -> Disposition:
+    """Classify a failed call as ambiguous if AWS may have carried it out, or else as definite."""
     return Disposition.AMBIGUOUS if may_have_acted else Disposition.DEFINITE
 
 
-def _one_line(error: Exception | str) -> str:
+def _error_as_one_line(error: Exception | str) -> str:
+    """Return the error's text as one line of at most 300 characters, without a final period."""
     return " ".join(str(error).split())[:300].rstrip(".")

@@ -19,36 +19,40 @@ from cluster_reconciler.executors.providers.common import resources
 from cluster_reconciler.executors.providers.common.options import ENABLE, OF_CLOUDS, ProviderOptions
 from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
-    Api,
+    AwsApi,
     AwsRefused,
     Json,
-    filters,
-    needs_user,
+    build_filters,
+    user_action_error,
 )
-from cluster_reconciler.executors.providers.ec2.regions import outside
-from cluster_reconciler.executors.providers.gpus.key import is_model, model_in, parse_gpus
+from cluster_reconciler.executors.providers.ec2.regions import location_mismatch
+from cluster_reconciler.executors.providers.gpus.key import (
+    matches_gpu_model,
+    parse_gpu_alternatives,
+    parse_gpu_model,
+)
 from cluster_reconciler.executors.renting import Offer
 from cluster_reconciler.messages import DesiredNodeShape
-from cluster_reconciler.messages.money import as_price, dollars
+from cluster_reconciler.messages.money import dollars, parse_price_or_zero
 
-PUBLIC_IP = 0.005
+PUBLIC_IP_PRICE = 0.005
 """The hourly price of a public IP address in US dollars, which is the same in all regions."""
 HOURS_A_MONTH = 730
 SPOT_FRESH_S, UNKNOWN_S = 60.0, 30.0
-TRIES = 3
+PRICE_FAILURES_MAX = 3
 """The number of failed price requests in a row after which prices are treated as unknown.  A run
 without a budget can then rent machines anyway.
 """
-FRESH_S = 600.0
+CACHE_S = 600.0
 DISK_GB, FREE_GB = 30, 20
 """The default disk has at least DISK_GB in total, and at least FREE_GB more than its image."""
 SPOT_HEADROOM = 1.2
 """The factor by which our price limit exceeds the current spot price, even on a tight budget.  AWS
 ends a spot instance as soon as its price passes the limit.
 """
-CHOSEN_MAX, DEARER_MAX = 8, 2.0
+CHOSEN_MAX, PRICE_RATIO_MAX = 8, 2.0
 """Limits on the automatic choice of instance types: at most CHOSEN_MAX types, none of which costs
-more than DEARER_MAX times the price of the cheapest.
+more than PRICE_RATIO_MAX times the price of the cheapest.
 """
 
 _LINUX = {
@@ -57,11 +61,11 @@ _LINUX = {
     "preInstalledSw": "NA",
     "capacitystatus": "Used",
 }
-_UBUNTU = "/aws/service/canonical/ubuntu/server/24.04/stable/current/{}/hvm/ebs-gp3/ami-id"
-_WITH_DRIVERS = (
+_UBUNTU_IMAGE = "/aws/service/canonical/ubuntu/server/24.04/stable/current/{}/hvm/ebs-gp3/ami-id"
+_GPU_IMAGE = (
     "/aws/service/deeplearning/ami/{}/base-oss-nvidia-driver-gpu-ubuntu-24.04/latest/ami-id"
 )
-_TOO_OLD = {"K520", "K80", "M60", "V100"}
+_UNSUPPORTED_GPUS = {"K520", "K80", "M60", "V100"}
 """The GPU models that are too old for the NVIDIA driver in the default machine image."""
 _UNUSABLE = {"invalid", "deregistered", "failed", "error", "disabled"}
 """The states from which an image will never become available."""
@@ -83,7 +87,7 @@ class Prices:
     retrying.
     """
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: AwsApi) -> None:
         self._api = api
         self._listed: dict[str, float] = {}
         self._of_types: dict[str, float] = {}
@@ -92,15 +96,15 @@ class Prices:
         self._unknown_until = 0.0
         self._unknown = Unknown()
 
-    def on_demand(self, instance_type: str) -> float:
+    def on_demand_price(self, instance_type: str) -> float:
         """Return the type's hourly on-demand price, for Linux on shared hardware."""
-        return self._from_list(instance_type, instanceType=instance_type, **_LINUX)
+        return self._cached_list_price(instance_type, instanceType=instance_type, **_LINUX)
 
-    def of_all_types(self) -> dict[str, float]:
+    def all_on_demand_prices(self) -> dict[str, float]:
         """Return the on-demand prices of all types in the region, using about ten bulk calls."""
         if not self._of_types:
             highest: dict[str, float] = {}
-            for name, price in self._prices_of(_LINUX):
+            for name, price in self._query_price_list(_LINUX):
                 highest[name] = max(price, highest.get(name, 0.0))
             self._of_types = {name: price for name, price in highest.items() if price}
             self._listed |= self._of_types
@@ -108,7 +112,7 @@ class Prices:
 
     def disk(self, size_gb: int) -> float:
         """Return the hourly price of a gp3 disk of this size with baseline performance."""
-        a_month = self._from_list("gp3 disks", productFamily="Storage", volumeApiName="gp3")
+        a_month = self._cached_list_price("gp3 disks", productFamily="Storage", volumeApiName="gp3")
         return size_gb * a_month / HOURS_A_MONTH
 
     def spot(self, instance_type: str, zone: str) -> float:
@@ -116,7 +120,7 @@ class Prices:
         until, prices = self._spot.get(instance_type, (0.0, {}))
         if monotonic() >= until:
             try:
-                history = self._api.pages(
+                history = self._api.call_all_pages(
                     "ec2:DescribeSpotPriceHistory",
                     "SpotPriceHistory",
                     StartTime=datetime.now(UTC),
@@ -126,24 +130,36 @@ class Prices:
             except AwsRefused as error:
                 if error.code not in DENIED:
                     raise
-                raise Denied("ec2:DescribeSpotPriceHistory is not allowed") from None
+                raise Denied(
+                    "spot prices cannot be read: ec2:DescribeSpotPriceHistory is not allowed"
+                ) from None
             history.sort(key=lambda entry: entry["Timestamp"])
-            latest = {entry["AvailabilityZone"]: as_price(entry["SpotPrice"]) for entry in history}
+            latest = {
+                entry["AvailabilityZone"]: parse_price_or_zero(entry["SpotPrice"])
+                for entry in history
+            }
             prices = {name: price for name, price in latest.items() if price}
             self._spot[instance_type] = monotonic() + SPOT_FRESH_S, prices
         if zone not in prices:
             raise Unknown(f"there is no spot price for {instance_type} in {zone}")
         return prices[zone]
 
-    def _from_list(self, product: str, **fields: str) -> float:
+    def _cached_list_price(self, product: str, **fields: str) -> float:
+        """Return the price in USD that the AWS price list gives for the filters `fields`.
+
+        The result is cached under the name `product`.  Raises Unknown if no price is listed.
+        """
         if product not in self._listed:
-            # A type may also have a product for reserved blocks, whose price is 0.
-            if not (price := max((amount for _, amount in self._prices_of(fields)), default=0.0)):
+            # Take the highest matching price.  AWS may also list the same instance type for
+            # reserved blocks, at a price of 0.
+            if not (
+                price := max((amount for _, amount in self._query_price_list(fields)), default=0.0)
+            ):
                 raise Unknown(f"AWS lists no price for {product} in {self._api.region}")
             self._listed[product] = price
         return self._listed[product]
 
-    def _prices_of(self, fields: dict[str, str]) -> list[tuple[str, float]]:
+    def _query_price_list(self, fields: dict[str, str]) -> list[tuple[str, float]]:
         """Look up on-demand prices in the AWS price list for this region, filtered by `fields`.
 
         Return pairs of instance type and price in USD.  The type is "" for products that are not
@@ -156,17 +172,17 @@ class Prices:
         if monotonic() < self._unknown_until:
             raise copy(self._unknown)
         try:
-            products = self._api.pages(
+            products = self._api.call_all_pages(
                 "pricing:GetProducts", "PriceList", ServiceCode="AmazonEC2", Filters=wanted
             )
         except ProviderError as error:
             self._failures += not isinstance(error, Throttled)
-            if not error.error.needs_user and self._failures < TRIES:
+            if not error.error.needs_user and self._failures < PRICE_FAILURES_MAX:
                 raise
             if error.error.needs_user:
-                self._unknown = Denied("pricing:GetProducts is not allowed")
+                self._unknown = Denied("prices cannot be read: pricing:GetProducts is not allowed")
             else:
-                self._unknown = Unknown("pricing:GetProducts does not answer")
+                self._unknown = Unknown("the AWS price service pricing:GetProducts does not answer")
             self._unknown_until = monotonic() + UNKNOWN_S
             raise copy(self._unknown) from None
         self._failures = 0
@@ -181,10 +197,10 @@ class Prices:
                 for dimension in term["priceDimensions"].values()
             ]
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            raise Unknown(f"the answer to pricing:GetProducts cannot be read ({error})") from None
+            raise Unknown(f"cannot parse AWS's response to pricing:GetProducts ({error})") from None
 
 
-class Gpus(Struct, frozen=True):
+class InstanceGpus(Struct, frozen=True):
     """The GPUs of one instance type."""
 
     maker: str = ""
@@ -197,7 +213,7 @@ class Gpus(Struct, frozen=True):
         return f"{self.count or 'a part of 1'}x {self.model}" if self.model else "no GPU"
 
 
-class Choice(Struct, frozen=True):
+class InstanceChoice(Struct, frozen=True):
     """An instance type with the image and the disks that it would get, and where it can run."""
 
     instance_type: str
@@ -236,98 +252,132 @@ class Ec2Options(ProviderOptions, frozen=True):
     """Whether the instance gets a public IP address.  If not, logins use its private address."""
 
 
-def options_of(shape: DesiredNodeShape) -> Ec2Options:
+def ec2_options_of(shape: DesiredNodeShape) -> Ec2Options:
     """Return the shape's EC2 options, with duplicates removed from lists."""
-    # Earlier releases required `instance_type`, so enabling the newer keys changes no old spec.
     options = Ec2Options.of(shape.options)
+    # `cpus` and `memory` are ignored by default, so that shapes from older releases keep their
+    # meaning.  Those releases required `instance_type`, so a shape without it is new, and we can
+    # enable both options.
     if not options.instance_type:
         options = Ec2Options.of({**shape.options, ENABLE: " ".join(OF_CLOUDS)})
     lists = {name: value for name, value in asdict(options).items() if isinstance(value, tuple)}
     return replace(options, **{name: tuple(dict.fromkeys(value)) for name, value in lists.items()})
 
 
-class Catalog:
+class InstanceCatalog:
     """Finds the EC2 instance types, images and subnets that meet a node's requirements, and what
     they cost.
 
     Methods only read from the AWS account.  They raise ProviderError on failure.
     """
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: AwsApi) -> None:
         self.prices = Prices(api)
         self._api = api
         self.unpriced: dict[str, Unknown] = {}
         """The latest reason why an offer had no price, by offer id."""
         self._answers: dict[str, tuple[float, Any]] = {}
 
-    def choices(self, shape: DesiredNodeShape) -> list[Choice]:
+    def fitting_instance_types(self, shape: DesiredNodeShape) -> list[InstanceChoice]:
         """Return the instance types that meet the shape's requirements, in the order to try them.
 
         The candidates are the types in the `instance_type` option, or the cheapest types if that
         option is unset.  Raises ProviderError if no type fits.
         """
-        subnets = self.subnets(shape)
+        subnets = self.subnet_by_zone(shape)
         choices = []
         unfit = []
-        self._check_location(options_of(shape).rent_location, subnets)
-        for name in options_of(shape).instance_type or self._cheapest(shape):
-            zones = sorted(self._zones(name) & subnets.keys())
+        self._require_allowed_country(ec2_options_of(shape).rent_location, subnets)
+        for name in ec2_options_of(shape).instance_type or self._cheapest_types(shape):
+            zones = sorted(self._zones_offering(name) & subnets.keys())
             if not zones:
                 unfit.append(f"EC2 has no instance_type {name} in {', '.join(sorted(subnets))}")
-            elif objection := _why_excluded(about := self.about(name), shape):
+            elif objection := _why_instance_type_unfit(
+                about := self.describe_instance_type(name), shape
+            ):
                 unfit.append(objection)
             else:
-                image = self._image(about, shape)
+                image = self._resolve_image(about, shape)
                 where = {zone: subnets[zone] for zone in zones}
                 if image["Architecture"] in about["ProcessorInfo"]["SupportedArchitectures"]:
-                    user = options_of(shape).user or _user_of(image, shape)
-                    choices.append(Choice(name, about, image, _disks(image, shape), user, where))
+                    user = ec2_options_of(shape).user or _guess_login_user(image, shape)
+                    choices.append(
+                        InstanceChoice(
+                            name, about, image, _disk_sizes_gb(image, shape), user, where
+                        )
+                    )
                 else:
                     unfit.append(f"image excludes {name}: it is for {image['Architecture']}")
         if not choices:
-            raise needs_user(", and ".join(unfit), "change that key, or list other types")
-        return sorted(choices, key=lambda choice: _is_larger(choice.about, shape))
+            raise user_action_error(
+                ", and ".join(unfit),
+                "relax the group's requirements, or list other types in `instance_type`",
+            )
+        return sorted(choices, key=lambda choice: _has_excess_gpu_memory(choice.about, shape))
 
-    def _check_location(self, location: tuple[str, ...], zones: Iterable[str]) -> None:
+    def _require_allowed_country(self, location: tuple[str, ...], zones: Iterable[str]) -> None:
+        """Raise ProviderError if the region or a zone may be outside the allowed countries.
+
+        `location` is the user's setting.  If it is empty, all countries are allowed.
+        """
         try:
-            if why := outside(self._api.region, location):
-                raise needs_user(*why)
+            if why := location_mismatch(self._api.region, location):
+                raise user_action_error(*why)
         except ValueError as error:
-            raise needs_user(f"location has {' '.join(location)}", f"write {error}") from None
+            raise user_action_error(
+                f"`location` has an invalid value: {' '.join(location)}", f"write {error}"
+            ) from None
         for zone in zones if location else ():
             if zone[:-1] != self._api.region:
                 cause = f"the local zone {zone} may lie in another country than its region"
-                raise needs_user(cause, "choose another subnet, or remove location")
+                raise user_action_error(
+                    cause, "set `subnet` to a subnet outside the local zone, or remove `location`"
+                )
 
-    def _cheapest(self, shape: DesiredNodeShape) -> list[str]:
-        options = options_of(shape)
-        zones = self.subnets(shape).keys()
+    def _cheapest_types(self, shape: DesiredNodeShape) -> list[str]:
+        """Return the few cheapest instance types that have the GPUs, CPUs and memory of `shape`.
+
+        They are sorted by on-demand price.  Raises ProviderError if there is none.
+        """
+        options = ec2_options_of(shape)
+        zones = self.subnet_by_zone(shape).keys()
         has_gpu = options.gpu or shape.gpu_name or shape.min_gpu_ram_mb
-        if not (has_gpu or any(_least(options))):
-            raise needs_user("the group has no instance_type", "add one, or gpu, cpus or memory")
+        if not (has_gpu or any(_required_cpus_and_memory(options))):
+            raise user_action_error(
+                "cannot choose an EC2 machine: the group has no `instance_type`",
+                "set `instance_type`, or set `gpu`, `cpus` or `memory` to get the cheapest type "
+                "that fits",
+            )
         try:
-            prices = self.prices.of_all_types()
+            prices = self.prices.all_on_demand_prices()
         except Unknown as why:
             cause = f"the cheapest type cannot be chosen, because {why}"
-            raise needs_user(cause, "mend that, or set instance_type") from None
-        ask = partial(self._api.pages, "ec2:DescribeInstanceTypes", "InstanceTypes", MaxResults=100)
-        all_types = self._cached("types", ask)
-        processor = self._image({}, shape)["Architecture"] if shape.image else "x86_64"
+            raise user_action_error(
+                cause,
+                "check that your AWS credentials can call pricing:GetProducts, or choose a type "
+                "yourself with `instance_type`",
+            ) from None
+        ask = partial(
+            self._api.call_all_pages, "ec2:DescribeInstanceTypes", "InstanceTypes", MaxResults=100
+        )
+        all_types = self._cached_query("types", ask)
+        processor = self._resolve_image({}, shape)["Architecture"] if shape.image else "x86_64"
         fitting = {
             about["InstanceType"]
             for about in all_types
             if processor in about["ProcessorInfo"]["SupportedArchitectures"]
-            and _gpus(about).maker == ("NVIDIA" if has_gpu else "")
-            # Burstable types are slow under steady load, and Xen types show their host key late.
+            and _gpus_of_instance_type(about).maker == ("NVIDIA" if has_gpu else "")
+            # Skip burstable types, which are slow under steady load.  Also skip Xen types, whose
+            # console is slow to show the SSH host key that we need for the login.
             and not (about.get("BurstablePerformanceSupported") or about.get("Hypervisor") == "xen")
-            and not _why_excluded(about, shape)
+            and not _why_instance_type_unfit(about, shape)
         }
         chosen: list[str] = []
         for name in sorted(fitting & prices.keys(), key=lambda name: (prices[name], name)):
-            is_dear = bool(chosen) and prices[name] > DEARER_MAX * prices[chosen[0]]
+            is_dear = bool(chosen) and prices[name] > PRICE_RATIO_MAX * prices[chosen[0]]
             if is_dear or len(chosen) == CHOSEN_MAX:
                 break
-            if self._zones(name) & zones:
+            if self._zones_offering(name) & zones:
                 chosen.append(name)
         if not chosen:
             needs = {
@@ -338,17 +388,19 @@ class Catalog:
             }
             asked = ", ".join(f"{key} ({value})" for key, value in needs.items() if value)
             cause = f"no {processor} type in {', '.join(sorted(zones))} fits {asked}"
-            raise needs_user(cause, "ask for less, use another region, or set instance_type")
+            raise user_action_error(
+                cause, "ask for fewer resources, use another `region`, or set `instance_type`"
+            )
         return chosen
 
     def offers(self, shape: DesiredNodeShape) -> list[Offer]:
         """Return an offer for each fitting type in each zone.  Raises ProviderError if there is
         none.
         """
-        limit = float(options_of(shape).max_price or math.inf)
+        limit = float(ec2_options_of(shape).max_price or math.inf)
         all_offers = [
-            self._offer(choice, zone, shape, limit)
-            for choice in self.choices(shape)
+            self._build_offer(choice, zone, shape, limit)
+            for choice in self.fitting_instance_types(shape)
             for zone in choice.subnets
         ]
         fitting = [offer for offer in all_offers if (offer.price or math.inf) <= limit]
@@ -358,66 +410,98 @@ class Catalog:
         best = min(all_offers, key=lambda offer: offer.price or math.inf)
         if best.price is None:
             cause = f"{excludes}, because {best.details['no price']}"
-            raise needs_user(cause, "mend that, or remove max_price")
+            raise user_action_error(
+                cause,
+                "to rent a machine whose price is unknown, remove `max_price`",
+            )
         cause = f"{excludes}: the cheapest, {best.id}, costs {dollars(best.price)} per hour"
-        raise needs_user(cause, "raise max_price, or ask for a cheaper type")
+        raise user_action_error(cause, "raise `max_price`, or ask for a cheaper instance type")
 
-    def extras(self, choice: Choice, shape: DesiredNodeShape) -> float:
+    def disk_and_ip_price(self, choice: InstanceChoice, shape: DesiredNodeShape) -> float:
         """Return the hourly price of the disks and the public address.  May raise Unknown."""
-        address = PUBLIC_IP if options_of(shape).public_ip else 0
+        address = PUBLIC_IP_PRICE if ec2_options_of(shape).public_ip else 0
         return self.prices.disk(sum(choice.disks.values())) + address
 
-    def subnets(self, shape: DesiredNodeShape) -> dict[str, Json]:
+    def subnet_by_zone(self, shape: DesiredNodeShape) -> dict[str, Json]:
         """Return one subnet for each zone, preferring the subnet with the most free addresses."""
-        subnet_ids = [*options_of(shape).subnet]
-        wanted = filters(subnet_id=subnet_ids) if subnet_ids else filters(default_for_az="true")
+        subnet_ids = [*ec2_options_of(shape).subnet]
+        wanted = (
+            build_filters(subnet_id=subnet_ids)
+            if subnet_ids
+            else build_filters(default_for_az="true")
+        )
 
-        def ask() -> list[Json]:
-            subnets = self._api.pages("ec2:DescribeSubnets", "Subnets", Filters=wanted)
+        def query_subnets() -> list[Json]:
+            subnets = self._api.call_all_pages("ec2:DescribeSubnets", "Subnets", Filters=wanted)
             if missing := sorted({*subnet_ids} - {subnet["SubnetId"] for subnet in subnets}):
                 cause = f"{self._api.region} has no {missing[0]}"
-                raise needs_user(cause, "check subnet and region")
+                raise user_action_error(cause, "check subnet and region")
             if not subnets:
                 make = f"aws ec2 create-default-vpc --region {self._api.region}"
                 cause = f"{self._api.region} has no default VPC with a subnet"
-                raise needs_user(cause, f"name a subnet, or run `{make}`")
+                raise user_action_error(
+                    cause, f"set `subnet`, or create a default VPC by running `{make}`"
+                )
             if len({subnet["VpcId"] for subnet in subnets}) > 1:
-                raise needs_user("the subnets are in different VPCs", "list those of one VPC")
+                raise user_action_error(
+                    "the subnets in `subnet` cannot be used together, because they are in "
+                    "different VPCs",
+                    "in `subnet`, list only subnets of one VPC",
+                )
             return sorted(subnets, key=lambda subnet: subnet["AvailableIpAddressCount"])
 
         return {
             subnet["AvailabilityZone"]: subnet
-            for subnet in self._cached(f"subnets {subnet_ids}", ask)
+            for subnet in self._cached_query(f"subnets {subnet_ids}", query_subnets)
         }
 
-    def _offer(self, choice: Choice, zone: str, shape: DesiredNodeShape, limit: float) -> Offer:
+    def _build_offer(
+        self, choice: InstanceChoice, zone: str, shape: DesiredNodeShape, limit: float
+    ) -> Offer:
+        """Describe an instance type in one zone as an offer, with its hourly price if known.
+
+        A spot price includes a margin for increases, as far as the user's maximum price `limit`
+        allows.
+        """
         name = choice.instance_type
-        gpus = _gpus(choice.about)
+        gpus = _gpus_of_instance_type(choice.about)
         price = None
         offer = f"{name}@{zone}"
         details = {"disk": f"{sum(choice.disks.values())} GB"}
         disks = most = None
         try:
             if choice.image.get("PlatformDetails", "Linux/UNIX") != "Linux/UNIX":
-                raise Unknown(f"the image has a licence for {choice.image['PlatformDetails']}")
+                raise Unknown(
+                    f"the image has a licence fee for {choice.image['PlatformDetails']}, which the "
+                    "price estimate cannot include"
+                )
             if choice.image.get("ProductCodes"):
-                raise Unknown("the image is from the Marketplace, and may have a fee")
+                raise Unknown(
+                    "the image is from the AWS Marketplace, and may have a fee that the price "
+                    "list leaves out"
+                )
             if zone[:-1] != self._api.region:
-                raise Unknown(f"the local zone {zone} has prices of its own")
-            extras, disks = self.extras(choice, shape), self.prices.disk(sum(choice.disks.values()))
-            if options_of(shape).spot:
+                raise Unknown(
+                    f"the local zone {zone} has prices of its own, which the region's price list "
+                    "does not cover"
+                )
+            extras, disks = (
+                self.disk_and_ip_price(choice, shape),
+                self.prices.disk(sum(choice.disks.values())),
+            )
+            if ec2_options_of(shape).spot:
                 now = self.prices.spot(name, zone)
                 details["price now"] = dollars(now + extras)
                 price = max(now + extras, min(round(now * SPOT_HEADROOM + extras, 6), limit))
                 with suppress(Unknown):
-                    most = min(round(self.prices.on_demand(name) + extras, 6), limit)
+                    most = min(round(self.prices.on_demand_price(name) + extras, 6), limit)
             else:
-                price = round(self.prices.on_demand(name) + extras, 6)
+                price = round(self.prices.on_demand_price(name) + extras, 6)
         except Unknown as why:
             details["no price"], self.unpriced[offer] = str(why), copy(why)
         memory = f"{choice.about['MemoryInfo']['SizeInMiB'] / 1024:g} GB"
         machine = f"{name}: {f'{gpus}, ' if gpus.model else ''}{choice.cpus} CPUs, {memory}"
-        is_spot = options_of(shape).spot
+        is_spot = ec2_options_of(shape).spot
         return Offer(
             offer,
             price,
@@ -430,94 +514,120 @@ class Catalog:
             price_limit=most,
         )
 
-    def _zones(self, name: str) -> set[str]:
+    def _zones_offering(self, name: str) -> set[str]:
+        """Return the availability zones in which EC2 offers the instance type `name`."""
         action, key = "ec2:DescribeInstanceTypeOfferings", "InstanceTypeOfferings"
-        where = {"LocationType": "availability-zone", "Filters": filters(instance_type=name)}
-        offerings = self._cached(f"zones {name}", partial(self._api.pages, action, key, **where))
+        where = {"LocationType": "availability-zone", "Filters": build_filters(instance_type=name)}
+        offerings = self._cached_query(
+            f"zones {name}", partial(self._api.call_all_pages, action, key, **where)
+        )
         return {offering["Location"] for offering in offerings}
 
-    def about(self, name: str) -> Json:
+    def describe_instance_type(self, name: str) -> Json:
         """Return EC2's description of an instance type."""
-        ask = partial(self._api.pages, "ec2:DescribeInstanceTypes", "InstanceTypes")
-        for description in self._cached(f"type {name}", lambda: ask(InstanceTypes=[name])):
+        ask = partial(self._api.call_all_pages, "ec2:DescribeInstanceTypes", "InstanceTypes")
+        for description in self._cached_query(f"type {name}", lambda: ask(InstanceTypes=[name])):
             return description
-        raise ProviderError(f"the answer to ec2:DescribeInstanceTypes has no {name}")
+        raise ProviderError(
+            f"AWS returned no details of the instance type {name} (ec2:DescribeInstanceTypes)"
+        )
 
-    def _image(self, about: Json, shape: DesiredNodeShape) -> Json:
+    def _resolve_image(self, about: Json, shape: DesiredNodeShape) -> Json:
+        """Return EC2's description of the machine image (AMI) from which the node will boot.
+
+        That is `shape.image`, or else the default for the instance type that `about` describes.
+        """
         is_arm = not shape.image and "arm64" in about["ProcessorInfo"]["SupportedArchitectures"]
-        default, intel = (_WITH_DRIVERS, "x86_64") if _gpus(about).model else (_UBUNTU, "amd64")
+        default, intel = (
+            (_GPU_IMAGE, "x86_64")
+            if _gpus_of_instance_type(about).model
+            else (_UBUNTU_IMAGE, "amd64")
+        )
         name = shape.image or default.format("arm64" if is_arm else intel)
 
-        def ask() -> list[Json]:
+        def query_images() -> list[Json]:
             try:
                 image = name
                 if name.startswith("/"):
                     image = self._api.call("ssm:GetParameter", Name=name)["Parameter"]["Value"]
-                images = self._api.pages("ec2:DescribeImages", "Images", ImageIds=[image])
+                images = self._api.call_all_pages("ec2:DescribeImages", "Images", ImageIds=[image])
             except AwsRefused as error:
                 if not error.code.startswith(("InvalidAMIID", "ParameterNotFound")):
                     raise
                 images = []
             if not images:
                 cause = f"{self._api.region} has no image {name}"
-                raise needs_user(cause, "set image to an AMI of this region")
+                raise user_action_error(
+                    cause, "set `image` to an AMI that exists in the provider's region"
+                )
             if images[0].get("Platform") or images[0]["RootDeviceType"] != "ebs":
-                raise needs_user(f"{name} is no Linux on an EBS disk", "choose another image")
+                raise user_action_error(
+                    f"{name} is not a Linux image on an EBS disk", "choose another image"
+                )
             if (state := images[0]["State"]) in _UNUSABLE:
-                raise needs_user(f"the image {name} is {state}", "choose another image")
+                raise user_action_error(
+                    f"the image {name} is {state}, so no instance can start from it",
+                    "choose another image",
+                )
             if state != "available":
-                raise ProviderError(f"the image {name} is {state}", retry_after=30)
+                raise ProviderError(
+                    f"the image {name} is {state}, and cannot be used yet", retry_after=30
+                )
             return images
 
-        return self._cached(f"image {name}", ask)[0]
+        return self._cached_query(f"image {name}", query_images)[0]
 
-    def _cached(self, key: str, ask: Callable[[], list[Json]]) -> list[Json]:
+    def _cached_query(self, key: str, ask: Callable[[], list[Json]]) -> list[Json]:
+        """Return the AWS response cached under `key`, calling `ask` if it is missing or old."""
         until, answer = self._answers.get(key, (0.0, []))
         if monotonic() >= until:
             answer = ask()
-            self._answers[key] = monotonic() + (FRESH_S if answer else UNKNOWN_S), answer
+            self._answers[key] = monotonic() + (CACHE_S if answer else UNKNOWN_S), answer
         return list(answer)
 
 
-def _gpus(about: Json) -> Gpus:
+def _gpus_of_instance_type(about: Json) -> InstanceGpus:
     for gpu in about.get("GpuInfo", {}).get("Gpus", ()):
-        return Gpus(gpu["Manufacturer"], gpu["Name"], gpu["Count"], gpu["MemoryInfo"]["SizeInMiB"])
-    return Gpus()
+        return InstanceGpus(
+            gpu["Manufacturer"], gpu["Name"], gpu["Count"], gpu["MemoryInfo"]["SizeInMiB"]
+        )
+    return InstanceGpus()
 
 
-def _least(options: Ec2Options) -> tuple[float, float]:
+def _required_cpus_and_memory(options: Ec2Options) -> tuple[float, float]:
     """Return the CPU cores and the bytes of memory that the options require."""
-    cores = resources.least(resources.cpus, options.cpus)
-    return cores, resources.least(resources.memory, options.memory)
+    cores = resources.parse_minimum_or_zero(resources.parse_cpus, options.cpus)
+    return cores, resources.parse_minimum_or_zero(resources.parse_memory, options.memory)
 
 
-def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
+def _has_excess_gpu_memory(about: Json, shape: DesiredNodeShape) -> bool:
     """Return whether the instance type that `about` describes has more GPU memory than the user
     specified, as with "24GB" in the `gpu` option.
 
     Such types are tried last, because earlier releases never chose them.
     """
-    wanted = parse_gpus(options_of(shape).gpu or shape.gpu_name or "")
-    size = model_in(wanted[0][0] or "").memory_gb if len(wanted) == 1 else 0
-    return 0 < size * 1024 * 1.05 < _gpus(about).memory_mb
+    wanted = parse_gpu_alternatives(ec2_options_of(shape).gpu or shape.gpu_name or "")
+    size = parse_gpu_model(wanted[0][0] or "").memory_gb if len(wanted) == 1 else 0
+    return 0 < size * 1024 * 1.05 < _gpus_of_instance_type(about).memory_mb
 
 
-def _why_excluded(about: Json, shape: DesiredNodeShape) -> str | None:
+def _why_instance_type_unfit(about: Json, shape: DesiredNodeShape) -> str | None:
     """Return why an EC2 instance type does not meet the requirements in `shape`, or None if it
     does.  `about` is EC2's description of the type.
     """
     name = about["InstanceType"]
-    gpus = _gpus(about)
-    options = options_of(shape)
+    gpus = _gpus_of_instance_type(about)
+    options = ec2_options_of(shape)
     requirement = options.gpu or shape.gpu_name
     if requirement:
         fits = (
-            gpus.count >= count and (not model or is_model(model, gpus.model, gpus.memory_mb))
-            for model, count in parse_gpus(requirement) or [(requirement, 1)]
+            gpus.count >= count
+            and (not model or matches_gpu_model(model, gpus.model, gpus.memory_mb))
+            for model, count in parse_gpu_alternatives(requirement) or [(requirement, 1)]
         )
         if not any(fits):
             return f'gpu = "{requirement}" excludes {name}, which has {gpus}'
-    least_cpus, least_bytes = _least(options)
+    least_cpus, least_bytes = _required_cpus_and_memory(options)
     if (cpus := about["VCpuInfo"]["DefaultVCpus"]) < least_cpus:
         return f"cpus = {options.cpus} excludes {name}, which has {cpus}"
     if (memory := about["MemoryInfo"]["SizeInMiB"]) * 1024**2 < least_bytes:
@@ -526,20 +636,24 @@ def _why_excluded(about: Json, shape: DesiredNodeShape) -> str | None:
         return f"min_gpu_ram_mb excludes {name}, which has {gpus.memory_mb} MB"
     if ("spot" if options.spot else "on-demand") not in about["SupportedUsageClasses"]:
         return f"spot = {str(options.spot).lower()} excludes {name}, which is not sold that way"
-    has_driver = gpus.maker == "NVIDIA" and gpus.count and gpus.model not in _TOO_OLD
+    has_driver = gpus.maker == "NVIDIA" and gpus.count and gpus.model not in _UNSUPPORTED_GPUS
     if gpus.model and not (has_driver or shape.image):
         return f"image must be set for {name}, because the default has no driver for {gpus}"
     return None
 
 
-def _user_of(image: Json, shape: DesiredNodeShape) -> str:
+def _guess_login_user(image: Json, shape: DesiredNodeShape) -> str:
     """Guess the image's login user.  A wrong guess is harmless: cloud-init then creates
     that user."""
     text = f"{image.get('Name')} {image.get('Description')}".lower() if shape.image else "ubuntu"
     return next((user for word, user in _USERS.items() if word in text), "ec2-user")
 
 
-def _disks(image: Json, shape: DesiredNodeShape) -> dict[str, int]:
+def _disk_sizes_gb(image: Json, shape: DesiredNodeShape) -> dict[str, int]:
+    """Return the size in GB of each EBS disk of an instance with this image, by device name.
+
+    The root disk grows to `shape.disk_gb`, or to a default size if that is unset.
+    """
     mappings = image["BlockDeviceMappings"]
     disks = {
         mapping["DeviceName"]: mapping["Ebs"]["VolumeSize"]

@@ -8,21 +8,22 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.common import key_pairs
-from cluster_reconciler.executors.providers.ec2.api import needs_user
+from cluster_reconciler.executors.providers.ec2.api import user_action_error
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.synced import write_synced
+from cluster_reconciler.executors.support.synced import write_synced
 
 _BLOCK = re.compile("-BEGIN SSH HOST KEY KEYS-(.*?)-END SSH HOST KEY KEYS-", re.DOTALL)
-# With their exact lengths, because the kernel may write into the middle of a line.
+# A kernel message can cut a key short in the instance's console output.  Require each key's exact
+# length, so that a damaged key does not match.
 _HOST_KEYS = (
     r"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5[\w+/]{48}(?=\s)",
     r"ecdsa-sha2-nistp256 AAAAE2VjZHNh[\w+/]{127}=(?=\s)",
 )
 
 
-class InstanceNote(Struct, frozen=True):
+class InstanceRecord(Struct, frozen=True):
     """The AWS account and SSH host key of an instance, saved on disk until the instance is
     destroyed.
     """
@@ -34,14 +35,14 @@ class InstanceNote(Struct, frozen=True):
     """
 
 
-def host_key_in(console: str) -> str:
+def parse_host_key(console: str) -> str:
     """Return the host key that cloud-init printed to the console, or an empty string."""
     block = _BLOCK.search(console)
     matches = (re.search(form, block[1]) for form in _HOST_KEYS) if block else ()
     return next((key[0] for key in matches if key), "")
 
 
-class Keys:
+class Ec2KeyStore:
     """Stores the SSH login key for all of this user's EC2 instances, and each instance's AWS
     account and SSH host key.
     """
@@ -49,46 +50,54 @@ class Keys:
     def __init__(self) -> None:
         self._folder = default_state_dir() / "ec2"
         self.login_file = self._folder / "login-key"
-        self._notes: dict[str, InstanceNote] = {}
+        self._notes: dict[str, InstanceRecord] = {}
 
     def public_login_key(self) -> str:
         """Return the public login key, creating the pair on first use.  Raises ProviderError."""
         try:
-            key_pairs.create(self.login_file)
+            key_pairs.ensure_private_key(self.login_file)
             key = key_pairs.public_key(self.login_file)
         except OSError as error:
-            raise needs_user(str(error), "set XDG_STATE_HOME to another folder") from None
+            raise user_action_error(
+                str(error),
+                "set XDG_STATE_HOME to another folder, in which the SSH key for EC2 can be stored",
+            ) from None
         if key is None:
             cause = f"the login key {self.login_file} is damaged"
-            raise needs_user(cause, "delete it, and a new one is made")
+            raise user_action_error(
+                cause, "delete the damaged key file; a new SSH key will be created automatically"
+            )
         return key
 
-    def note(self, instance: str) -> InstanceNote | None:
+    def load_instance_record(self, instance: str) -> InstanceRecord | None:
         """Return the stored AWS account and SSH host key of an instance, or None if nothing is
         stored.
         """
         if instance not in self._notes:
             with suppress(OSError, msgspec.DecodeError):
-                return msgspec.json.decode(self._file(instance).read_bytes(), type=InstanceNote)
+                return msgspec.json.decode(
+                    self._instance_record_path(instance).read_bytes(), type=InstanceRecord
+                )
         return self._notes.get(instance)
 
-    def keep(self, instance: str, note: InstanceNote) -> None:
+    def save_instance_record(self, instance: str, note: InstanceRecord) -> None:
         """Save an instance's AWS account and SSH host key to a file.
 
         They are also kept in memory, so that logins still work if the disk is full.
         """
         self._notes[instance] = note
         with suppress(OSError):
-            make_private(self._folder)
-            new = self._file(instance).with_suffix(".new")
+            make_private_folder(self._folder)
+            new = self._instance_record_path(instance).with_suffix(".new")
             write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
-            new.replace(self._file(instance))
+            new.replace(self._instance_record_path(instance))
 
     def forget(self, instance: str) -> None:
         """Delete the stored AWS account and SSH host key of a destroyed instance."""
         self._notes.pop(instance, None)
         with suppress(OSError):
-            self._file(instance).unlink()
+            self._instance_record_path(instance).unlink()
 
-    def _file(self, instance: str) -> Path:
+    def _instance_record_path(self, instance: str) -> Path:
+        """Return the path of the file that stores the instance's AWS account and SSH host key."""
         return self._folder / f"{os.path.basename(instance)}.json"

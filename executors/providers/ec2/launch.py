@@ -5,8 +5,8 @@ import json
 from cluster_reconciler.executors.machines import OfferGone, Order
 from cluster_reconciler.executors.node.keeper.wall_time import NOTICE
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.ec2.api import AwsRefused, Json, needs_user
-from cluster_reconciler.executors.providers.ec2.catalog import Choice, options_of
+from cluster_reconciler.executors.providers.ec2.api import AwsRefused, Json, user_action_error
+from cluster_reconciler.executors.providers.ec2.catalog import InstanceChoice, ec2_options_of
 from cluster_reconciler.messages import Disposition
 
 USER, PRICE, EXTRAS = (f"cluster-reconciler-{word}" for word in ("user", "price", "extras"))
@@ -29,7 +29,7 @@ _NO_CAPACITY = {
     "SpotMaxPriceTooLow",
     "Unsupported",
 }
-_BURNT_TOKEN = {"IdempotentParameterMismatch", "IdempotentInstanceTerminated"}
+_USED_TOKEN_ERRORS = {"IdempotentParameterMismatch", "IdempotentInstanceTerminated"}
 _ADVICE = {
     "PendingVerification": "wait for the mail from AWS that opens this region to the account",
     "OptInRequired": "subscribe to the image, or finish signing up for the account",
@@ -39,12 +39,14 @@ _ADVICE = {
     ),
 }
 
-# Turning the upgrades off is not enough: other programs of an image use apt too.  Nor is the wait:
-# `apt-get update` knows none, and an upgrade can replace the GPU's driver under a job.
-_CALM_APT = """[ ! -d /etc/apt/apt.conf.d ] ||
+# This script changes two apt settings.  First, apt waits if another program holds its lock.
+# Second, automatic upgrades are turned off, because they could replace the GPU driver during a job,
+# or make a simultaneous `apt-get update` fail.
+_CONFIGURE_APT = """[ ! -d /etc/apt/apt.conf.d ] ||
 echo 'APT::Periodic::Enable "0"; DPkg::Lock::Timeout "600";' \\
 >/etc/apt/apt.conf.d/99cluster-reconciler"""
-# cloud-init is written in Python, so each image has that.  `http.client` uses no proxy.
+# This script polls for a spot preemption notice.  Every image can run it, because cloud-init needs
+# Python too.  The script uses `http.client`, so that its requests never go to a configured proxy.
 _AWAIT_NOTICE = f"""import contextlib, http.client, time
 def ask(method, path, header, value):
     with contextlib.closing(http.client.HTTPConnection("169.254.169.254", timeout=2)) as link:
@@ -59,8 +61,8 @@ while True:
     time.sleep(2)"""
 
 
-def request_for(
-    order: Order, choice: Choice, *, groups: list[str], login_key: str, extras: float
+def build_launch_request(
+    order: Order, choice: InstanceChoice, *, groups: list[str], login_key: str, extras: float
 ) -> Json:
     """Build the arguments for EC2's RunInstances call.  The caller must add the idempotency token.
 
@@ -76,7 +78,7 @@ def request_for(
     interface = {
         "DeviceIndex": 0,
         "SubnetId": choice.subnets[order.offer.place]["SubnetId"],
-        "AssociatePublicIpAddress": options_of(shape).public_ip,
+        "AssociatePublicIpAddress": ec2_options_of(shape).public_ip,
         "DeleteOnTermination": True,
     }
     disk = {"VolumeType": "gp3", "DeleteOnTermination": True}
@@ -95,21 +97,22 @@ def request_for(
         ],
         "MetadataOptions": {"HttpTokens": "required", "HttpEndpoint": "enabled"},
         "InstanceInitiatedShutdownBehavior": "stop" if order.keeps_disk else "terminate",
-        "UserData": _user_data(order, choice.user, login_key),
+        "UserData": _cloud_init_user_data(order, choice.user, login_key),
     }
     if choice.about.get("BurstablePerformanceSupported"):
-        # With "unlimited", a busy machine costs up to ten times its price.
+        # Avoid the credit mode "unlimited", in which a busy machine costs up to ten times its
+        # listed price.
         request["CreditSpecification"] = {"CpuCredits": "standard"}
-    if profile := options_of(shape).instance_profile:
+    if profile := ec2_options_of(shape).instance_profile:
         request["IamInstanceProfile"] = {"Arn" if profile.startswith("arn:") else "Name": profile}
-    if options_of(shape).spot:
+    if ec2_options_of(shape).spot:
         spot = {"SpotInstanceType": "one-time", "InstanceInterruptionBehavior": "terminate"}
         spot |= {} if price is None else {"MaxPrice": f"{max(price - extras, 0.0011):.6f}"}
         request["InstanceMarketOptions"] = {"MarketType": "spot", "SpotOptions": spot}
     return request
 
 
-def _user_data(order: Order, user: str, login_key: str) -> str:
+def _cloud_init_user_data(order: Order, user: str, login_key: str) -> str:
     """Build the cloud-init configuration.  It has no secrets, since any process can read it."""
     config: Json = {
         "user": {"name": user},
@@ -117,25 +120,27 @@ def _user_data(order: Order, user: str, login_key: str) -> str:
         "ssh_authorized_keys": [login_key],
         "ssh": {"emit_keys_to_console": True},
     }
-    # Unlike `runcmd`, these run at every boot, and before anything that may hang.
+    # Use `bootcmd`, which unlike `runcmd` runs at every boot, and before any step that may hang.
     config["bootcmd"] = [
-        ["/bin/sh", "-c", script] for script in (order.script, _CALM_APT) if script
+        ["/bin/sh", "-c", script] for script in (order.script, _CONFIGURE_APT) if script
     ]
-    if options_of(order.shape).spot:
+    if ec2_options_of(order.shape).spot:
         in_background = 'setsid python3 -I -c "$0" </dev/null >/dev/null 2>&1 &'
         config["bootcmd"].append(["/bin/sh", "-c", in_background, _AWAIT_NOTICE])
     if not order.shape.image:
-        # Ubuntu cannot make a venv without it.  The host key is printed after the installation.
+        # The default Ubuntu image needs this package to create virtual environments.  It is ready
+        # before our first login, because cloud-init prints the SSH host key only after installing
+        # it.
         config["packages"] = ["python3-venv"]
     return f"#cloud-config\n{json.dumps(config, ensure_ascii=False)}\n"
 
 
-def meaning_of(error: AwsRefused, offer: str) -> ProviderError:
+def translate_launch_error(error: AwsRefused, offer: str) -> ProviderError:
     """Translate an error from RunInstances into the ProviderError that the reconciler acts on."""
     if error.code in _NO_CAPACITY:
         return OfferGone(f"EC2 cannot start {offer} now ({error.code}: {error.said})")
-    if error.code in _BURNT_TOKEN:
+    if error.code in _USED_TOKEN_ERRORS:
         return ProviderError(str(error), Disposition.ATTEMPT_ENDING)
     if error.error.needs_user or error.error.disposition is Disposition.AMBIGUOUS:
         return error
-    return needs_user(str(error), _ADVICE.get(error.code, "check the group's keys"))
+    return user_action_error(str(error), _ADVICE.get(error.code, "check the group's keys"))

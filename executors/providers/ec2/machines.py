@@ -26,20 +26,28 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.ec2 import launch, security_group
 from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
-    Api,
+    AwsApi,
     AwsRefused,
     Json,
-    filters,
-    needs_user,
+    build_filters,
+    user_action_error,
 )
-from cluster_reconciler.executors.providers.ec2.catalog import Catalog, Unknown, options_of
-from cluster_reconciler.executors.providers.ec2.diagnosis import diagnose, raise_quota
-from cluster_reconciler.executors.providers.ec2.keys import InstanceNote, Keys, host_key_in
+from cluster_reconciler.executors.providers.ec2.catalog import (
+    InstanceCatalog,
+    Unknown,
+    ec2_options_of,
+)
+from cluster_reconciler.executors.providers.ec2.diagnosis import diagnose, quota_advice
+from cluster_reconciler.executors.providers.ec2.keys import (
+    Ec2KeyStore,
+    InstanceRecord,
+    parse_host_key,
+)
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
-from cluster_reconciler.messages.money import as_price
+from cluster_reconciler.messages.money import parse_price_or_zero
 
-LATE_CONSOLE = timedelta(minutes=20)
+HOST_KEY_TIMEOUT = timedelta(minutes=20)
 """How long to wait for a new instance's SSH host key to appear in its console output.  Older
 (non-Nitro) instance types publish that output only after a delay.
 """
@@ -71,7 +79,7 @@ _CAUSES = {
 }
 
 
-class _NoQuota(Struct, frozen=True):
+class _QuotaRefusal(Struct, frozen=True):
     """Records when and why EC2 last refused an instance type because of the account's quota or
     plan.
     """
@@ -82,6 +90,8 @@ class _NoQuota(Struct, frozen=True):
 
 
 class _InstanceRequest(Struct, frozen=True):
+    """The arguments of one RunInstances call, kept for resending if its outcome is unknown."""
+
     arguments: Json
     offer: Offer
     made_at: float
@@ -96,21 +106,23 @@ class Ec2Machines:
         Pace(create=0.5, list=1.0, address=0.1, destroy=0.2, offers=1.0),
         sells=True,
         self_destruct="poweroff || poweroff -f",
-        self_stop="poweroff || poweroff -f",  # The instance's shutdown behaviour decides.
+        # The same command serves both purposes.  A setting chosen at launch tells EC2 whether
+        # `poweroff` stops or terminates the instance.
+        self_stop="poweroff || poweroff -f",
     )
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:
         """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
-        self._api = Api(region, profile)
-        self._keys = Keys()
-        self._catalog = Catalog(self._api)
+        self._api = AwsApi(region, profile)
+        self._keys = Ec2KeyStore()
+        self._catalog = InstanceCatalog(self._api)
         self._groups = security_group.SecurityGroups(self._api)
         self._seen: dict[str, Json] = {}
         """The latest description of each instance that we have seen and not yet destroyed."""
         self._rented: dict[str, float] = {}
         self._destroyed: dict[str, float] = {}
         self._unconfirmed: dict[str, _InstanceRequest] = {}
-        self._no_quota: dict[tuple[str, bool], _NoQuota] = {}
+        self._no_quota: dict[tuple[str, bool], _QuotaRefusal] = {}
 
     # -- renting ----------------------------------------------------------------------------------
 
@@ -121,16 +133,18 @@ class Ec2Machines:
         more of our machines come first, because traffic between zones is slower and costs money.
         """
         offers = self._catalog.offers(shape)
-        if not options_of(shape).instance_type:
+        if not ec2_options_of(shape).instance_type:
             offers.sort(key=lambda offer: offer.price or math.inf)
-        types = [*map(_type, offers)]
+        types = [*map(_instance_type, offers)]
         ours = Counter(
-            _zone(instance) for instance in [*self._seen.values()] if _is_alive(instance)
+            _availability_zone(instance)
+            for instance in [*self._seen.values()]
+            if _is_alive(instance)
         )
         return sorted(
             offers,
             key=lambda offer: (
-                types.index(_type(offer)),
+                types.index(_instance_type(offer)),
                 -ours[offer.place],
                 offer.price or 0,
                 offer.place,
@@ -145,7 +159,7 @@ class Ec2Machines:
         return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
 
     def rent(self, order: Order) -> str:
-        """Launch an instance as the order describes, and return its id.
+        """Launch an EC2 instance for the rental request `order`, and return the instance's id.
 
         Each new request gets its own idempotency token, because EC2 accepts a token again only with
         the same arguments and zone.  A request with an unknown outcome is resent unchanged, so that
@@ -155,41 +169,64 @@ class Ec2Machines:
         is_recent = earlier is not None and monotonic() < earlier.made_at + UNCONFIRMED_S
         if earlier and is_recent and (earlier.offer.price or 0) <= (order.offer.price or 0):
             try:
-                return self._send(order, earlier)
+                return self._send_launch_request(order, earlier)
             except OfferGone:
                 if earlier.offer.id == order.offer.id:
                     raise
-        # A quota holds for all zones, so the others need no try.
-        if lack := self._quota_fault(order.shape, order.offer, NO_QUOTA_S):
-            raise self._without_quota(order.shape, _type(order.offer), lack)
+        # A quota covers all zones, so skip the request if this type recently exceeded its quota in
+        # any zone.
+        if lack := self._recent_quota_refusal(order.shape, order.offer, NO_QUOTA_S):
+            raise self._quota_error(order.shape, _instance_type(order.offer), lack)
         try:
-            arguments = self._arguments(order) | {"ClientToken": secrets.token_hex(24)}
+            arguments = self._launch_arguments(order) | {"ClientToken": secrets.token_hex(24)}
         except ProviderError as error:
             if error.error.disposition is not Disposition.AMBIGUOUS:
                 raise
-            raise ProviderError(str(error)) from None  # No machine was asked for.
-        return self._send(order, _InstanceRequest(arguments, order.offer, monotonic()))
+            # An AMBIGUOUS error would mean that an instance might exist.  No launch request has
+            # been sent yet, so raise an ordinary error instead.
+            raise ProviderError(str(error)) from None
+        return self._send_launch_request(
+            order, _InstanceRequest(arguments, order.offer, monotonic())
+        )
 
-    def _arguments(self, order: Order) -> Json:
+    def _launch_arguments(self, order: Order) -> Json:
+        """Return the arguments of EC2's RunInstances call for the rental request `order`.
+
+        This creates the security group and the SSH login key if they are needed and missing.
+        """
         shape, zone = order.shape, order.offer.place
-        choices = {choice.instance_type: choice for choice in self._catalog.choices(shape)}
-        choice = choices.get(_type(order.offer))
+        choices = {
+            choice.instance_type: choice for choice in self._catalog.fitting_instance_types(shape)
+        }
+        choice = choices.get(_instance_type(order.offer))
         if choice is None or zone not in choice.subnets:
             raise OfferGone(f"EC2 no longer offers {order.offer.id}")
         try:
-            extras = 0.0 if order.offer.price is None else self._catalog.extras(choice, shape)
+            extras = (
+                0.0 if order.offer.price is None else self._catalog.disk_and_ip_price(choice, shape)
+            )
         except Unknown as why:
             raise OfferGone(str(why)) from None
-        user_groups = [*options_of(shape).security_groups]
-        groups = user_groups or [self._groups.of(choice.subnets[zone]["VpcId"])]
+        user_groups = [*ec2_options_of(shape).security_groups]
+        groups = user_groups or [self._groups.ensure_group(choice.subnets[zone]["VpcId"])]
         key = self._keys.public_login_key()
-        return launch.request_for(order, choice, groups=groups, login_key=key, extras=extras)
+        return launch.build_launch_request(
+            order, choice, groups=groups, login_key=key, extras=extras
+        )
 
-    def _send(self, order: Order, request: _InstanceRequest) -> str:
+    def _send_launch_request(self, order: Order, request: _InstanceRequest) -> str:
+        """Call EC2's RunInstances, and return the new instance's id.
+
+        If the call's outcome is unknown, keep the request so that `rent` can resend it.
+        """
         try:
             answer = self._api.call("ec2:RunInstances", **request.arguments)
         except ProviderError as error:
-            meant = self._meaning(error, order, request) if isinstance(error, AwsRefused) else error
+            meant = (
+                self._translate_launch_refusal(error, order, request)
+                if isinstance(error, AwsRefused)
+                else error
+            )
             if meant.error.disposition is Disposition.AMBIGUOUS:
                 self._unconfirmed[order.name] = request
             elif isinstance(meant, OfferGone):
@@ -200,45 +237,65 @@ class Ec2Machines:
         name: str = instance["InstanceId"]
         self._rented[name] = monotonic()
         self._seen.setdefault(name, instance)
-        self._keys.keep(name, InstanceNote(answer.get("OwnerId", "")))
+        self._keys.save_instance_record(name, InstanceRecord(answer.get("OwnerId", "")))
         return name
 
-    def _meaning(self, error: AwsRefused, order: Order, request: _InstanceRequest) -> ProviderError:
-        if error.code == "InvalidGroup.NotFound" and not options_of(order.shape).security_groups:
+    def _translate_launch_refusal(
+        self, error: AwsRefused, order: Order, request: _InstanceRequest
+    ) -> ProviderError:
+        """Convert EC2's refusal of a launch into a ProviderError, and remember a lack of quota."""
+        if (
+            error.code == "InvalidGroup.NotFound"
+            and not ec2_options_of(order.shape).security_groups
+        ):
             self._groups.forget()
-            return security_group.not_shown_yet()
-        name = _type(request.offer)
+            return security_group.group_not_visible_error()
+        name = _instance_type(request.offer)
         if error.code in launch.NO_QUOTA:
             cause = f"the account has no quota left for {name} in {self._api.region} ({error.code})"
         elif error.code == "InvalidParameterCombination" and "free tier" in error.said.lower():
             cause = f"the account is on the Free plan of AWS, which does not allow {name}"
         else:
-            return launch.meaning_of(error, request.offer.id)
-        lack = _NoQuota(monotonic(), cause, is_free_plan=error.code not in launch.NO_QUOTA)
-        self._no_quota[name, options_of(order.shape).spot] = lack
-        return self._without_quota(order.shape, name, lack)
+            return launch.translate_launch_error(error, request.offer.id)
+        lack = _QuotaRefusal(monotonic(), cause, is_free_plan=error.code not in launch.NO_QUOTA)
+        self._no_quota[name, ec2_options_of(order.shape).spot] = lack
+        return self._quota_error(order.shape, name, lack)
 
-    def _quota_fault(self, shape: DesiredNodeShape, offer: Offer, within: float) -> _NoQuota | None:
-        lack = self._no_quota.get((_type(offer), options_of(shape).spot))
+    def _recent_quota_refusal(
+        self, shape: DesiredNodeShape, offer: Offer, within: float
+    ) -> _QuotaRefusal | None:
+        """Return EC2's last refusal of the offer's instance type for lack of quota, if recent.
+
+        Return None if there was no such refusal in the last `within` seconds.
+        """
+        lack = self._no_quota.get((_instance_type(offer), ec2_options_of(shape).spot))
         return lack if lack is not None and monotonic() < lack.at + within else None
 
-    def _without_quota(self, shape: DesiredNodeShape, name: str, lack: _NoQuota) -> ProviderError:
+    def _quota_error(
+        self, shape: DesiredNodeShape, name: str, lack: _QuotaRefusal
+    ) -> ProviderError:
+        """Return the error to raise when the account's quota or plan rules out an instance type.
+
+        It is OfferGone if another type may still work.  Otherwise it has advice for the user.
+        """
         cause = lack.cause
         with suppress(ProviderError):
             offers = self._catalog.offers(shape)
-            if not all(self._quota_fault(shape, offer, QUOTA_KNOWN_S) for offer in offers):
+            if not all(self._recent_quota_refusal(shape, offer, QUOTA_KNOWN_S) for offer in offers):
                 return OfferGone(cause)
         if lack.is_free_plan:
             advice = "upgrade to the paid plan in the Billing console, or list a Free Tier type"
-            return needs_user(cause, f"{advice}, such as t3.micro")
-        advice = raise_quota(name, self._api.region, is_spot=options_of(shape).spot)
+            return user_action_error(cause, f"{advice}, such as t3.micro")
+        advice = quota_advice(name, self._api.region, is_spot=ec2_options_of(shape).spot)
         is_ending = any(not _is_alive(instance) for instance in [*self._seen.values()])
         if is_ending or any(monotonic() < at + RELEASE_S for at in [*self._destroyed.values()]):
             cause += ", perhaps until an old machine has ended"
-            return ProviderError(f"{cause}; if it stays so, {advice}", retry_after=NO_QUOTA_S)
-        return needs_user(cause, advice)
+            return ProviderError(
+                f"{cause}; if this error persists, {advice}", retry_after=NO_QUOTA_S
+            )
+        return user_action_error(cause, advice)
 
-    # -- looking ----------------------------------------------------------------------------------
+    # -- listing ----------------------------------------------------------------------------------
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """List the EC2 instances that have these tags.
@@ -249,15 +306,19 @@ class Ec2Machines:
         """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
         listed = []
-        instances = {instance["InstanceId"]: instance for instance in self._described(wanted)}
-        for name, instance in (instances | self._overlooked(tags, instances)).items():
-            is_known = name in self._seen or self._keys.note(name) is not None
-            if name not in self._destroyed and (is_known or _state(instance) not in _ENDED):
+        instances = {
+            instance["InstanceId"]: instance for instance in self._describe_instances(wanted)
+        }
+        for name, instance in (instances | self._find_missed_instances(tags, instances)).items():
+            is_known = name in self._seen or self._keys.load_instance_record(name) is not None
+            if name not in self._destroyed and (
+                is_known or _instance_state(instance) not in _ENDED
+            ):
                 self._seen[name] = instance
-                listed.append(self._machine(instance))
+                listed.append(self._to_machine(instance))
         return listed
 
-    def _overlooked(
+    def _find_missed_instances(
         self, tags: Mapping[str, str], instances: Mapping[str, Json]
     ) -> dict[str, Json]:
         """Find the instances that a search for `tags` has missed.  `instances` is the result of
@@ -268,24 +329,30 @@ class Ec2Machines:
         the tags that it had before.
         """
         shown = {
-            name for name, instance in instances.items() if tags.items() <= _tags(instance).items()
+            name
+            for name, instance in instances.items()
+            if tags.items() <= _instance_tags(instance).items()
         }
         missed = {
             name: instance["Tags"]
             for name, instance in self._seen.copy().items()
-            if name not in shown and _tags(instance) and tags.items() <= _tags(instance).items()
+            if name not in shown
+            and _instance_tags(instance)
+            and tags.items() <= _instance_tags(instance).items()
         }
         again: dict[str, Json] = {}
         for at in range(0, len(missed), _FILTER_MAX):
-            batch = self._described(filters(instance_id=[*missed][at : at + _FILTER_MAX]))
+            batch = self._describe_instances(
+                build_filters(instance_id=[*missed][at : at + _FILTER_MAX])
+            )
             again |= {
                 instance["InstanceId"]: instance | {"Tags": missed[instance["InstanceId"]]}
                 for instance in batch
             }
-        self._check_account(missed.keys() - again.keys())
+        self._require_same_account(missed.keys() - again.keys())
         return again
 
-    def _check_account(self, unlisted: Iterable[str]) -> None:
+    def _require_same_account(self, unlisted: Iterable[str]) -> None:
         """Raise ProviderError if one of these missing instances belongs to another AWS account.
 
         Renewed credentials may be for a different account, in which all instances would seem gone.
@@ -293,15 +360,19 @@ class Ec2Machines:
         owners = {
             note.account: name
             for name in unlisted
-            if (note := self._keys.note(name)) and note.account
+            if (note := self._keys.load_instance_record(name)) and note.account
         }
         account = self._api.call("sts:GetCallerIdentity")["Account"] if owners else ""
         for owner in owners.keys() - {account}:
             cause = f"{owners[owner]} belongs to the AWS account {owner}"
-            raise needs_user(cause, f"use its credentials, not those of {account}")
+            raise user_action_error(
+                cause,
+                "use the credentials of the AWS account that owns the machine, not those of "
+                f"{account}",
+            )
 
-    def _described(self, wanted: Sequence[Json]) -> Sequence[Json]:
-        reservations = self._api.pages(
+    def _describe_instances(self, wanted: Sequence[Json]) -> Sequence[Json]:
+        reservations = self._api.call_all_pages(
             "ec2:DescribeInstances", "Reservations", Filters=wanted, MaxResults=1000
         )
         return [
@@ -310,10 +381,11 @@ class Ec2Machines:
             for instance in reservation["Instances"]
         ]
 
-    def _machine(self, instance: Json) -> Machine:
+    def _to_machine(self, instance: Json) -> Machine:
+        """Convert EC2's description of an instance to a `Machine`, with its status and prices."""
         name = instance["InstanceId"]
-        tags = _tags(instance)
-        state = _state(instance)
+        tags = _instance_tags(instance)
+        state = _instance_state(instance)
         cause = waiting = ""
         is_queued = False
         if not _is_alive(instance):
@@ -329,13 +401,13 @@ class Ec2Machines:
                 f"the login key {self._keys.login_file} is lost; put it back, or give the machine "
                 "up with `down --abandon-outputs`"
             )
-        elif not (self._keys.note(name) or InstanceNote()).host_key:
+        elif not (self._keys.load_instance_record(name) or InstanceRecord()).host_key:
             waiting = "it boots, and its console does not show its host key yet"
-            is_young = datetime.now(UTC) < instance["LaunchTime"] + LATE_CONSOLE
+            is_young = datetime.now(UTC) < instance["LaunchTime"] + HOST_KEY_TIMEOUT
             is_queued = is_young and not self._has_live_console(instance)
             if not is_young:
                 waiting = "its host key is neither in the state directory nor on its console"
-        price, price_now = self._prices(instance)
+        price, price_now = self._hourly_prices(instance)
         return Machine(
             name,
             tags.get("Name", ""),
@@ -346,13 +418,13 @@ class Ec2Machines:
             cause,
             price=price,
             price_now=price_now,
-            price_stopped=as_price(tags.get(launch.DISKS)) or None,
-            price_limit=price and as_price(tags.get(launch.PRICE)),
-            rented_at=_first_launch(instance),
+            price_stopped=parse_price_or_zero(tags.get(launch.DISKS)) or None,
+            price_limit=price and parse_price_or_zero(tags.get(launch.PRICE)),
+            rented_at=_first_launch_time(instance),
             can_resume=state in _OFF and not instance.get("InstanceLifecycle"),
         )
 
-    def _prices(self, instance: Json) -> tuple[float | None, float | None]:
+    def _hourly_prices(self, instance: Json) -> tuple[float | None, float | None]:
         """Return the EC2 instance's hourly prices as `(full_price, reduced_price)`.
 
         The full price applies while the instance runs.  Otherwise the reduced price applies, for
@@ -360,40 +432,54 @@ class Ec2Machines:
         if unknown.
         """
         try:
-            price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))
+            price, extras = (
+                float(_instance_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS)
+            )
         except (KeyError, ValueError):
             return None, None
-        if not 0 <= extras <= price < math.inf:  # Anybody in the account can edit a tag.
+        # Validate the prices, because anybody in the account can edit a tag.
+        if not 0 <= extras <= price < math.inf:
             return None, None
-        if (state := _state(instance)) in {"pending", *_OFF, *_ENDED}:
-            disks = as_price(_tags(instance).get(launch.DISKS)) if state == "stopped" else 0.0
+        if (state := _instance_state(instance)) in {"pending", *_OFF, *_ENDED}:
+            disks = (
+                parse_price_or_zero(_instance_tags(instance).get(launch.DISKS))
+                if state == "stopped"
+                else 0.0
+            )
             return price, 0.0 if state in _ENDED else disks or extras
         if instance.get("InstanceLifecycle") == "spot":
             with suppress(Unknown, ProviderError):
-                now = self._catalog.prices.spot(instance["InstanceType"], _zone(instance))
+                now = self._catalog.prices.spot(
+                    instance["InstanceType"], _availability_zone(instance)
+                )
                 return min(price, now + extras), None
         return price, None
 
     def address(self, machine: str) -> SshAddress | None:
         """Return the instance's SSH address, or None until it runs and its host key is known."""
         instance = self._seen.get(machine)
-        if instance is None or _state(instance) == "pending":
-            instance = next(iter(self._described(filters(instance_id=machine))), None)
+        if instance is None or _instance_state(instance) == "pending":
+            instance = next(
+                iter(self._describe_instances(build_filters(instance_id=machine))), None
+            )
         if instance is None or machine in self._destroyed:
             return None
-        if _state(instance) == "pending" or not _is_alive(instance):
+        if _instance_state(instance) == "pending" or not _is_alive(instance):
             return None
         self._seen[machine] = instance
         if not (host_key := self._host_key(instance)):
             return None
         private = instance["PrivateIpAddress"]
         host = instance.get("PublicIpAddress") or private
-        user = _tags(instance).get(launch.USER)
+        user = _instance_tags(instance).get(launch.USER)
         return SshAddress(host, 22, user, str(self._keys.login_file), host_key, peer_host=private)
 
     def _host_key(self, instance: Json) -> str:
+        """Return the instance's SSH host key, from the local record or else from its console
+        output.
+        """
         name = instance["InstanceId"]
-        note = self._keys.note(name)
+        note = self._keys.load_instance_record(name)
         if note and note.host_key:
             return note.host_key
         try:
@@ -403,9 +489,10 @@ class Ec2Machines:
             if error.code != "InvalidInstanceID.NotFound":
                 raise
             return ""
-        if key := host_key_in(console.get("Output") or ""):
-            self._keys.keep(
-                name, InstanceNote(instance.get("OwnerId") or (note or InstanceNote()).account, key)
+        if key := parse_host_key(console.get("Output") or ""):
+            self._keys.save_instance_record(
+                name,
+                InstanceRecord(instance.get("OwnerId") or (note or InstanceRecord()).account, key),
             )
         return key
 
@@ -415,10 +502,13 @@ class Ec2Machines:
         This looks at the instance type, because an instance's own `Hypervisor` is always "xen".
         """
         with suppress(ProviderError):
-            return self._catalog.about(instance["InstanceType"]).get("Hypervisor") != "xen"
+            return (
+                self._catalog.describe_instance_type(instance["InstanceType"]).get("Hypervisor")
+                != "xen"
+            )
         return False
 
-    # -- the rest ---------------------------------------------------------------------------------
+    # -- destroying, stopping and diagnosing ------------------------------------------------------
 
     def destroy(self, machine: str) -> bool:
         """Terminate the instance, and return whether it is gone or is shutting down."""
@@ -428,8 +518,12 @@ class Ec2Machines:
                 return False
         except AwsRefused as error:
             if error.code == "OperationNotPermitted":
-                raise needs_user(str(error), "turn its termination protection off") from None
-            # A policy that is limited to our tags denies the call for an unknown instance.
+                raise user_action_error(
+                    str(error),
+                    "turn the instance's termination protection off, so that it can be destroyed",
+                ) from None
+            # Both "not found" and "access denied" can mean that the instance is already gone.  EC2
+            # denies access to a missing instance if the IAM policy requires our tags.
             if not (error.code.startswith("InvalidInstanceID") or error.code in DENIED):
                 raise
             if not self._is_gone(machine):
@@ -449,25 +543,28 @@ class Ec2Machines:
 
         EC2 gives the same answer for a very new instance, and for an instance of another account.
         """
-        for instance in self._described(filters(instance_id=machine)):
-            return _state(instance) in _ENDED
-        self._check_account([machine])
+        for instance in self._describe_instances(build_filters(instance_id=machine)):
+            return _instance_state(instance) in _ENDED
+        self._require_same_account([machine])
         rented = self._rented.get(machine)
         return rented is None or monotonic() > rented + self.settle_time.total_seconds()
 
     def resume(self, machine: str) -> None:
         """Start a stopped instance."""
-        self._change_state("ec2:StartInstances", machine)
+        self._start_or_stop_instance("ec2:StartInstances", machine)
 
     def stop(self, machine: str) -> None:
         """Stop the instance and keep its disks."""
-        self._change_state("ec2:StopInstances", machine)
+        self._start_or_stop_instance("ec2:StopInstances", machine)
 
-    def _change_state(self, action: str, machine: str) -> None:
+    def _start_or_stop_instance(self, action: str, machine: str) -> None:
+        """Ask EC2 to start or stop the instance, with an `action` such as "ec2:StopInstances"."""
         try:
             self._api.call(action, InstanceIds=[machine])
         except AwsRefused as error:
-            if error.code != "IncorrectInstanceState":  # It is still starting or stopping.
+            # EC2 returns "IncorrectInstanceState" while the instance is still starting or stopping.
+            # That state is temporary, so do not treat it as a failure.
+            if error.code != "IncorrectInstanceState":
                 raise
 
     def account_keys(self) -> Sequence[str]:
@@ -485,15 +582,16 @@ class Ec2Machines:
         self._api.close()
 
 
-def _type(offer: Offer) -> str:
+def _instance_type(offer: Offer) -> str:
+    """Return the EC2 instance type in the offer's id, which has the form "TYPE@ZONE"."""
     return offer.id.partition("@")[0]
 
 
-def _tags(instance: Json) -> dict[str, str]:
+def _instance_tags(instance: Json) -> dict[str, str]:
     return {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
 
 
-def _first_launch(instance: Json) -> datetime:
+def _first_launch_time(instance: Json) -> datetime:
     """Return when the instance was first launched, judging by when its disks were attached.
 
     `LaunchTime` alone is the time of its latest start.
@@ -503,13 +601,15 @@ def _first_launch(instance: Json) -> datetime:
     return min([*times, instance["LaunchTime"]])
 
 
-def _state(instance: Json) -> str:
+def _instance_state(instance: Json) -> str:
     return str(instance.get("State", {}).get("Name", ""))
 
 
 def _is_alive(instance: Json) -> bool:
-    return _state(instance) not in _OFF | _ENDED
+    """Return whether the instance is not stopping, stopped, shutting down or terminated."""
+    return _instance_state(instance) not in _OFF | _ENDED
 
 
-def _zone(instance: Json) -> str:
+def _availability_zone(instance: Json) -> str:
+    """Return the availability zone of the EC2 instance, such as "us-east-1a"."""
     return str(instance["Placement"]["AvailabilityZone"])

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from cluster_reconciler.executors.providers.common.locations import countries
+from cluster_reconciler.executors.providers.common.locations import expand_to_country_codes
 
 _COUNTRIES = {
     "af-south-1": "ZA",
@@ -38,7 +38,7 @@ _COUNTRIES = {
 _NAMED_BY_COUNTRY = {"ca", "cn", "il", "mx", "us"}
 
 
-def outside(region: str, location: Sequence[str]) -> tuple[str, str] | None:
+def location_mismatch(region: str, location: Sequence[str]) -> tuple[str, str] | None:
     """Check that the AWS region lies in a country that the user's `location` setting allows.  An
     empty setting allows all.
 
@@ -48,7 +48,7 @@ def outside(region: str, location: Sequence[str]) -> tuple[str, str] | None:
     prefix = region.partition("-")[0]
     wanted = f"location ({' '.join(location)})"
     country = prefix.upper() if prefix in _NAMED_BY_COUNTRY else _COUNTRIES.get(region)
-    if not location or country in countries(location):
+    if not location or country in expand_to_country_codes(location):
         return None
     if country is None:
         return f"it is not known whether the region {region} lies in {wanted}", "remove location"

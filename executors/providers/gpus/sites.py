@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import Protocol
 
-from cluster_reconciler.executors.node.gpus.ledger import Ledger
-from cluster_reconciler.executors.node.gpus.nvidia_smi import failed
-from cluster_reconciler.executors.node.gpus.records import Claim, Reservation, Survey
+from cluster_reconciler.executors.node.gpus.ledger import GpuLedger
+from cluster_reconciler.executors.node.gpus.nvidia_smi import failed_survey
+from cluster_reconciler.executors.node.gpus.records import GpuClaim, GpuReservation, GpuSurvey
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
@@ -21,10 +21,10 @@ finished.
 """
 
 
-class Site(Protocol):
+class GpuHost(Protocol):
     """A machine whose GPUs can be listed, and claimed for a node's exclusive use.
 
-    The methods mirror those of `Ledger`, which stores the claims on the machine, but raise
+    The methods mirror those of `GpuLedger`, which stores the claims on the machine, but raise
     ProviderError.
     """
 
@@ -32,111 +32,115 @@ class Site(Protocol):
     def name(self) -> str:
         """Return the machine's name for messages, which is unique within its provider."""
 
-    def survey(self) -> Survey:
-        """Return the machine's GPUs and their holders.  This may run concurrently with any other
-        call.
+    def list_gpus(self) -> GpuSurvey:
+        """Return the machine's GPUs, and which node holds each.  Other calls may run
+        concurrently.
         """
 
-    def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
+    def claim_gpus(self, claim: GpuClaim, uuids: Sequence[str]) -> bool:
         """Claim all these GPUs or none, and return whether it succeeded.  This must return within
         seconds.
         """
 
-    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+    def lend(self, claim: GpuClaim, uuids: Sequence[str]) -> None:
         """Let other nodes use the GPUs `uuids`, which the node in `claim` holds but does not need
         now.  Implementations must not block for more than a few seconds.
         """
 
-    def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
+    def reserve_next_turn(self, reservation: GpuReservation, uuids: Sequence[str]) -> None:
         """Make a waiting group of nodes the next in line for these GPUs.  This must return within
         seconds.
         """
 
-    def let_go(self, key: str) -> None:
+    def release_locks(self, key: str) -> None:
         """Release this process's locks on the GPUs that the node or group `key` holds or waits for.
 
         Implementations must not block or raise.
         """
 
 
-Capacities = Sequence[tuple[Site, int | None]]
+Capacities = Sequence[tuple[GpuHost, int | None]]
 """The machines that a node may use, best first.  Each comes with the number of further nodes that
 it has room for, or None for no limit.
 """
 
 
-class ThisMachine:
+class LocalGpuHost:
     """Lists and claims the GPUs of the machine on which the reconciler runs."""
 
     name = THIS_MACHINE
 
     def __init__(self) -> None:
-        self._ledger = Ledger()
+        self._ledger = GpuLedger()
 
-    def survey(self) -> Survey:
-        """Return the local GPUs and their holders."""
+    def list_gpus(self) -> GpuSurvey:
+        """Return this computer's GPUs, and the node to which each is assigned."""
         return self._ledger.survey()
 
-    def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
+    def claim_gpus(self, claim: GpuClaim, uuids: Sequence[str]) -> bool:
         """Claim all these local GPUs for a node, or none, and return whether that succeeded."""
         try:
-            return self._ledger.take(claim, uuids)
+            return self._ledger.claim_gpus(claim, uuids)
         except OSError as error:
-            raise ProviderError(f"the claim on a GPU cannot be written: {error}") from error
+            raise ProviderError(f"cannot write the GPU reservation file: {error}") from error
 
-    def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
+    def reserve_next_turn(self, reservation: GpuReservation, uuids: Sequence[str]) -> None:
         """Make a waiting group of nodes the next in line for these local GPUs."""
         try:
-            self._ledger.queue(reservation, uuids)
+            self._ledger.reserve_gpus(reservation, uuids)
         except OSError as error:
-            raise ProviderError(f"the turn at a GPU cannot be written: {error}") from error
+            raise ProviderError(f"cannot write the GPU queue file: {error}") from error
 
-    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+    def lend(self, claim: GpuClaim, uuids: Sequence[str]) -> None:
         """Withdraw an idle node's claim on these local GPUs, so that other nodes can use them."""
         try:
-            self._ledger.lend(claim["key"], uuids)
+            self._ledger.release_gpus(claim["key"], uuids)
         except OSError as error:
-            raise ProviderError(f"the claim on a GPU cannot be removed: {error}") from error
+            raise ProviderError(f"cannot remove the GPU reservation file: {error}") from error
 
-    def let_go(self, key: str) -> None:
-        """Release this process's file locks on the GPU claim or reservation `key`."""
-        self._ledger.let_go(key)
+    def release_locks(self, key: str) -> None:
+        """Release this process's locks on the GPUs that the node or group `key` has or awaits."""
+        self._ledger.release_locks(key)
 
 
-class _SurveyTask:
+class _GpuSurveyQuery:
     """Queries a machine once for its GPUs and their users, in a background thread."""
 
-    def __init__(self, site: Site, good: Survey | None) -> None:
+    def __init__(self, site: GpuHost, good: GpuSurvey | None) -> None:
         self.good = good
         """The latest non-empty list of the machine's GPUs, from this query or an earlier one, or
         None.
         """
         self.began, self.ended, self.is_outdated = monotonic(), math.inf, False
-        self.result = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
+        self.result = failed_survey(f"{site.name} has not listed its GPUs yet", lasts=False)
         self.thread = threading.Thread(target=self._run, args=[site], name="gpus", daemon=True)
         self.thread.start()
 
-    def _run(self, site: Site) -> None:
+    def _run(self, site: GpuHost) -> None:
+        """List the GPUs of the machine `site`, and store the list or the failure in `result`."""
         try:
-            survey = site.survey()
+            survey = site.list_gpus()
         except ProviderError as error:
-            survey = failed(str(error), lasts=error.error.needs_user)
+            survey = failed_survey(str(error), lasts=error.error.needs_user)
         except Exception as error:  # noqa: BLE001 - or nodes would wait for it for ever
-            survey = failed(f"its GPUs cannot be listed: {type(error).__name__}: {error}")
+            survey = failed_survey(f"its GPUs cannot be listed: {type(error).__name__}: {error}")
         if survey["devices"]:
             self.good = survey
-        elif self.good:  # As while its driver is updated.  Nodes wait for the devices to return.
+        elif self.good:
+            # The GPUs have disappeared, as during a driver update.  Treat the fault as temporary,
+            # so that nodes wait.
             survey["lasts"] = False
         self.result, self.ended = survey, monotonic()
 
-    def is_due(self) -> bool:
+    def needs_refresh(self) -> bool:
+        """Return whether this query has finished, and its list of GPUs is now out of date."""
         if self.ended == math.inf:
             return False
         pause = min(max(FRESH_S, self.ended - self.began), USABLE_S / 2)
         return self.is_outdated or monotonic() > self.ended + pause
 
 
-class Surveys:
+class GpuSurveyCache:
     """Queries the GPUs of machines, and caches the results for all nodes that wait for GPUs.
 
     Each query has its own thread, so a slow machine does not delay the others.  This class is
@@ -145,10 +149,10 @@ class Surveys:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looks: dict[str, _SurveyTask] = {}
-        self._earlier: dict[str, _SurveyTask] = {}
+        self._looks: dict[str, _GpuSurveyQuery] = {}
+        self._earlier: dict[str, _GpuSurveyQuery] = {}
 
-    def of(self, sites: Iterable[Site], timeout: float) -> dict[str, Survey]:
+    def query(self, sites: Iterable[GpuHost], timeout: float) -> dict[str, GpuSurvey]:
         """Return the state of the GPUs on each of these machines, by machine name.  Recent answers
         are cached.
 
@@ -156,7 +160,7 @@ class Surveys:
         previous answer is used, provided that it is not too old.
         """
         with self._lock:
-            looks = {site.name: self._latest(site) for site in sites}
+            looks = {site.name: self._current_query(site) for site in sites}
         surveys = {}
         for name, look in looks.items():
             look.thread.join(max(0.0, look.began + timeout - monotonic()))
@@ -165,24 +169,28 @@ class Surveys:
             surveys[name] = earlier.result if is_better else look.result
         return surveys
 
-    def _latest(self, site: Site) -> _SurveyTask:
+    def _current_query(self, site: GpuHost) -> _GpuSurveyQuery:
+        """Return the machine's latest GPU query, starting a new one if that is missing or
+        outdated.
+        """
         look = self._looks.get(site.name)
-        if look is None or look.is_due():
+        if look is None or look.needs_refresh():
             if look is not None:
                 self._earlier[site.name] = look
-            look = self._looks[site.name] = _SurveyTask(site, look.good if look else None)
+            look = self._looks[site.name] = _GpuSurveyQuery(site, look.good if look else None)
         return look
 
-    def last(self, site: Site) -> Survey | None:
+    def last_known_survey(self, site: GpuHost) -> GpuSurvey | None:
         """Return the latest non-empty list of the machine's GPUs, however old it is, or None if
         there is none.
         """
         look = self._looks.get(site.name)
         return look.good if look else None
 
-    def outdate(self, site: Site) -> None:
-        """Mark the cached list of the machine's GPUs as stale, because their holders have
-        changed.
+    def invalidate(self, site: GpuHost) -> None:
+        """Mark the cached list of the machine's GPUs as outdated, so that it is fetched again.
+
+        Call this after assigning, reserving or freeing any of those GPUs.
         """
         if look := self._looks.get(site.name):
             look.is_outdated = True

@@ -1,4 +1,4 @@
-"""Runs nodes in pods, through the user's kubectl.
+"""Runs nodes in pods, through the user's kubectl.  Read `machines.py` first.
 
     machines.py    the provider: creates, lists and deletes pods; the checks of `doctor`
     kubeconfig.py  which cluster and namespace are meant

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.kubernetes.kubectl import ROLE, Kubectl
+from cluster_reconciler.executors.providers.kubernetes.kubectl import ROLE_ADVICE, Kubectl
 from cluster_reconciler.executors.providers.kubernetes.states import ASK_S, seconds_since, tags_of
 from cluster_reconciler.executors.providers.kubernetes.template import Json
 from cluster_reconciler.messages import WaitKind
@@ -25,7 +25,7 @@ against that limit, and then deletes the pod with its outputs.
 """
 
 
-def wrapped(pod: Json) -> Json:
+def job_manifest(pod: Json) -> Json:
     """Build the manifest of a Kubernetes Job that runs this pod.  The Job gets the pod's labels
     too, because job queues and cluster policies look for them there.
     """
@@ -40,7 +40,7 @@ def wrapped(pod: Json) -> Json:
     return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job_spec}
 
 
-class FirstPods:
+class JobPodTracker:
     """Remembers each Kubernetes Job's first pod, to tell it from a replacement.  Also explains why
     a Job has no pod.  Calls must not overlap.
     """
@@ -57,7 +57,7 @@ class FirstPods:
         """
         self._asked_at = -math.inf
 
-    def first_pod(self, tags: Mapping[str, str], job: str, present: str) -> str:
+    def original_pod_uid(self, tags: Mapping[str, str], job: str, present: str) -> str:
         """Return the uid of this Kubernetes Job's original pod, so that a replacement pod can be
         recognized.
 
@@ -78,7 +78,7 @@ class FirstPods:
             with suppress(OSError):
                 file.unlink()
 
-    def without_pod(self, job: Json) -> Machine:
+    def machine_without_pod(self, job: Json) -> Machine:
         """Return the `Machine` for a Kubernetes Job whose pod has not been seen.  It is marked as
         ended if the Job has finished, and otherwise as waiting.
         """
@@ -94,22 +94,24 @@ class FirstPods:
         if job["spec"].get("suspend"):
             return replace(machine, waiting="its Job is suspended, as by a queue")
         if seconds_since(metadata["creationTimestamp"]) >= ASK_S:
-            self._ask()
+            self._refresh_pod_creation_errors()
             if self._refusals is None:
-                return replace(machine, waiting=f"the pod of its Job; to see its events, {ROLE}")
+                return replace(
+                    machine, waiting=f"the pod of its Job; to see its events, {ROLE_ADVICE}"
+                )
             if text := self._refusals.get(metadata["uid"]):
-                error = self._kubectl.refusal(text.removeprefix("Error creating: "))
+                error = self._kubectl.pod_refusal_error(text.removeprefix("Error creating: "))
                 text = f"its Job cannot make its pod: {error}"
                 return replace(machine, waiting=text, never_starts=error.error.needs_user)
         return replace(machine, waiting="the pod of its Job")
 
-    def _ask(self) -> None:
+    def _refresh_pod_creation_errors(self) -> None:
         """Read the Kubernetes events again to learn why Jobs cannot create their pods."""
         if monotonic() < self._asked_at + ASK_S:
             return
         path = f"{self._kubectl.events}?fieldSelector=reason%3DFailedCreate"
         try:
-            events = self._kubectl.ask("get", path)["items"]
+            events = self._kubectl.request("get", path)["items"]
             events.sort(key=lambda event: event.get("lastTimestamp") or "")
             self._refusals = {e["involvedObject"].get("uid"): e.get("message") for e in events}
         except ProviderError as error:

@@ -18,7 +18,7 @@ from hashlib import sha256
 from cluster_reconciler.executors.node.keeper.pod import VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.resources import ResourceOptions, Resources
-from cluster_reconciler.executors.providers.gpus.key import is_model
+from cluster_reconciler.executors.providers.gpus.key import matches_gpu_model
 from cluster_reconciler.executors.providers.kubernetes import template
 from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.messages import DesiredNodeShape
@@ -27,7 +27,7 @@ PRODUCT = "nvidia.com/gpu.product"
 VALUE = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)
 """Matches a valid value of a Kubernetes label."""
 
-_KNOWN = {
+_KNOWN_PRODUCTS = {
     "Tesla-T4": 16,
     "Tesla-P100-PCIE-16GB": 16,
     "Tesla-V100-PCIE-16GB": 16,
@@ -67,7 +67,7 @@ _KNOWN = {
 }
 """Common values of the GPU product label, each with the GPU's memory in GB."""
 _FACTS = ("product", "memory")
-_PARTS = re.compile(r"(?i)\b(mig|shared)\b")
+_PARTIAL_GPU = re.compile(r"(?i)\b(mig|shared)\b")
 """Matches GPU product labels that denote shared or partitioned (MIG) GPUs.  Such GPUs are used only
 if the requested model asks for them.
 """
@@ -85,7 +85,7 @@ there, even if the root file system is read-only.
 """
 
 
-class Products:
+class GpuProductLabels:
     """Finds the values of the Kubernetes GPU product label that match a GPU model.  Thread-safe.
 
     Node affinity needs exact values.  They come from a built-in list and, if the user is allowed to
@@ -98,15 +98,17 @@ class Products:
         self._has_asked = False
         self._present: dict[str, float] | None = None
 
-    def of(self, model: str) -> list[str]:
+    def matching_labels(self, model: str) -> list[str]:
         """Return the values of the GPU product label that match this GPU model.  Common values are
         included even if no Kubernetes node has them yet.
         """
-        return values_for(model, (self.present() or {}).items())
+        return gpu_product_label_values(model, (self.memory_by_gpu_product() or {}).items())
 
-    def present(self) -> dict[str, float] | None:
-        """Return the memory in MiB (0 if unknown) of each GPU product in the cluster, or None if
-        the user may not list nodes.
+    def memory_by_gpu_product(self) -> dict[str, float] | None:
+        """Return the GPU models on the cluster's hosts, each with its memory in MiB (0 if unknown).
+
+        The keys are values of NVIDIA's GPU product label.  Return None if the user may not list
+        Kubernetes nodes.
         """
         product, memory = (rf"{{.metadata.labels.nvidia\.com/gpu\.{fact}}}" for fact in _FACTS)
         output = f'--output=jsonpath={{range .items[*]}}{product} {memory}{{"\\n"}}{{end}}'
@@ -123,18 +125,19 @@ class Products:
             return self._present
 
 
-def values_for(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[str]:
+def gpu_product_label_values(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[str]:
     """Return the values of the Kubernetes GPU product label that stand for the GPU `model`.
 
     Candidates come from a built-in table and from `of_nodes`, which lists the values found on the
     cluster's hosts, each with the GPU's memory in MiB (0 if unknown).  If none matches, likely
     spellings are guessed.
     """
-    known = [*((name, gb * 1024.0) for name, gb in _KNOWN.items()), *of_nodes]
+    known = [*((name, gb * 1024.0) for name, gb in _KNOWN_PRODUCTS.items()), *of_nodes]
     values = {
         name
         for name, mib in known
-        if is_model(model, name, mib) and bool(_PARTS.search(name)) == bool(_PARTS.search(model))
+        if matches_gpu_model(model, name, mib)
+        and bool(_PARTIAL_GPU.search(name)) == bool(_PARTIAL_GPU.search(model))
     }
     written = re.sub(r"[^A-Za-z0-9._]+", "-", model).strip("-._")
     guessed = () if values else ("NVIDIA-", "NVIDIA-GeForce-", "Tesla-")
@@ -152,15 +155,18 @@ class PodOptions(ResourceOptions, frozen=True):
     pod_disk_gb: str = ""
 
 
-def labels_of(tags: Mapping[str, str]) -> dict[str, str]:
-    """Convert tags to labels, replacing each value that is invalid in a label by its hash."""
+def labels_from_tags(tags: Mapping[str, str]) -> dict[str, str]:
+    """Convert `tags`, the key-value pairs that identify a machine, to Kubernetes labels.
+
+    A value that is invalid in a label is replaced by its hash.
+    """
     return {
         key: text if VALUE.fullmatch(text) else sha256(text.encode()).hexdigest()[:32]
         for key, text in tags.items()
     }
 
 
-def manifest_of(
+def build_pod_manifest(
     name: str,
     tags: Mapping[str, str],
     shape: DesiredNodeShape,
@@ -176,7 +182,7 @@ def manifest_of(
     cgroup v2.  The reason is that outputs can only be fetched from a running container.
     """
     options = PodOptions.of(shape.options)
-    pod = template.read(options.pod_template or "{}")
+    pod = template.load_pod_template(options.pod_template or "{}")
     metadata = pod.get("metadata", {})
     spec = pod.get("spec", {})
     containers = spec.get("containers", [])
@@ -184,7 +190,8 @@ def manifest_of(
         (container for container in containers if container["name"] == CONTAINER),
         {"name": CONTAINER},
     )
-    # As init containers they end with ours.  Otherwise they would hold the pod's GPUs for good.
+    # Run sidecars as init containers, which end with the node's container.  Ordinary containers
+    # would keep the pod and its GPUs occupied.
     sidecars = [
         container | {"restartPolicy": "Always"} for container in containers if container is not main
     ]
@@ -194,37 +201,44 @@ def manifest_of(
     )
     spec["restartPolicy"] = "OnFailure" if has_outputs else "Never"
     command = [*command, f"{VOLUME}/{name}.wait"] if has_outputs else command
-    spec.setdefault("enableServiceLinks", False)  # A Service "redis" would set REDIS_PORT.
+    # Keep Kubernetes from adding variables for each Service to the node's environment.  For
+    # example, a Service named "redis" would set REDIS_PORT, which the command might use.
+    spec.setdefault("enableServiceLinks", False)
     if "serviceAccountName" not in spec:
         spec.setdefault("automountServiceAccountToken", False)
     main["image"] = shape.image
-    main["command"] = [word.replace("$", "$$") for word in command]  # $(NAME) would be expanded.
+    # Escape "$", because Kubernetes expands $(NAME) in a command.
+    main["command"] = [word.replace("$", "$$") for word in command]
     main["env"] = [*main.get("env", ()), {"name": VARIABLE, "value": f"{VOLUME}/home"}]
-    main.pop("terminationMessagePath", None)  # The first process leaves a job's result there.
+    # Remove any custom `terminationMessagePath`, because the container's main process writes the
+    # job's result to the default path.
+    main.pop("terminationMessagePath", None)
     for container in (main, *spec["initContainers"]):
         container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
     _add_resources(spec, main, options.resources, options.pod_disk_gb)
-    _add_volumes(spec, main)
+    _mount_scratch_volumes(spec, main)
     if products:
-        _require(
+        _add_required_node_affinity(
             spec, "matchExpressions", {"key": PRODUCT, "operator": "In", "values": [*products]}
         )
     metadata |= {
         "name": name,
-        "labels": metadata.get("labels", {}) | labels_of(tags),
+        "labels": metadata.get("labels", {}) | labels_from_tags(tags),
         "annotations": metadata.get("annotations", {}) | {TAGS: json.dumps(dict(tags))},
     }
-    if is_in_group(metadata):  # Else Kueue keeps the group's quota for successors that never come.
+    # Tell Kueue, the Kubernetes job queue, that this pod will not be replaced within its pod group.
+    # Otherwise Kueue keeps the group's quota reserved after the pods have ended.
+    if is_in_kueue_group(metadata):
         metadata["annotations"].setdefault(RETRIABLE, "false")
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def is_in_group(metadata: Json) -> bool:
+def is_in_kueue_group(metadata: Json) -> bool:
     """Return whether the pod belongs to a Kueue pod group."""
     return POD_GROUP in {*metadata.get("labels", ()), *metadata.get("annotations", ())}
 
 
-def protect(pod: Json, *, has_owner: bool) -> None:
+def protect_from_autoscalers(pod: Json, *, has_owner: bool) -> None:
     """Annotate the pod so that autoscalers do not evict it.
 
     The annotation for the Cluster Autoscaler is added only with `has_owner`, because that
@@ -237,6 +251,10 @@ def protect(pod: Json, *, has_owner: bool) -> None:
 
 
 def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str) -> None:
+    """Set the container's requests and limits for CPUs, memory, GPUs and disk.
+
+    If the pod needs GPUs, also make its `spec` tolerate the taint of GPU hosts.
+    """
     amounts = {
         "cpu": wanted.cpus and f"{round(wanted.cpus * 1000)}m",
         "memory": wanted.memory_bytes and f"{-(-wanted.memory_bytes // 1024)}Ki",
@@ -251,7 +269,7 @@ def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str)
         tolerations.append({"key": GPU, "operator": "Exists", "effect": "NoSchedule"})
 
 
-def _add_volumes(spec: Json, container: Json) -> None:
+def _mount_scratch_volumes(spec: Json, container: Json) -> None:
     """Mount scratch volumes in the pod's container: one for the reconciler's files, and one at
     /dev/shm.  If the root file system is read-only, mount a third at /tmp.
 
@@ -269,7 +287,7 @@ def _add_volumes(spec: Json, container: Json) -> None:
             spec.setdefault("volumes", []).append({"name": name, "emptyDir": options})
 
 
-def keep_off(pod: Json, hosts: Iterable[str]) -> None:
+def exclude_hosts(pod: Json, hosts: Iterable[str]) -> None:
     """Edit the pod's manifest so that Kubernetes never schedules it on these hosts.
 
     The node affinity is required, not preferred: a broken host is usually idle, so the scheduler
@@ -278,10 +296,10 @@ def keep_off(pod: Json, hosts: Iterable[str]) -> None:
     """
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
-        _require(pod["spec"], "matchFields", expression)
+        _add_required_node_affinity(pod["spec"], "matchFields", expression)
 
 
-def _require(spec: Json, kind: str, expression: Json) -> None:
+def _add_required_node_affinity(spec: Json, kind: str, expression: Json) -> None:
     """Restrict the pod `spec` to hosts that match `expression`.  `kind` is "matchExpressions" or
     "matchFields".
 

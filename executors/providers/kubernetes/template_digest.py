@@ -6,38 +6,44 @@ from hashlib import sha256
 from typing import Any
 
 from cluster_reconciler.executors.redaction.secret_references import mask
-from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME, secrets_among
+from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME, secret_values
 
 Json = dict[str, Any]
 
 _AS_WRITTEN = "image", "command", "args", "envFrom", "workingDir"
 
 
-@lru_cache(maxsize=16)  # All tasks of a sweep have the same template.
+# Cache the digest, because all tasks of a sweep have the same template.
+@lru_cache(maxsize=16)
 def template_digest(text: str) -> str | None:
-    """Return a digest of the variables, volumes and other containers in a template's JSON.
+    """Hash the parts of a pod template's JSON that can affect a job's result.
 
-    It is "" if there are none, and None if the text is no manifest.  Resources, placement and
-    secrets do not count.  Records keep the digest, so it must stay the same across releases.
+    These are environment variables, volumes and extra containers, but not resources, placement or
+    secrets.  Return "" if there are none, and None if the text is not a valid manifest.  Job
+    records store the hash, so it must stay the same across releases.
     """
     try:
         spec = json.loads(text).get("spec", {})
         volumes = {volume["name"]: volume for volume in spec.get("volumes", ())}
         containers = *spec.get("initContainers", ()), *spec.get("containers", ())
-        parts = {container["name"]: _parts_of(container, volumes) for container in containers}
+        parts = {
+            container["name"]: _result_affecting_settings(container, volumes)
+            for container in containers
+        }
     except (ValueError, LookupError, TypeError, AttributeError):
         return None
     parts = {name: own for name, own in parts.items() if own}
     return sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16] if parts else ""
 
 
-def _parts_of(container: Json, volumes: dict[str, Json]) -> Json:
+def _result_affecting_settings(container: Json, volumes: dict[str, Json]) -> Json:
+    """Return the container's settings that can affect a job's result, without secrets."""
     parts = {key: container[key] for key in _AS_WRITTEN if container.get(key)}
     for variable in container.get("env", ()):
         name = variable["name"]
         value = str(variable.get("value", ""))
         source = variable.get("valueFrom", {})
-        secrets = secrets_among({name: value}, HARMLESS_NAME)
+        secrets = secret_values({name: value}, HARMLESS_NAME)
         if value not in secrets and "secretKeyRef" not in source:
             parts[f"${name}"] = mask(value, secrets), source
     for mount in container.get("volumeMounts", ()):

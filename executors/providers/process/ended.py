@@ -21,19 +21,19 @@ BYTES_MAX = 32 * 1024 * 1024
 even if they exceed the limit.
 """
 DAYS_MAX = 7
-AGES_EVERY_S = 3600.0
+AGE_CHECK_INTERVAL_S = 3600.0
 LISTING_S = 5.0
 """The seconds for which the listing of the folder with ended nodes' logs is cached.  After a run
 with many tasks, that folder has thousands of entries.
 """
 
-KEPT = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", KEEPER_LOG, "shim.log")
+ARCHIVED_LOGS = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", KEEPER_LOG, "shim.log")
 """The names of the log files that are archived when a node ends.  Only version 0.1.0 wrote
 `shim.log`.
 """
 
 
-class EndedLogs:
+class EndedLogArchive:
     """Keeps the logs of ended nodes for a limited time, in folders named
     RUN-NODE-HASH-ATTEMPT-TIME.
     """
@@ -45,14 +45,14 @@ class EndedLogs:
         """The names of each node's log folders.  Some may have been deleted since."""
         self._lock = threading.Lock()
 
-    def path_for(self, name: str) -> Path:
+    def new_archive_path(self, name: str) -> Path:
         """Return a new folder path for archiving the logs of the node directory `name`.  It
         includes the current time, because a later run may use the same name.
         """
         self.folder.mkdir(exist_ok=True, mode=0o700)
-        return self.folder / f"{name}-{_ended_at()}"
+        return self.folder / f"{name}-{_timestamp_suffix()}"
 
-    def keep(self, lease: Path, names: set[str]) -> None:
+    def archive(self, lease: Path, names: set[str]) -> None:
         """Save a finished node's logs by moving them from its directory, `lease`, to the log
         archive.  Also delete old logs from the archive.
 
@@ -60,22 +60,24 @@ class EndedLogs:
         from that set.  Raises OSError.
         """
         if time.monotonic() >= self._next_look_at_ages:
-            self._next_look_at_ages = time.monotonic() + AGES_EVERY_S
+            self._next_look_at_ages = time.monotonic() + AGE_CHECK_INTERVAL_S
             with suppress(FileNotFoundError):
-                self._remove_old()
-        logs = [log for log in KEPT if log in names and _has_text(f"{lease}/{log}")]
+                self._remove_expired_logs()
+        logs = [
+            log for log in ARCHIVED_LOGS if log in names and _is_nonempty_file(f"{lease}/{log}")
+        ]
         if not logs:
             return
         name = f"{lease.parent.name}-{lease.name}"
-        kept = self.path_for(name)
+        kept = self.new_archive_path(name)
         kept.mkdir(exist_ok=True, mode=0o700)
         for log in logs:
             os.replace(f"{lease}/{log}", f"{kept}/{log}")
             names.remove(log)
         with suppress(OSError):
-            self._limit(name.rpartition("-")[0], kept)
+            self._delete_oldest_over_limit(name.rpartition("-")[0], kept)
 
-    def _limit(self, node: str, newest: Path) -> None:
+    def _delete_oldest_over_limit(self, node: str, newest: Path) -> None:
         """Delete the node's oldest archived logs until their number and size are within the limits.
         The folder `newest` always stays, even if the clock was set back.
         """
@@ -102,20 +104,22 @@ class EndedLogs:
             if index >= LIVES_MAX or (index and size > BYTES_MAX):
                 remove_tree(life)
 
-    def _remove_old(self) -> None:
+    def _remove_expired_logs(self) -> None:
         oldest = time.time() - DAYS_MAX * 86_400
         for path in tuple(self.folder.iterdir()):
-            with suppress(OSError):  # Go on with the others.
+            # One undeletable folder must not prevent the removal of the others.
+            with suppress(OSError):
                 if path.lstat().st_mtime < oldest:
                     remove_tree(path)
 
 
-def _has_text(path: str) -> bool:
+def _is_nonempty_file(path: str) -> bool:
     with suppress(FileNotFoundError):
         info = os.lstat(path)
         return stat.S_ISREG(info.st_mode) and info.st_size > 0
     return False
 
 
-def _ended_at() -> str:
+def _timestamp_suffix() -> str:
+    """Return the UTC time for the name of an archived log folder, such as "20250131T120000"."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%S}"

@@ -10,7 +10,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.node.machine import opened, read_file
+from cluster_reconciler.executors.node.machine import open_descriptor, read_file
 
 MOUNTS = Path("/proc/self/mountinfo")
 REMOVE_SECONDS = 60.0
@@ -26,18 +26,18 @@ def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> byt
     Raises OSError for anything but a regular file, because a pipe would block and a symbolic link
     could point anywhere.  Without `last_bytes`, a file over `FILE_BYTES_MAX` raises OSError too.
     """
-    with opened(path, os.O_RDONLY | os.O_NOFOLLOW) as descriptor:
+    with open_descriptor(path, os.O_RDONLY | os.O_NOFOLLOW) as descriptor:
         info = os.fstat(descriptor)
         if not stat.S_ISREG(info.st_mode):
-            raise OSError(f"{path}: expected a regular file")
+            raise OSError(f"cannot read {path}: expected a regular file")
         if last_bytes is not None:
             return os.pread(descriptor, last_bytes, max(0, info.st_size - last_bytes))
         if info.st_size > FILE_BYTES_MAX:
-            raise OSError(f"{path}: expected at most {FILE_BYTES_MAX} bytes")
+            raise OSError(f"cannot read {path}: the file is larger than {FILE_BYTES_MAX} bytes")
         return os.read(descriptor, info.st_size)
 
 
-def regain(path: Path) -> None:
+def restore_permissions(path: Path) -> None:
     """Reset the folder's mode to 0700, in case the node's command has changed it."""
     with suppress(OSError):
         mode = os.lstat(path).st_mode
@@ -56,35 +56,36 @@ def is_folder(path: Path) -> bool:
 def remove_tree(path: Path, *, is_large: bool = False) -> bool:
     """Delete a file or a whole folder, and return whether nothing is left.
 
-    A folder that `is_large` is left to `rm`, which is faster and does not hold up other threads.
+    With `is_large`, run `rm -rf`, which is faster and does not hold up other threads.
 
     Raises OSError if another file system is mounted there, whose files must not be deleted.
     """
     try:
         path.unlink()
     except OSError:
-        refuse_mounts(path)
+        raise_if_mounted(path)
     else:
         return True
     if is_large:
-        _try_on(path, "rm", "-rf")
+        _run_ignoring_errors(path, "rm", "-rf")
     try:
         shutil.rmtree(path)
     except FileNotFoundError:
         pass
     except (OSError, RecursionError):
         if not path.is_symlink():
-            _remove_what_resists(path)
+            _force_remove(path)
     return not os.path.lexists(path)
 
 
-def _remove_what_resists(path: Path) -> None:
+def _force_remove(path: Path) -> None:
     """Delete a folder with `chmod` and `rm`, if it is read-only or too deep for `shutil.rmtree`."""
-    _try_on(path, "chmod", "-R", "u+rwx")
-    _try_on(path, "rm", "-rf")
+    _run_ignoring_errors(path, "chmod", "-R", "u+rwx")
+    _run_ignoring_errors(path, "rm", "-rf")
 
 
-def _try_on(path: Path, *command: str) -> None:
+def _run_ignoring_errors(path: Path, *command: str) -> None:
+    """Run a program such as `rm -rf` on `path`, and ignore any failure or timeout."""
     with suppress(OSError, subprocess.TimeoutExpired):
         subprocess.run(
             [*command, "--", str(path)],
@@ -95,24 +96,24 @@ def _try_on(path: Path, *command: str) -> None:
         )
 
 
-def refuse_mounts(path: Path) -> None:
+def raise_if_mounted(path: Path) -> None:
     """Raise OSError if another file system is mounted on the folder or below it."""
-    if mounted := mounts_at(path):
-        raise OSError(f"a file system is mounted at {mounted[0]}: unmount that first")
+    if mounted := mount_points_under(path):
+        raise OSError(f"a file system is mounted at {mounted[0]}; unmount it first")
 
 
-def mounts_at(path: Path) -> list[str]:
+def mount_points_under(path: Path) -> list[str]:
     """Return the mount points at or below the folder, or [] if the mount table cannot be read."""
     table, folder = read_file(str(MOUNTS)), os.fsencode(path)
     if folder not in table and b"\\" not in table:
         return []
-    points = (_unescaped(line.split(b" ")[4]) for line in table.splitlines())
+    points = (_unescape_mount_point(line.split(b" ")[4]) for line in table.splitlines())
     return [
         os.fsdecode(point) for point in points if point == folder or point.startswith(folder + b"/")
     ]
 
 
-def _unescaped(point: bytes) -> bytes:
+def _unescape_mount_point(point: bytes) -> bytes:
     """Decode the octal escapes with which the kernel writes spaces and the like in a mount
     point."""
     return point.decode("unicode_escape").encode("latin-1") if b"\\" in point else point

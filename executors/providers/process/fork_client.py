@@ -21,7 +21,7 @@ _LIMITS = sorted({getattr(resource, name) for name in dir(resource) if name.star
 _INHERITED = re.compile(rb"\n(?:Umask|[UG]id|Groups|Cap|NoNewPrivs|Seccomp|Cpus_allowed:).*")
 
 
-def inheritance() -> Hashable:
+def inheritable_process_settings() -> Hashable:
     """Return a snapshot of what a child process would inherit from this thread, such as the user id
     and resource limits.
 
@@ -52,7 +52,7 @@ class ForkServer:
         which the children inherit so that they notice its exit.
         """
         self.owner = owner
-        self.inheritance = inheritance()
+        self.inheritance = inheritable_process_settings()
         arguments = str(namespaces), str(-1 if owner is None else owner), fork_server.NAME
         self.requests, theirs = socket.socketpair()
         with theirs:
@@ -64,7 +64,7 @@ class ForkServer:
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
                     cwd="/",
-                    env={fork_server.ROOM_VARIABLE: "-" * fork_server.ROOM_BYTES, **env},
+                    env={fork_server.PADDING_VARIABLE: "-" * fork_server.ROOM_BYTES, **env},
                     start_new_session=True,
                     pass_fds=() if owner is None else (owner,),
                 )
@@ -74,10 +74,10 @@ class ForkServer:
         self.requests.settimeout(ANSWER_SECONDS)
 
     def has_ended(self) -> bool:
-        """Return whether the server process has exited."""
+        """Return whether the helper process from which keepers are forked has exited."""
         return self._process.poll() is not None
 
-    def ask(self, directory: str, connection: int, log: int) -> None:
+    def request_fork(self, directory: str, connection: int, log: int) -> None:
         """Ask the helper process to fork a child that will supervise the node in `directory`.
 
         The child receives two file descriptors: `connection`, its socket to the reconciler, and
@@ -91,12 +91,14 @@ class ForkServer:
         themselves keep running.
         """
         self.requests.close()
-        with suppress(PermissionError):  # It is root's, and ends by itself now.
+        # Ignore a refused kill, which happens if this process has since dropped its root
+        # privileges.  The fork server then exits by itself, because its socket was closed above.
+        with suppress(PermissionError):
             self._process.kill()
         self._process.wait()
 
 
-def await_fork(connection: socket.socket) -> "Fork":
+def await_fork(connection: socket.socket) -> "ForkedProcess":
     """Wait for the first message from a newly forked supervisor process, and return a handle for
     that process.
 
@@ -108,9 +110,11 @@ def await_fork(connection: socket.socket) -> "Fork":
     connection.settimeout(ANSWER_SECONDS)
     data, sender, _, _ = connection.recvmsg(ANSWER.size, socket.CMSG_LEN(_CREDENTIALS.size))
     if not data:
-        raise OSError("the fork server has ended")
-    fork, (code,) = Fork(_CREDENTIALS.unpack(sender[0][2])[0]), ANSWER.unpack(data)
-    if code < 0:  # The child was created but has failed, so reap it.
+        raise OSError("the helper process that starts local nodes has exited unexpectedly")
+    fork, (code,) = ForkedProcess(_CREDENTIALS.unpack(sender[0][2])[0]), ANSWER.unpack(data)
+    # A negative code means that the child was forked and then failed.  Reap it, so that no zombie
+    # remains.
+    if code < 0:
         fork.wait()
     if code:
         raise OSError(abs(code), os.strerror(abs(code)))
@@ -118,7 +122,7 @@ def await_fork(connection: socket.socket) -> "Fork":
     return fork
 
 
-class Fork:
+class ForkedProcess:
     """A thread-safe, `Popen`-like handle for a child process that was not started with
     `subprocess`.
     """
@@ -140,7 +144,9 @@ class Fork:
                 try:
                     pid, status = os.waitpid(self.pid, os.WNOHANG)
                     self._code = exit_code(status) if pid else None
-                except ChildProcessError:  # This program ignores SIGCHLD.
+                except ChildProcessError:
+                    # Assume exit code 0, because the real one is lost.  The kernel discards it if
+                    # the program that uses this library ignores SIGCHLD.
                     self._code = 0
             return self._code
 

@@ -19,6 +19,8 @@ the limit on open files divided by `FILES_FOR_ONE`, since each keeps descriptors
 
 
 class _IdleKeeper(Struct, frozen=True, eq=False):
+    """A keeper that has finished its task in `directory`, and can be reused for a similar task."""
+
     keeper: KeeperProcess
     kind: Hashable
     directory: str
@@ -37,7 +39,7 @@ class IdleKeepers:
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether the pool has room for another idle supervisor process."""
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return len(self._waiting) < min(IDLE_MAX, files // FILES_FOR_ONE)
@@ -66,7 +68,7 @@ class IdleKeepers:
                 idle.keeper.discard()
         return None
 
-    def end(self, *, ends_all: bool = False) -> None:
+    def stop_idle(self, *, ends_all: bool = False) -> None:
         """Stop the pool's processes that have been idle for `WAIT_SECONDS`, or all of them with
         `ends_all`.
         """
@@ -75,6 +77,7 @@ class IdleKeepers:
                 idle.keeper.discard()
 
     def _remove(self, idle: _IdleKeeper) -> bool:
+        """Take this keeper off the list of idle keepers, and return whether it was on the list."""
         with self._lock:
             if is_there := idle in self._waiting:
                 self._waiting.remove(idle)

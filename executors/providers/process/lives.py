@@ -12,22 +12,26 @@ from cluster_reconciler.executors.node.keeper import life
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
-from cluster_reconciler.executors.providers.common.reporter import KeeperReports, Reporter, life_end
+from cluster_reconciler.executors.providers.common.reporter import (
+    KeeperReporter,
+    Reporter,
+    parse_life_end,
+)
 from cluster_reconciler.executors.providers.process import kept
-from cluster_reconciler.executors.providers.process.processes import processes_of_lease
-from cluster_reconciler.executors.providers.process.sessions import Sessions
+from cluster_reconciler.executors.providers.process.processes import pids_of_node
+from cluster_reconciler.executors.providers.process.sessions import KeeperSessions
 from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
 
 
-class Lives:
+class LocalCommandRunner:
     """Starts, monitors and stops the commands of local nodes that keep their directory across
     restarts.  One execution of such a command is called a life.
 
     Calls for the same `AttemptIdentity` must not overlap.  Methods raise OSError, ProviderError or
-    RuntimeError, as those of `Sessions` do.
+    RuntimeError, as those of `KeeperSessions` do.
     """
 
-    def __init__(self, sessions: Sessions) -> None:
+    def __init__(self, sessions: KeeperSessions) -> None:
         self._sessions = sessions
         self._answered: dict[AttemptIdentity, Reporter] = {}
         """The nodes whose latest start request launched no process, because the command had already
@@ -69,25 +73,27 @@ class Lives:
             if session.order.boot_digest == order.boot_digest:
                 session.report_to(context)
             else:
-                self._answer(context, LifeEnd(session.life, EndCause.OUTDATED, ANOTHER_BOOT))
+                self._report_end(context, LifeEnd(session.life, EndCause.OUTDATED, ANOTHER_BOOT))
             return
-        start = None if session or self.is_stopped(identity) else _running(path)
-        verdict = life.decide(str(path), number, order.boot_digest, runs=start is not None)
+        start = None if session or self.is_stopped(identity) else _find_running_keeper(path)
+        verdict = life.decide_start(str(path), number, order.boot_digest, runs=start is not None)
         if verdict == "start":
-            if session or start or (number > 1 and life.read_life(str(path))):
-                self._halt(identity, path)
+            if session or start or (number > 1 and life.read_life_record(str(path))):
+                self._stop_processes(identity, path)
             self.launch(path, context, spec, order, prepare)
         elif not isinstance(verdict, str):
             if not (session or answered or self.is_stopped(identity)):
-                KeeperReports(context).take_unread(str(path))
-            self._answer(context, self._best(identity, life_end(verdict)))
+                KeeperReporter(context).forward_unread_output(str(path))
+            self._report_end(
+                context, self._saved_or_reported_result(identity, parse_life_end(verdict))
+            )
         else:
-            assert start is not None, "only a keeper that runs is attached to"
-            if misfit := start.misfit(order):
-                self._answer(context, LifeEnd(start.order.life or 0, EndCause.OUTDATED, misfit))
+            assert start is not None, "cannot attach to a keeper that is not running"
+            if misfit := start.why_incompatible(order):
+                self._report_end(context, LifeEnd(start.order.life or 0, EndCause.OUTDATED, misfit))
             elif not self._sessions.attach(path, context, start):
-                lost = LifeEnd(number, EndCause.LOST, kept.why_ended(path, start))
-                self._answer(context, self._end(identity, path) or lost)
+                lost = LifeEnd(number, EndCause.LOST, kept.why_node_ended(path, start))
+                self._report_end(context, self._read_command_result(identity, path) or lost)
 
     def launch(
         self,
@@ -97,16 +103,18 @@ class Lives:
         order: kept.StartSettings,
         prepare: Callable[[], None],
     ) -> None:
-        """Start the command as `start` does, in a directory that is known to have no process and no
-        record of this life.  The keeper still refuses a life that has begun or was stopped.
+        """Call `prepare` to copy the node's files, and start its command.  Unlike `start`, this
+        assumes that the command has not been started yet, and that the node has no processes.
         """
         self._followed.add(context.identity)
         try:
             prepare()
             self._sessions.start(path, context, spec, order)
-        except (OSError, ProviderError) as error:  # The folder may have checkpoints.
+        except (OSError, ProviderError) as error:
+            # Report the failure as the command's result.  An exception would make the reconciler
+            # remove the node's folder, which may hold checkpoints.
             reason = f"its command cannot be started: {error}"
-            self._answer(context, LifeEnd(spec["life"]["number"], EndCause.START, reason))
+            self._report_end(context, LifeEnd(spec["life"]["number"], EndCause.START, reason))
         else:
             self._stopped.pop(context.identity, None)
 
@@ -118,15 +126,16 @@ class Lives:
         delayed one cannot undo the stop.
         """
         try:
-            life.fence(str(path), number)
-        finally:  # A folder that cannot be written is no reason to let the command run on.
+            life.block_starts_up_to(str(path), number)
+        finally:
+            # Stop the command even if its folder cannot be written.
             self._answered.pop(identity, None)
-            self._halt(identity, path)
+            self._stop_processes(identity, path)
         reported = self._stopped[identity]
         is_final = (
             reported is not None and reported.life == number and reported.cause is EndCause.EXIT
         )
-        return reported if is_final else self._end(identity, path)
+        return reported if is_final else self._read_command_result(identity, path)
 
     def is_stopped(self, identity: AttemptIdentity) -> bool:
         """Return whether the node is known to have no processes, because this provider saw them all
@@ -134,7 +143,7 @@ class Lives:
         """
         return identity in self._stopped
 
-    def answered(self, identity: AttemptIdentity) -> Reporter | None:
+    def saved_start_reply(self, identity: AttemptIdentity) -> Reporter | None:
         """Return the saved reply to a request to start this node, so that it can be sent again.
 
         A reply is saved only if nothing was launched, for example because the command had already
@@ -142,13 +151,17 @@ class Lives:
         """
         return self._answered.get(identity)
 
-    def pass_on_unread(self, identity: AttemptIdentity, path: Path) -> None:
+    def forward_unread_output(self, identity: AttemptIdentity, path: Path) -> None:
         """Pass the lines that a stopped node printed while no reconciler was reading to the
         callback `self.unread`.  `path` is the node's directory.
 
         Do nothing if this process was monitoring the node, since it has received the lines already.
         """
-        if self.unread is not None and identity not in self._followed and life.read_life(str(path)):
+        if (
+            self.unread is not None
+            and identity not in self._followed
+            and life.read_life_record(str(path))
+        ):
             for report in life.unread_output(str(path)):
                 for number, line in enumerate(report["text"].split("\n"), report["number"]):
                     self.unread(identity, report["stream"], number, line)
@@ -160,28 +173,33 @@ class Lives:
         self._answered.pop(identity, None)
         self._stopped.pop(identity, None)
 
-    def _halt(self, identity: AttemptIdentity, path: Path) -> None:
+    def _stop_processes(self, identity: AttemptIdentity, path: Path) -> None:
+        """Stop all processes of the node in `path`, or raise ProviderError if some survive."""
         if self.is_stopped(identity):
             return
         sessions = self._sessions
         session = sessions.get(identity)
-        if not (sessions.end(session) if session else sessions.end_leftover(identity, path)):
-            raise survivors_error(str(path))
+        if not (sessions.end(session) if session else sessions.stop_inherited_node(identity, path)):
+            raise unkillable_processes_error(str(path))
         last = sessions.get(identity)
         self._stopped[identity] = last.life_end if last else None
         sessions.forget(identity)
 
-    def _answer(self, context: BootstrapContext, end: LifeEnd) -> None:
+    def _report_end(self, context: BootstrapContext, end: LifeEnd) -> None:
+        """Tell the reconciler how the node's command ended, and keep the report for resending."""
         reporter = self._answered[context.identity] = Reporter(context, life=end.life)
-        reporter.end_life(end)
+        reporter.report_command_end(end)
 
-    def _end(self, identity: AttemptIdentity, path: Path) -> LifeEnd | None:
-        with suppress(KeyError, TypeError, ValueError):  # The node may have changed the record.
-            if (recorded := life.end_of(str(path))) is not None:
-                return self._best(identity, life_end(recorded))
+    def _read_command_result(self, identity: AttemptIdentity, path: Path) -> LifeEnd | None:
+        """Return how the latest command of the node in `path` ended, or None if that is unknown."""
+        # Ignore a malformed result file.  It lies in the node's folder, where the user's command
+        # may have overwritten it.
+        with suppress(KeyError, TypeError, ValueError):
+            if (recorded := life.read_end_record(str(path))) is not None:
+                return self._saved_or_reported_result(identity, parse_life_end(recorded))
         return self._stopped.get(identity)
 
-    def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
+    def _saved_or_reported_result(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
         """Choose between two accounts of how the node's command ended: `recorded`, which was read
         from disk, and the one that its supervisor process sent us.
 
@@ -194,20 +212,22 @@ class Lives:
         return reported if reported and is_missing and reported.life == recorded.life else recorded
 
 
-def _running(path: Path) -> kept.KeeperStart | None:
+def _find_running_keeper(path: Path) -> kept.KeeperStartRecord | None:
     """Check whether an earlier reconciler left a supervisor process running for the node in `path`.
     Return the contents of its `start.json` if so, and otherwise None.
 
     If that process is still starting up, wait until it has recorded which command it runs.
     """
-    start = kept.read_start(path)
-    if start is None or not start.runs():
+    start = kept.read_start_record(path)
+    if start is None or not start.is_running():
         return None
-    if (keeper := kept.reach(path, start)) is not None:
-        keeper.release()
-    return start if start.runs() else None
+    if (keeper := kept.connect_to_keeper(path, start)) is not None:
+        keeper.close_connection_and_pidfd()
+    return start if start.is_running() else None
 
 
-def survivors_error(directory: str) -> ProviderError:
+def unkillable_processes_error(directory: str) -> ProviderError:
     """Build the error for a node whose processes have survived SIGKILL."""
-    return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")
+    return ProviderError(
+        f"some processes of the node could not be killed: {pids_of_node(directory)}"
+    )

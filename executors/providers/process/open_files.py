@@ -10,11 +10,11 @@ from collections.abc import Hashable
 
 from cluster_reconciler.executors.provider import ProviderError
 
-FILES_A_NODE = 3
+FILES_PER_NODE = 3
 """The number of file descriptors that each local node needs: a connection to its supervisor, a
 pidfd, and a connection for its heartbeats.
 """
-FILES_A_KEPT_NODE = 2
+FILES_PER_KEPT_NODE = 2
 """The number of file descriptors for a local node that a later reconciler can take over.  Such a
 node needs no separate connection for heartbeats.
 """
@@ -22,10 +22,10 @@ RESERVED = 32
 """The number of file descriptors that are not given to nodes, but left for temporary use and for
 the program that embeds this library.
 """
-RAISED = 65_536
+RAISED_LIMIT = 65_536
 
 
-class OpenFiles:
+class OpenFileBudget:
     """Budgets this process's limit on open files among its local nodes.  It is thread-safe."""
 
     def __init__(self) -> None:
@@ -43,17 +43,19 @@ class OpenFiles:
     def raise_limit(self) -> None:
         """Raise this process's soft limit on open files.  Its nodes keep the original limit."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = min(RAISED, hard) if hard > 0 else RAISED
-        while 0 <= soft < RAISED and soft <= wanted:  # Negative: no limit.
+        wanted = min(RAISED_LIMIT, hard) if hard > 0 else RAISED_LIMIT
+        # A negative `soft` means unlimited, so there is nothing to raise.
+        while 0 <= soft < RAISED_LIMIT and soft <= wanted:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            except (ValueError, OSError):  # macOS has a maximum that `hard` does not show.
+            except (ValueError, OSError):
+                # Try a lower limit, because the real maximum on macOS can be below `hard`.
                 wanted = wanted * 3 // 4
             else:
                 self.callers_limit = self.callers_limit or soft
                 return
 
-    def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
+    def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_PER_NODE) -> None:
         """Reserve `files` file descriptors for a node that is about to start.
 
         Without a reservation, a node could run out of descriptors halfway through its start, while
@@ -67,7 +69,7 @@ class OpenFiles:
             fit = max(1, (limit - self._others - RESERVED) // files)
             if limit >= 0 and len(self._nodes) >= fit and (provider, node) not in self._nodes:
                 raise ProviderError(
-                    f"the limit of {limit} open files has room for {fit} "
+                    f"the limit of {limit} open files is only enough for {fit} "
                     f"{'nodes' if fit > 1 else 'node'}; raise `ulimit -n`"
                 )
             self._nodes.add((provider, node))
@@ -83,4 +85,4 @@ class OpenFiles:
             self._nodes = {reserved for reserved in self._nodes if reserved[0] != provider}
 
 
-OPEN_FILES = OpenFiles()
+OPEN_FILES = OpenFileBudget()

@@ -16,19 +16,19 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.node.machine import (
     boot_id,
-    children,
+    child_pids,
     descendants,
     hardware_address,
-    marked,
-    read,
+    pids_by_marked_folder,
+    proc_stat_fields,
+    read_proc,
     read_text,
     send_signal,
-    stat,
 )
 
 KILL_SECONDS = 3.0
 PROCESSES_FILE = "processes.json"
-PARTS = ("keeper", "command", "shim", "agent")
+PROCESS_ROLES = ("keeper", "command", "shim", "agent")
 """The roles of a node's processes, as keys of `processes.json`.
 
 The keys "shim" (the node's topmost process) and "agent" (an alias of "keeper") remain for
@@ -55,7 +55,7 @@ def machine_name() -> str:
     return f"{os.uname().nodename} ({digest.hexdigest()[:8]})"
 
 
-class Hardware(Struct, frozen=True):
+class HardwareIdentity(Struct, frozen=True):
     """Details, such as the MAC address, that identify this computer when its host name does not:
     after a rename, or among clones with the same name.
     """
@@ -66,16 +66,16 @@ class Hardware(Struct, frozen=True):
     """Whether the machine's state directory is on a network file system."""
 
 
-def hardware(state_dir: Path) -> Hardware:
+def read_hardware_identity(state_dir: Path) -> HardwareIdentity:
     """Return this machine's MAC address, and whether `state_dir` is on a network file system."""
     mounts = (line.split() for line in read_text("/proc/mounts").splitlines())
     folder = Path(os.path.realpath(state_dir))
     kinds = {mount[1]: mount[2] for mount in mounts if folder.is_relative_to(mount[1])}
     kind = kinds[max(kinds, key=len)] if kinds else ""
-    return Hardware(hardware_address(), kind.startswith(_NETWORK_FILE_SYSTEMS))
+    return HardwareIdentity(hardware_address(), kind.startswith(_NETWORK_FILE_SYSTEMS))
 
 
-def is_this_machine(name: str, recorded: Hardware) -> bool:
+def is_this_machine(name: str, recorded: HardwareIdentity) -> bool:
     """Return whether a saved machine name and MAC address (in `recorded`) belong to this computer.
 
     A matching name is normally enough, because a laptop's MAC address changes with its network.  If
@@ -88,15 +88,18 @@ def is_this_machine(name: str, recorded: Hardware) -> bool:
     return name in {"", own_name} and not (recorded.shares_folder and recorded.address and address)
 
 
-def identify(pid: int) -> ProcessIdentity | None:
-    """Return the identity of the process with this pid, or None if it has exited or is a zombie."""
-    fields = stat(pid)
+def read_process_identity(pid: int) -> ProcessIdentity | None:
+    """Return the boot id, pid and start time that identify a process even if its pid is reused.
+
+    Return None if the process has exited or is a zombie.
+    """
+    fields = proc_stat_fields(pid)
     if not fields or fields[0] in b"ZX":
         return None
     return ProcessIdentity(boot_id(), pid, int(fields[19]))
 
 
-def parts_of(
+def processes_by_role(
     first: int, pids: dict[str, int], *, has_namespace: bool
 ) -> dict[str, tuple[int, int]]:
     """Identify a node's main processes.  The result maps each role, such as "command", to a pid and
@@ -107,29 +110,33 @@ def parts_of(
     tree from `first`, the process that the provider launched.
     """
     if has_namespace:
-        # `first` is either the keeper or its parent, `unshare`.
-        keepers = [first] if _inner_pid(first) == 1 else children(first)
-        outer = {_inner_pid(pid): pid for keeper in keepers for pid in children(keeper)}
+        # Find the keeper, which has pid 1 inside the namespace.  It is either `first` itself, or
+        # the child of `first` if that is the `unshare` wrapper.
+        keepers = [first] if _pid_in_namespace(first) == 1 else child_pids(first)
+        outer = {_pid_in_namespace(pid): pid for keeper in keepers for pid in child_pids(keeper)}
         outer[1] = keepers[0] if keepers else 0
         pids = {part: outer.get(pid, 0) for part, pid in pids.items()}
     named = {**pids, "shim": pids["keeper"] if has_namespace else first, "agent": pids["keeper"]}
-    started = {pid: int(fields[19]) for pid in {*named.values()} if (fields := stat(pid))}
+    started = {
+        pid: int(fields[19]) for pid in {*named.values()} if (fields := proc_stat_fields(pid))
+    }
     return {part: (pid, started[pid]) for part, pid in named.items() if pid in started}
 
 
-def _inner_pid(pid: int) -> int | None:
-    match = re.search(rb"^NSpid:.*\s(\d+)$", read(pid, "status"), re.MULTILINE)
+def _pid_in_namespace(pid: int) -> int | None:
+    """Return the pid that a process has inside its own PID namespace, or None if unknown."""
+    match = re.search(rb"^NSpid:.*\s(\d+)$", read_proc(pid, "status"), re.MULTILINE)
     return int(match[1]) if match else None
 
 
-def processes_of_lease(directory: str) -> list[int]:
+def pids_of_node(directory: str) -> list[int]:
     """Return the pids of all processes whose environment marks them as belonging to the node in
     `directory`.
     """
-    return marked({directory}).get(directory, [])
+    return pids_by_marked_folder({directory}).get(directory, [])
 
 
-def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
+def kill_processes_of_nodes(directories: Collection[str], seconds: float) -> frozenset[str]:
     """Kill all processes of the nodes in `directories`.  Return the directories whose nodes still
     have processes after `seconds`.
 
@@ -140,11 +147,12 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
     deadline = time.monotonic() + seconds
     quiet = 0
     while True:
-        survivors = marked(directories)
+        survivors = pids_by_marked_folder(directories)
         quiet = 0 if survivors else quiet + 1
         if quiet == 2 or time.monotonic() >= deadline:
             return frozenset(survivors)
-        # Find all descendants before the first kill: an orphan is no longer a descendant.
+        # Collect all descendants before killing any process.  A killed process's children get a new
+        # parent, and could then no longer be found.
         victims = {pid for pids in survivors.values() for pid in pids}
         victims.update(below for pid in tuple(victims) for below in descendants(pid))
         for pid in victims:
@@ -152,8 +160,8 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
         time.sleep(0.005)
 
 
-def kill_lease(directory: str, seconds: float) -> bool:
+def kill_processes_of_node(directory: str, seconds: float) -> bool:
     """Kill all processes of the node in `directory`, and return whether they were gone within
     `seconds`.
     """
-    return not kill_leases((directory,), seconds)
+    return not kill_processes_of_nodes((directory,), seconds)

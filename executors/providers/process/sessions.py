@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from time import monotonic
 
-from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -18,19 +18,27 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     SwarmTicket,
 )
-from cluster_reconciler.executors.providers.common.reporter import member_name
+from cluster_reconciler.executors.providers.common.reporter import swarm_member_name
 from cluster_reconciler.executors.providers.common.stop_limits import (
     NO_DEADLINE,
     StopLimits,
     warn_killed,
 )
 from cluster_reconciler.executors.providers.process import kept
-from cluster_reconciler.executors.providers.process.fork_client import inheritance
+from cluster_reconciler.executors.providers.process.fork_client import inheritable_process_settings
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
-from cluster_reconciler.executors.providers.process.processes import KILL_SECONDS, kill_lease
+from cluster_reconciler.executors.providers.process.processes import (
+    KILL_SECONDS,
+    kill_processes_of_node,
+)
 from cluster_reconciler.executors.providers.process.reader import KeeperReader
-from cluster_reconciler.executors.providers.process.session import HELLO, Session, kept_hello, terms
-from cluster_reconciler.executors.providers.process.spawning import Launcher
+from cluster_reconciler.executors.providers.process.session import (
+    HELLO,
+    LocalSession,
+    encode_unattended_limit,
+    heartbeat_handshake,
+)
+from cluster_reconciler.executors.providers.process.spawning import KeeperLauncher
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_references import (
     LITERAL,
@@ -44,7 +52,7 @@ END_SECONDS = 0.5
 """The seconds that a node's supervisor gets to kill the node's processes, before it is killed
 itself.
 """
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 """The seconds between checks whether a stopping node's grace period has been shortened."""
 
 DEVICE_LIMITS = (
@@ -86,7 +94,7 @@ NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
 """The variables that no node inherits, because they describe the reconciler's own shell or node."""
 
 
-class Sessions:
+class KeeperSessions:
     """Starts, attaches to and stops the supervisor processes (keepers) of one provider's nodes.  It
     is thread-safe.
 
@@ -94,7 +102,7 @@ class Sessions:
     """
 
     def __init__(
-        self, kind: str, launcher: Launcher, unattended: timedelta, *, finishes_jobs: bool
+        self, kind: str, launcher: KeeperLauncher, unattended: timedelta, *, finishes_jobs: bool
     ) -> None:
         self.limits, self.finishes_jobs = StopLimits(), finishes_jobs
         self.jobs: set[AttemptIdentity] = set()
@@ -104,14 +112,14 @@ class Sessions:
         """A lock that keeps the messages to a job's supervisor in order.  The handshake must arrive
         before any change of settings that `finish_jobs` sends.
         """
-        self._latest: dict[AttemptIdentity, Session] = {}
-        self._stopping: dict[Session, float] = {}
+        self._latest: dict[AttemptIdentity, LocalSession] = {}
+        self._stopping: dict[LocalSession, float] = {}
         """The time at which each stopping session was asked to stop."""
         self.notices: Notices = NoNotices()
         self._reader = KeeperReader()
         self._closed = False
 
-    def get(self, identity: AttemptIdentity) -> Session | None:
+    def get(self, identity: AttemptIdentity) -> LocalSession | None:
         """Return the object that monitors the node's latest command, or None if there is none."""
         return self._latest.get(identity)
 
@@ -121,17 +129,22 @@ class Sessions:
             self.finishes_jobs = finishes
             for identity, session in self._latest.copy().items():
                 if identity in self.jobs and not (session.ended.is_set() or session.asked_to_end):
-                    session.keeper.write(self._terms(identity))
+                    session.keeper.write(self._encode_unattended_setting(identity))
 
-    def _finishes(self, identity: AttemptIdentity) -> bool:
+    def _may_finish_unattended(self, identity: AttemptIdentity) -> bool:
+        """Return whether the node is a job that may run to its end without a reconciler."""
         return self.finishes_jobs and identity in self.jobs
 
-    def _terms(self, identity: AttemptIdentity) -> bytes:
-        return terms(self._unattended, finishes=self._finishes(identity))
+    def _encode_unattended_setting(self, identity: AttemptIdentity) -> bytes:
+        """Encode the messages that tell a keeper how long its node may run without a reconciler."""
+        return encode_unattended_limit(
+            self._unattended, finishes=self._may_finish_unattended(identity)
+        )
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Discard the node's session, once its directory is removed or its command has been
-        stopped.
+        """Discard the object that monitored the node's command.
+
+        Call this once the node's directory is removed or its command has been stopped.
         """
         with self._lock:
             self._latest.pop(identity, None)
@@ -142,17 +155,17 @@ class Sessions:
         """Start a supervisor process for the node in `path`, or reuse an idle one, and send it the
         node's configuration.
         """
-        kept.forget_start(path)
-        kind = _kind_of(context.identity, spec) if context.identity in self.jobs else None
+        kept.delete_keeper_files(path)
+        kind = _keeper_reuse_key(context.identity, spec) if context.identity in self.jobs else None
         keeper = self._reader.idle_keepers.take(kind) or self._launcher.start(str(path))
         spec = {**spec, "owner_pidfd": keeper.owner_pidfd, "may_stay": kind is not None}
         try:
             if is_kept := bool(self._unattended) or "life" in spec:
-                kept.write_start(path, keeper, order)
+                kept.write_start_record(path, keeper, order)
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
-            session = Session(keeper, context, str(path), order, is_kept=is_kept)
+            session = LocalSession(keeper, context, str(path), order, is_kept=is_kept)
             session.verifies, session.kind = bool(spec["verify"]), kind
-            self._add(session, spec)
+            self._register_session(session, spec)
         except BaseException:
             keeper.discard()
             raise
@@ -161,42 +174,48 @@ class Sessions:
         self,
         path: Path,
         context: BootstrapContext,
-        start: kept.KeeperStart,
+        start: kept.KeeperStartRecord,
         misfit: str | None = None,
-    ) -> Session | None:
+    ) -> LocalSession | None:
         """Resume monitoring a node that an earlier reconciler started, by connecting to its
         supervisor process.  Return None if that process exited without starting a command.
 
         If the node cannot be used as it is, pass the reason as `misfit`.  The node is then reported
         as failed.
         """
-        if (keeper := kept.reach(path, start)) is None:
+        if (keeper := kept.connect_to_keeper(path, start)) is None:
             return None
-        session = Session(keeper, context, str(path), start.order, is_kept=True)
+        session = LocalSession(keeper, context, str(path), start.order, is_kept=True)
         try:
             if misfit is not None:
                 session.fail(misfit)
-            self._add(session)
+            self._register_session(session)
         except BaseException:
-            keeper.release()
+            keeper.close_connection_and_pidfd()
             raise
         return session
 
-    def end(self, session: Session) -> bool:
+    def end(self, session: LocalSession) -> bool:
         """Stop the node's processes: send SIGTERM, and SIGKILL if they outlast the node's grace
         period.  Return whether they are all known to be gone.
         """
         if not session.ended.is_set():
-            self._ask_and_wait(session)
+            self._request_stop_and_wait(session)
         if not session.ended.is_set():
-            _kill([session])
+            _kill_nodes_now([session])
         if session.is_left:
-            return False  # Its keeper finishes the stop.
+            # Report the stop as unconfirmed, because the provider was closed during the wait.  The
+            # keeper goes on stopping the node, but is no longer connected to us.
+            return False
         if session.ended.is_set() and session.clean:
             return True
-        return kill_lease(session.directory, KILL_SECONDS)
+        return kill_processes_of_node(session.directory, KILL_SECONDS)
 
-    def _ask_and_wait(self, session: Session) -> None:
+    def _request_stop_and_wait(self, session: LocalSession) -> None:
+        """Ask the keeper to stop the node's command, and wait out the grace period if needed.
+
+        The node may still be running afterwards.  One of the run's timeouts can shorten the wait.
+        """
         session.ask_to_end()
         began = monotonic()
         stop_time = session.order.stop_time
@@ -205,33 +224,38 @@ class Sessions:
             self._stopping[session] = began
         try:
             while True:
-                # The keeper keeps the stop time itself, so only an earlier deadline counts.
+                # Shorten the wait if one of the run's timeouts expires during the grace period
+                # (`stop_time`).  After that period, the keeper kills the command anyway.
                 if (deadline := self.limits.deadline(began, stop_time)).at < began + stop_time:
                     cut = min(cut, deadline)
                 if (left := min(cut.at, began + stop_time + END_SECONDS) - monotonic()) <= 0:
                     break
-                if session.ended.wait(min(left, LOOK_SECONDS)):
+                if session.ended.wait(min(left, POLL_SECONDS)):
                     return
             if cut.setting:
-                _warn(session, began, "that", f"to stay within {cut.setting}")
+                _warn_session_killed(session, began, "that", f"to stay within {cut.setting}")
         finally:
             with self._lock:
                 self._stopping.pop(session, None)
 
-    def end_leftover(self, identity: AttemptIdentity, path: Path) -> bool:
+    def stop_inherited_node(self, identity: AttemptIdentity, path: Path) -> bool:
         """Stop the node in the directory `path`, which an earlier reconciler started and this
         provider is not monitoring.  Return whether all of its processes are gone.
         """
-        start = kept.read_start(path)
-        if start and start.runs() and (session := self.attach(path, _unheard(identity), start)):
+        start = kept.read_start_record(path)
+        if (
+            start
+            and start.is_running()
+            and (session := self.attach(path, _context_discarding_reports(identity), start))
+        ):
             return self.end(session)
-        return kill_lease(str(path), KILL_SECONDS)
+        return kill_processes_of_node(str(path), KILL_SECONDS)
 
     def refuse_if_closed(self) -> None:
         """Raise ProviderError if the provider has been closed."""
         if self._closed:
             raise ProviderError(
-                f"the {self._kind} provider is closed: make another one to start nodes"
+                f"the {self._kind} provider is closed: create a new provider object to start nodes"
             )
 
     def close(self) -> None:
@@ -244,18 +268,18 @@ class Sessions:
             session
             for session in sessions
             if self._unattended
-            or (self._finishes(session.context.identity) and not session.asked_to_end)
+            or (self._may_finish_unattended(session.context.identity) and not session.asked_to_end)
         }
         for session, began in stopping.items():
             if session not in staying and not session.ended.is_set():
                 setting = "the drain timeout and let the drain finish"
-                _warn(session, began, setting, "because the run ends")
-        _kill([session for session in sessions if session not in staying])
+                _warn_session_killed(session, began, setting, "because the run ends")
+        _kill_nodes_now([session for session in sessions if session not in staying])
         self._reader.close(1.0)
         for session in staying:
-            session.leave()
+            session.detach()
 
-    def _add(self, session: Session, spec: Spec | None = None) -> None:
+    def _register_session(self, session: LocalSession, spec: Spec | None = None) -> None:
         """Start reading the messages of the session's supervisor, and send it the handshake.  A
         newly started supervisor first gets the node's configuration, `spec`.
         """
@@ -266,50 +290,68 @@ class Sessions:
                 self.refuse_if_closed()
                 self._reader.add(session)
                 self._latest[identity] = session
-            hello = kept_hello(self._terms(identity)) if session.is_kept else encoded(HELLO)
-            session.keeper.write(hello if spec is None else encoded(spec) + hello)
+            hello = (
+                heartbeat_handshake(self._encode_unattended_setting(identity))
+                if session.is_kept
+                else encode_json_line(HELLO)
+            )
+            session.keeper.write(hello if spec is None else encode_json_line(spec) + hello)
 
 
-def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
+def _keeper_reuse_key(identity: AttemptIdentity, spec: Spec) -> Hashable:
     """Return a key that must be equal for two tasks to run in the same supervisor process, one
     after the other.
 
     It includes the task's secrets, because they may remain in that process's memory.
     """
-    return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inheritance()
+    return (
+        group_of(identity.node),
+        tuple(spec["secrets"]),
+        spec["open_files"],
+        inheritable_process_settings(),
+    )
 
 
-def _unheard(identity: AttemptIdentity) -> BootstrapContext:
+def _context_discarding_reports(identity: AttemptIdentity) -> BootstrapContext:
     """Return callbacks that discard a node's status reports, for when we connect to the node only
     to stop it.
     """
 
-    def drop(*_report: object) -> None:
+    def ignore_report(*_report: object) -> None:
+        """Ignore a report from the node."""
         return
 
     ticket = SwarmTicket("", "", timedelta(0))
-    return BootstrapContext(identity, BootstrapSessionId(0), {}, ticket, drop, drop, drop)
+    return BootstrapContext(
+        identity, BootstrapSessionId(0), {}, ticket, ignore_report, ignore_report, ignore_report
+    )
 
 
-def _warn(session: Session, began: float, setting: str, why: str) -> None:
+def _warn_session_killed(session: LocalSession, began: float, setting: str, why: str) -> None:
+    """Warn that a node is being killed because it did not exit in time after a request to stop.
+
+    `began` is the monotonic time of that request.
+    """
     warn_killed(session.context.identity.node, monotonic() - began, setting, why)
 
 
-def _kill(sessions: Sequence[Session]) -> None:
+def _kill_nodes_now(sessions: Sequence[LocalSession]) -> None:
+    """Ask the keepers to kill their nodes at once, and kill the keepers if that takes too long."""
     for session in sessions:
-        session.end_now()
-    if not _all_ended(sessions, END_SECONDS):
+        session.ask_to_kill_now()
+    if not _wait_for_nodes_to_end(sessions, END_SECONDS):
         for session in sessions:
             session.kill()
-        _all_ended(sessions, KILL_SECONDS)
+        _wait_for_nodes_to_end(sessions, KILL_SECONDS)
 
 
-def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
+def _wait_for_nodes_to_end(sessions: Sequence[LocalSession], seconds: float) -> bool:
+    """Wait up to `seconds` in total for these nodes to end, and return whether all of them did."""
     deadline = monotonic() + seconds
     return all(session.ended.wait(max(0.0, deadline - monotonic())) for session in sessions)
 
 
-def local_spec(
+def with_local_settings(
     spec: Spec, context: BootstrapContext, path: Path, address: str, *, inherits_all: bool
 ) -> Spec:
     """Return a copy of `spec` with what a node needs to run locally: its directory `path`,
@@ -320,18 +362,24 @@ def local_spec(
     """
     identity, ticket = context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
-    if os.path.basename(spec.get("shell", [""])[0]) == "bash":  # What `export -f` has exported.
+    # Pass on the bash functions that the user exported with `export -f`.
+    if os.path.basename(spec.get("shell", [""])[0]) == "bash":
         inherited |= {key: text for key, text in os.environ.items() if key.startswith("BASH_FUNC_")}
     others = os.environ.keys() - inherited.keys() if inherits_all else ()
     more = {name: os.environ[name] for name in others if not NEVER_INHERITED.fullmatch(name)}
-    # The output is stored, and must not show what the user has never named.
+    # Collect the inherited values that look like secrets, to mask them in the node's stored logs.
+    # The user never listed these variables, and may not know that the node gets them.
     secrets = (text for name, text in more.items() if looks_like_secret(LITERAL + text, name))
-    with suppress(ProviderError):  # A job keeps its working path if its provider is renamed.
+    # A job's working path is built from `stable_home`, and must stay the same across attempts.  Use
+    # the state directory itself, whose path does not change when the provider is renamed.
+    with suppress(ProviderError):
         above = path.parent.parent.parent
         if above.name == "providers" and above.parent.resolve() == default_state_dir().resolve():
             spec = {**spec, "stable_home": str(above.parent)}
     if "environment" in spec:
-        # The user's own packages stay out, so that what is missing shows before a move.
+        # Build the job's Python environment without the packages already installed on this
+        # computer.  A package missing from `requirements` then fails here, and not only later on a
+        # remote machine.
         environment = spec["environment"].copy()
         environment["may_borrow"] = False
         environment["state_dir"] = spec.get("stable_home", "")
@@ -350,7 +398,7 @@ def local_spec(
                 "node": identity.node,
                 "attempt": identity.attempt,
                 "session_id": context.session_id,
-                "swactor_id": member_name(identity),
+                "swactor_id": swarm_member_name(identity),
                 "token": ticket.token,
             },
         },

@@ -1,14 +1,16 @@
 """Runs nodes on machines that can be logged in to: SSH hosts, and any kind of `Machines`.
 
-A provider joins the runner of `agent/` and one `MachineSource`; see `provider.py`.
-Nodes and links live on one thread, with asyncio.  On the machine, `executors/node/agent` answers.
+Read `provider.py` first: a provider combines the `Runner` of `agent/` with one `MachineSource`.
+Nodes and their connections (links) live on one asyncio thread.  The other end of each connection is
+`executors/node/agent`.
 """
 
 from typing import TYPE_CHECKING
 
 from cluster_reconciler.lazy_names import lazy_names
 
-if TYPE_CHECKING:  # Released versions offer both providers here.
+# Both providers stay importable from here, because released versions exported them here.
+if TYPE_CHECKING:
     from cluster_reconciler.executors.providers.remote.provider import (
         MachinesProvider as MachinesProvider,
     )

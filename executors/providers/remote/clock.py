@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class WaitingClock:
-    """Tells the real time, and waits in real time."""
+    """The clock that remote providers use to tell the time and to wait.  Tests replace it."""
 
     def monotonic(self) -> float:
         """Return the time in seconds, which never goes back."""

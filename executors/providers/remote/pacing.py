@@ -19,14 +19,14 @@ varying network delays can make them arrive closer together.
 """
 THROTTLED_S = 2.0
 """The least seconds to pause after a service throttles a call without saying for how long."""
-CLOSED = "the provider is closed: make another one"
+CLOSED = "the provider is closed: create a new provider object"
 
 
 class NoTurn(Throttled):
-    """Raised when our own rate limit, and not the service, has held a call back."""
+    """Raised when a call would wait too long under our own, client-side rate limit."""
 
 
-class Pacer:
+class CallRateLimiter:
     """Keeps a minimum interval between the calls of one method of a service.  Thread-safe."""
 
     def __init__(self, seconds: float, closed: threading.Event) -> None:
@@ -45,7 +45,7 @@ class Pacer:
         """
 
     @contextmanager
-    def turn(self, timeout: float, *, is_shared: bool = True) -> Iterator[None]:
+    def wait_for_turn(self, timeout: float, *, is_shared: bool = True) -> Iterator[None]:
         """Wait until the rate limit allows another API call, which the caller makes in the `with`
         block.
 
@@ -54,57 +54,66 @@ class Pacer:
         The API may still reject the call as too frequent, so that the block raises Throttled.
         Later calls are then delayed too, unless `is_shared` is false.
         """
-        began = self._wait(timeout)
+        began = self._wait_for_rate_limit(timeout)
         try:
             yield
         except Throttled as refusal:
             after = refusal.error.retry_after
             pause = max(self.seconds, THROTTLED_S) if after is None else after.total_seconds()
             self._refusal = monotonic() + (pause if is_shared else 0.0), str(refusal)
-            self._hold_until(self._refusal[0])
+            self._delay_calls_until(self._refusal[0])
             raise
         finally:
-            # A request that was slow, as on a new connection, may have arrived late.
+            # A slow request (as on a new connection) may have reached the API late.  Delay the next
+            # call, so that the two do not arrive closer together than the rate limit allows.
             took = monotonic() - began
             late = took - self._fastest if self._fastest < math.inf else took
             self._fastest = min(self._fastest, took)
-            self._hold_until(began + self.seconds + min(max(late, 0.0), self.seconds / 4))
+            self._delay_calls_until(began + self.seconds + min(max(late, 0.0), self.seconds / 4))
 
-    def skip_pause(self) -> None:
+    def allow_next_call_now(self) -> None:
         """Let the next call begin at once, as an exception to the rate limit."""
         with self._lock:
             self.free_at = -math.inf
 
-    def _wait(self, timeout: float) -> float:
+    def _wait_for_rate_limit(self, timeout: float) -> float:
+        """Block until the next API call is allowed, and return the monotonic time of that turn.
+
+        Raises NoTurn if the wait would be longer than about `timeout` seconds.
+        """
         with self._lock:
             now = monotonic()
-            self._refuse_after(max(self.free_at, now) + self._waiting * self.seconds, now + timeout)
+            self._raise_if_past_deadline(
+                max(self.free_at, now) + self._waiting * self.seconds, now + timeout
+            )
             self._waiting += 1
         try:
             with self._first:
                 while (left := self.free_at - monotonic()) > 0:
-                    self._refuse_after(self.free_at, now + timeout + self.seconds)
+                    self._raise_if_past_deadline(self.free_at, now + timeout + self.seconds)
                     if wait_for_event(self._closed, left):
                         raise ProviderError(CLOSED)
                 began = monotonic()
-                self._hold_until(began + self.seconds)
+                self._delay_calls_until(began + self.seconds)
                 return began
         finally:
             with self._lock:
                 self._waiting -= 1
 
-    def _refuse_after(self, turn_at: float, deadline: float) -> None:
+    def _raise_if_past_deadline(self, turn_at: float, deadline: float) -> None:
+        """Raise NoTurn if the rate limit allows the next call only after `deadline`."""
         if turn_at > deadline:
             until, words = self._refusal
             reason = words if until > deadline else "the service's rate limit allows no call now"
             raise NoTurn(reason, retry_after=max(0.0, turn_at - monotonic()))
 
-    def _hold_until(self, at: float) -> None:
+    def _delay_calls_until(self, at: float) -> None:
+        """Allow no API call before the monotonic time `at`.  An existing longer delay stays."""
         with self._lock:
             self.free_at = max(self.free_at, at)
 
 
-class CallAllowance:
+class BurstRateLimit:
     """Allows a burst of calls, and then one call every `seconds`.  The caller must hold a lock."""
 
     def __init__(self, seconds: float, at_once: int) -> None:
@@ -112,7 +121,7 @@ class CallAllowance:
         self._ahead = seconds * (at_once - 1)
         self._used_until = -math.inf
 
-    def wait(self) -> float:
+    def seconds_until_allowed(self) -> float:
         """Return the seconds until the next call is allowed."""
         return max(0.0, self._used_until - self._ahead - monotonic())
 
@@ -123,15 +132,15 @@ class CallAllowance:
         self._used_until = max(self._used_until, monotonic()) + calls * self._seconds
 
 
-def in_background(name: str, call: Callable[[], T]) -> Future[T]:
+def run_in_background(name: str, call: Callable[[], T]) -> Future[T]:
     """Run the call on a new daemon thread, and return a future for its result."""
     answer: Future[T] = Future()
 
-    def work() -> None:
+    def run_and_set_result() -> None:
         try:
             answer.set_result(call())
         except BaseException as error:  # noqa: BLE001 - who reads the answer raises it
             answer.set_exception(error)
 
-    threading.Thread(target=work, name=name, daemon=True).start()
+    threading.Thread(target=run_and_set_result, name=name, daemon=True).start()
     return answer

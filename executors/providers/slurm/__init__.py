@@ -1,4 +1,4 @@
-"""Runs nodes as jobs of a Slurm cluster.
+"""Runs nodes as jobs of a Slurm cluster.  Read `machines.py` first.
 
     machines.py    the provider: submits, lists and cancels jobs; has the batch script
     gangs.py       gets the members of a gang one job, and ends it for all

@@ -25,7 +25,10 @@ from cluster_reconciler.executors.providers.slurm.jobs import (
     NOTE,
     Job,
 )
-from cluster_reconciler.executors.providers.slurm.partitions import PartitionHosts, of_partitions
+from cluster_reconciler.executors.providers.slurm.partitions import (
+    PartitionHosts,
+    hosts_in_partitions,
+)
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
@@ -82,8 +85,8 @@ its host, in the job's comment.
 SLURM_JWT is renamed, because `srun` refuses to start with a token in its environment.
 """
 _RESTORE = '[ "$why" ] || scontrol update JobId="$SLURM_JOB_ID" Comment='
-"""The start of the line that puts the user's own comment back, for the site's accounts."""
-_ALONE = """root={root} folders="{names}" addresses=
+"""The start of the script line that restores the user's comment, for the site's accounting."""
+_UNATTENDED_SETUP = """root={root} folders="{names}" addresses=
 getent hosts $hosts >/dev/null
 [ $? != 2 ] || for host in $hosts; do
   address=$(sinfo --all --Node --noheader --nodes="$host" --format=%o | head -n 1)
@@ -107,7 +110,7 @@ _STEP = (
     "--quiet",
     "--job-name=cluster-reconciler-member",
 )
-_AS_A_JOB = r"""unset SRUN_DEBUG SLURMD_DEBUG $(env | sed -nE \
+_SINGLE_HOST_WRAPPER = r"""unset SRUN_DEBUG SLURMD_DEBUG $(env | sed -nE \
   's/^(SLURM_(STEP|SRUN|..._BIND|DIST|LAUNCH|EXTERNAL|OVERLAP|NTASKS|NPROCS)[A-Z_]*)=.*/\1/p')
 export SLURM_NNODES=1 SLURM_NODELIST="$SLURMD_NODENAME" SLURM_JOB_NAME="$1"
 export SLURM_JOB_NUM_NODES=1 SLURM_JOB_NODELIST="$SLURMD_NODENAME"
@@ -130,7 +133,7 @@ Slurm's ranks instead of the ones that we assign.  Its temporary SLURM_HOSTFILE 
 so that nothing is left behind.
 """
 _HOSTS = 'scontrol show hostnames "$(squeue --noheader --jobs="$1" --format=%N)" | sed "s/^/host|/"'
-_BY_SIZE = re.compile(
+_TOO_LARGE_REASONS = re.compile(
     r"Partition(NodeLimit|MaxNodes|Config)|(QOS|Assoc)(Max(?!Wall)\w+PerJob|\w+Node(Limit|Per))\w*"
 )
 """Matches the pending reasons with which Slurm says that a multi-host job is too large.  Separate
@@ -145,7 +148,9 @@ class GangTooLarge(Exception):
     """
 
 
-def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str) -> str:
+def batch_script(
+    first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str
+) -> str:
     """Build the batch script for a Slurm job that spans several hosts.  The script runs the command
     `first` on each host.
 
@@ -154,7 +159,7 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
     To let the nodes start without a reconciler, pass one entry per host in `starters`.  Each host
     then runs the shell code `begins` beforehand, with `$folder` set to its node's directory.
     """
-    task = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"'
+    task = f'{shlex.join(("/bin/sh", "-c", _SINGLE_HOST_WRAPPER, "sh"))} "$SLURM_JOB_NAME"'
     alone = ""
     if starters:
         root = shlex.quote(posixpath.dirname(starters[0].folder))
@@ -162,7 +167,7 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
             posixpath.basename(starter.folder) + machine_id("$SLURM_JOB_ID", index)
             for index, starter in enumerate(starters)
         )
-        alone = _ALONE.format(root=root, names=names, folders=FOLDERS, hosts=HOSTS)
+        alone = _UNATTENDED_SETUP.format(root=root, names=names, folders=FOLDERS, hosts=HOSTS)
         lines = shlex.quote(f'folder=$1; shift{begins}exec "$@"')
         task += (
             f""" /bin/sh -c {lines} sh "$root/$(echo $folders | cut -d ' ' -f $((index + 1)))\""""
@@ -180,7 +185,7 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
     )
 
 
-def size_of(tags: Mapping[str, str]) -> int:
+def gang_size(tags: Mapping[str, str]) -> int:
     """Return how many nodes share the Slurm job with these tags, or 0 if it is not shared."""
     text = str(tags.get(GANG))
     return text.count(",") + 1 if re.fullmatch(r"-?\d+(,-?\d+)*", text) else 0
@@ -191,14 +196,14 @@ def machine_id(job: str, index: int) -> str:
     return f"{job}-{index}"
 
 
-def shared_job(machine: str | None) -> str:
+def shared_job_id(machine: str | None) -> str:
     """Return the id of the Slurm job that this machine shares with others, such as "48" for machine
     "48-1".  Return "" if the machine is not part of a shared job.
     """
     return (machine or "").rpartition("-")[0]
 
 
-class Allocations:
+class GangJobs:
     """Submits and lists Slurm jobs that are shared by a gang: a group of nodes that start together,
     one per host.  Thread-safe.  Methods raise ProviderError.
     """
@@ -242,25 +247,33 @@ class Allocations:
         if starters:
             tags = {**tags, STARTER: starters[0].tag}
         if len(json.dumps(tags)) > COMMENT_MAX:
-            raise GangTooLarge("the comment of one job cannot name so many members")
+            raise GangTooLarge(
+                "the gang is too large for one Slurm job: its member list exceeds the size limit "
+                "of the job's comment field"
+            )
         if reason := self._too_large.get(options):
-            raise GangTooLarge(f"one job on {len(members)} hosts could not start ({reason})")
-        most = self._most_hosts(words)
+            raise GangTooLarge(
+                f"a single Slurm job for the gang on {len(members)} hosts could not start "
+                f"({reason})"
+            )
+        most = self._largest_partition_size(words)
         if 0 < most < len(members):
             raise GangTooLarge(
-                f"it has {len(members)} members, and its partition only {most} hosts"
+                f"the gang has {len(members)} members, but its partition has only {most} hosts"
             )
         try:
             job = sbatch(tags, options, starters)
         except ProviderError as error:
             if error.error.needs_user and members[1:]:
                 cause = error.cause_and_advice().cause
-                raise GangTooLarge(f"on {len(members)} hosts at once, {cause}") from error
+                raise GangTooLarge(
+                    f"the gang cannot run as one Slurm job on {len(members)} hosts at once: {cause}"
+                ) from error
             raise
         self._options[job] = options
         return job
 
-    def _most_hosts(self, words: Sequence[str]) -> int:
+    def _largest_partition_size(self, words: Sequence[str]) -> int:
         """Return the most hosts that a job with the `sbatch` options `words` could get: the size of
         the largest partition in `--partition`.  Return 0 without that option.
 
@@ -271,7 +284,7 @@ class Allocations:
         names = next(given, "")
         if not names:
             return 0
-        for hosts in of_partitions(self._all_hosts(), names):
+        for hosts in hosts_in_partitions(self._all_hosts(), names):
             counts[hosts.partition] += hosts.number
         return max(counts.values(), default=0)
 
@@ -281,25 +294,31 @@ class Allocations:
         An ordinary job has one node.  A job for nodes that must run together has one on each of its
         hosts.
         """
-        if not size_of(job.tags):
+        if not gang_size(job.tags):
             yield self._plain(job)
             return
         hosts = self._hosts_of(job)
         ended, has_list, why = job.note.partition(";")
-        if size_of(job.tags) == 1 or not has_list:
+        if gang_size(job.tags) == 1 or not has_list:
             ended, why = "", job.note
-        unfit = job.host if job.own_code == NO_SCONTROL else ""
-        if why.startswith("@"):  # The scripts of older releases do not name the host.
+        unfit = job.host if job.script_exit_code == NO_SCONTROL else ""
+        # The batch script reports an error as "@HOST message", where HOST is the faulty host.
+        # Scripts from older releases omit "@HOST".
+        if why.startswith("@"):
             unfit, _, why = why[1:].partition(" ")
         for index, offset in enumerate(job.tags[GANG].split(",")):
             host = hosts[index] if hosts else job.host
             has_failed = unfit and job.state != "RUNNING"
             machine = self._plain(job._replace(host=unfit if has_failed else host, note=why))
-            cause = self._note_size(job) if machine.never_starts else ""
+            cause = self._check_too_large(job) if machine.never_starts else ""
             if machine.alive and str(index) in ended.split():
                 words = f": {why}; set `python` to a Python 3.8 or later of the compute nodes"
                 cause = f"its part of the job has ended on {unfit or host}{why and words}"
-            if machine.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason_code):
+            if (
+                machine.is_queued
+                and gang_size(job.tags) > 1
+                and _LACKS_HOSTS.match(job.reason_code)
+            ):
                 way_out = 'with sbatch = "--nodes=1", the members may share the other hosts'
                 machine = replace(machine, waiting=f"{machine.waiting}; {way_out}")
             if cause:
@@ -307,18 +326,18 @@ class Allocations:
             yield replace(
                 machine,
                 id=machine_id(job.id, index),
-                tags=_tags_of(job.tags, index, int(offset)),
+                tags=_member_tags(job.tags, index, int(offset)),
                 unfit_host=unfit or (machine.unfit_host and job.host),
                 address=machine.address if hosts else None,
                 cause=machine.cause.replace("its host", "a host of its gang"),
             )
 
-    def _note_size(self, job: Job) -> str:
+    def _check_too_large(self, job: Job) -> str:
         """Return a message if the multi-host Slurm job is too large ever to start, and otherwise
         "".  Such a job is remembered, so that it is not submitted again.
         """
-        size = size_of(job.tags)
-        if size == 1 or not _BY_SIZE.fullmatch(job.reason_code):
+        size = gang_size(job.tags)
+        if size == 1 or not _TOO_LARGE_REASONS.fullmatch(job.reason_code):
             return ""
         self._too_large[self._options.get(job.id, ())] = job.reason_code
         return f"it cannot start on {size} hosts ({job.reason_code}), so each member gets a job"
@@ -327,7 +346,7 @@ class Allocations:
         """Return the hosts of a shared Slurm job, one for each node in order.  The result is empty
         until the job is running on all of them.
         """
-        if (size := size_of(job.tags)) == 1:
+        if (size := gang_size(job.tags)) == 1:
             return [job.host]
         key = (job.id, job.submitted)
         if key not in self._hosts and job.state == "RUNNING":
@@ -338,7 +357,7 @@ class Allocations:
         return self._hosts.get(key, ())
 
 
-def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
+def _member_tags(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
     """Return the tags of node number `index` in a Slurm job that several nodes share.
 
     `tags` belong to the node that submitted the job.  Adding `offset` to that node's attempt number

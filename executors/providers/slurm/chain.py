@@ -18,9 +18,9 @@ from typing import NamedTuple
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.jobs import FORMAT, Job
-from cluster_reconciler.executors.providers.slurm.request import excluding
+from cluster_reconciler.executors.providers.slurm.request import with_excluded_hosts
 
 FAILURES_FILE, FAILURES_MAX = "passes", 10
 """The file to which each pass adds a line, and the number of lines at which the chain ends.  A pass
@@ -33,7 +33,7 @@ LATE_S, CHECK_MINUTES = 300, 60
 """A held pass never ends, so its backup also starts LATE_S after that pass's time, or else when an
 awaited job has run for another CHECK_MINUTES.
 """
-_NEEDED = (
+_NEEDED_VARIABLES = (
     r"PATH|HOME|USER|LOGNAME|LANG|LC_(ALL|CTYPE)|TZ|LD_LIBRARY_PATH|PYTHON[A-Z8]+|XDG_\w+|KRB5\w+"
     rf"|SUDO_UID|{trust.VARIABLE}"
 )
@@ -97,11 +97,11 @@ _FAULTS = {
     15: "{host} sees the state directory as another user's, or as open to anybody (if you trust "
     f"it, list it in {trust.VARIABLE})",
 }
-_CANNOT_RUN, _NO_ROOM = 11, 14
+_CANNOT_RUN, _AT_SUBMIT_LIMIT = 11, 14
 
 
 class PassTrigger(NamedTuple):
-    """The events that start the next pass.  The first of them counts."""
+    """When Slurm should start the next reconciler job: at the earliest of these events."""
 
     ends: tuple[str, ...] = ()
     """The ids of the jobs whose end is awaited."""
@@ -112,24 +112,26 @@ class PassTrigger(NamedTuple):
 
     @property
     def dependency(self) -> str:
-        """Return the value for Slurm's `--dependency`, in which `?` means "or"."""
+        """Return a Slurm `--dependency` that is met as soon as any job in `ends` has ended, or any
+        job in `starts` has started.  In that syntax, `?` means "or".
+        """
         ends = (f"afterany:{job}" for job in self.ends)
         return "?".join([*ends, *(f"after:{job}" for job in self.starts)])
 
 
 def is_pass_of_earlier_release() -> bool:
-    """Return whether this pass runs in a job whose script and variables are those of 0.5.0."""
+    """Return whether this reconciler runs in a Slurm job that version 0.5.0 submitted."""
     return "SLURM_JOB_ID" in os.environ and _OWN_SCRIPT not in os.environ
 
 
-def _check_after(job: Job) -> str:
-    """Return a dependency that is met when `job` has run for another CHECK_MINUTES."""
+def _dependency_after_more_runtime(job: Job) -> str:
+    """Return a Slurm `--dependency` that is met once `job` has run for another CHECK_MINUTES."""
     elapsed = max(0.0, time.time() - int(job.start)) if job.start.isdecimal() else 0.0
     return f"after:{job.id}+{int(elapsed / 60) + CHECK_MINUTES}"
 
 
-class Chain:
-    """The Slurm jobs that run one run's reconciler."""
+class ReconcilerJobChain:
+    """Manages the series of short Slurm jobs, called passes, that act as a run's reconciler."""
 
     def __init__(self, name: str, variables: Mapping[str, str], own_job: str = "") -> None:
         """Prepare to manage the jobs of one run's reconciler.
@@ -137,7 +139,7 @@ class Chain:
         `variables` select the cluster, and `own_job` is the job that this process runs in.
         """
         self.name, self._own_job = name, own_job
-        self._clients = Clients(None, "python3", None, only=_NEEDED)
+        self._clients = SlurmCommands(None, "python3", None, only=_NEEDED_VARIABLES)
         pairs = [f"{key}={value}" for key, value in variables.items()]
         self._env = ("env", *pairs) if pairs else ()
         self._options: Sequence[str] = ()
@@ -148,23 +150,31 @@ class Chain:
         """Whether the batch script of this pass has found or queued a successor."""
         self.close = self._clients.close
 
-    def _run(self, *words: str) -> str:
+    def _run_slurm_command(self, *words: str) -> str:
         return self._clients.output(*self._env, *words)
 
     def jobs(self) -> dict[str, Job]:
         """Return all of the user's jobs by id, including those that have just ended."""
-        text = self._run("squeue", "--me", "--all", "--states=all", "-h", f"--Format={FORMAT}")
-        return {job.id: job for job in map(Job.read, text.split("\n")) if job}
+        text = self._run_slurm_command(
+            "squeue", "--me", "--all", "--states=all", "-h", f"--Format={FORMAT}"
+        )
+        return {job.id: job for job in map(Job.from_squeue_line, text.split("\n")) if job}
 
-    def passes(self, jobs: Mapping[str, Job]) -> list[Job]:
-        """Return the queued and running passes among `jobs`, oldest first."""
+    def select_reconciler_jobs(self, jobs: Mapping[str, Job]) -> list[Job]:
+        """Return those of `jobs` that run, or are queued to run, this run's reconciler, oldest
+        first.
+        """
         ours = (job for job in jobs.values() if job.name == self.name and not job.is_over)
         return sorted(ours, key=lambda job: int(job.id))
 
-    def define(
+    def configure_passes(
         self, options: Sequence[str], folder: Path, command: Sequence[str], sealed: str
     ) -> None:
-        """Set the options, the command and the inherited data of passes submitted from now on."""
+        """Set the `sbatch` options and the batch script for the reconciler's future Slurm jobs.
+
+        `sealed` holds the run's environment variables in encrypted form.  The script stores that
+        text in a comment.
+        """
         self._options = f"--job-name={self.name}", "--output=/dev/null", "--chdir=/", *options
         self._folder = folder
         script = _SCRIPT.format(
@@ -173,7 +183,7 @@ class Chain:
             folder=shlex.quote(str(folder)),
             parent=shlex.quote(str(folder.parent)),
             program=shlex.quote(command[0]),
-            excluding=shlex.join(excluding(self._options, [""])),
+            excluding=shlex.join(with_excluded_hosts(self._options, [""])),
             late=LATE_S,
             failures=FAILURES_FILE,
             most=FAILURES_MAX,
@@ -183,100 +193,143 @@ class Chain:
         )
         self._script = f"{script}{_SEALED}{sealed}\n"
 
-    def sealed(self) -> str:
-        """Return the encrypted text that the passes carry in their batch script."""
-        if not (found := re.search(rf"(?m)^{_SEALED}(\S+)", self._script_of_a_pass())):
-            raise ProviderError("Slurm has no job of the run's reconciler any more")
+    def read_encrypted_environment(self) -> str:
+        """Return the run's encrypted environment variables, which are stored in the batch script of
+        the reconciler's Slurm jobs.
+        """
+        if not (found := re.search(rf"(?m)^{_SEALED}(\S+)", self._read_pass_batch_script())):
+            raise ProviderError(
+                "cannot restore the run's environment: Slurm no longer lists the reconciler jobs "
+                "that stored it"
+            )
         return found[1]
 
-    def _script_of_a_pass(self) -> str:
+    def _read_pass_batch_script(self) -> str:
+        """Return the batch script of the reconciler's Slurm job, or "" if there is no such job."""
         if self._own_script:
             with suppress(OSError):
                 return Path(self._own_script).read_text(errors="replace")
-        job = self._own_job or "".join(job.id for job in self.passes(self.jobs())[-1:])
-        return self._run("scontrol", "write", "batch_script", job, "-") if job else ""
+        job = self._own_job or "".join(
+            job.id for job in self.select_reconciler_jobs(self.jobs())[-1:]
+        )
+        return self._run_slurm_command("scontrol", "write", "batch_script", job, "-") if job else ""
 
-    def begin(self, seconds: float) -> None:
-        """Queue the first pass of an empty chain, to start in `seconds`."""
-        job = self._queue((), "", seconds)
-        self._queue([job], "", seconds)  # Some sites refuse to change a queued job.
+    def queue_first_pass(self, seconds: float) -> None:
+        """Submit the first Slurm job that runs the reconciler, to start in `seconds`."""
+        job = self._reschedule_or_submit((), "", seconds)
+        # Reschedule the new job as a test, because some Slurm clusters forbid changes to queued
+        # jobs.
+        self._reschedule_or_submit([job], "", seconds)
 
-    def arm(self, trigger: PassTrigger, *, adds_backup: bool = False) -> None:
-        """Make sure that a pass is queued, and that `trigger` starts it."""
+    def schedule_next_pass(self, trigger: PassTrigger, *, adds_backup: bool = False) -> None:
+        """Make sure that a Slurm job for the reconciler is queued, and that `trigger` starts it.
+
+        `adds_backup` queues a second job, in case the first is cancelled, killed or held.
+        """
         jobs = self.jobs()
-        queued = [job.id for job in self.passes(jobs) if job.state == "PENDING"]
-        # A subcommand respects holds, so holding both passes pauses the run.
+        queued = [job.id for job in self.select_reconciler_jobs(jobs) if job.state == "PENDING"]
+        # Replace passes that are on hold in Slurm, because they would never start.  Do this only if
+        # this process is itself a pass (`_own_job`).  Otherwise a subcommand could resume a run
+        # that the user has paused with a hold.
         if self._own_job and (held := [job for job in queued if jobs[job].is_held]):
-            self._cancel(held)
+            self._cancel_pending_jobs(held)
             queued = [job for job in queued if job not in held]
         if not jobs.keys() >= {*trigger.ends, *trigger.starts}:
-            # Slurm ignores or refuses a job that it has forgotten.
+            # Slurm no longer lists one of the jobs to wait for, and would ignore or refuse the
+            # dependency.  Start the pass at a fixed time instead.
             trigger = PassTrigger(seconds=trigger.earliest)
         dependency, seconds = trigger.dependency, trigger.seconds
-        first = self._queue(queued[:1], dependency, trigger.earliest if dependency else seconds)
+        first = self._reschedule_or_submit(
+            queued[:1], dependency, trigger.earliest if dependency else seconds
+        )
         if adds_backup or queued[1:]:
-            with suppress(ProviderError):  # A limit on submitted jobs may leave no room.
-                # One job cannot wait for a time or a dependency, so the backup takes the time.
+            # Queue a second pass as a backup.  Ignore a failure, because the cluster's limit on
+            # submitted jobs may not allow another job.
+            with suppress(ProviderError):
+                # A Slurm job cannot wait for "this time or this dependency, whichever comes first".
+                # The pass `first` already waits for the dependency, so let the backup pass wait for
+                # the time.
                 if dependency and seconds is not None:
-                    self._queue(queued[1:2], "", seconds)
+                    self._reschedule_or_submit(queued[1:2], "", seconds)
                 elif trigger.ends:
-                    check = _check_after(jobs[trigger.ends[0]])
-                    self._queue(queued[1:2], f"afterany:{first}?{check}", None)
+                    check = _dependency_after_more_runtime(jobs[trigger.ends[0]])
+                    self._reschedule_or_submit(queued[1:2], f"afterany:{first}?{check}", None)
                 else:
-                    self._queue(queued[1:2], "", (seconds or 0) + LATE_S)
-        self._cancel(queued[2:])
+                    self._reschedule_or_submit(queued[1:2], "", (seconds or 0) + LATE_S)
+        self._cancel_pending_jobs(queued[2:])
 
-    def renew(self, seconds: float) -> None:
-        """Submit a pass that starts in `seconds`, and then cancel the passes that it replaces."""
-        old = [job.id for job in self.passes(self.jobs())]
+    def replace_passes(self, seconds: float) -> None:
+        """Submit a new Slurm job for the reconciler, to start in `seconds`.  Then cancel the
+        reconciler's older jobs.
+        """
+        old = [job.id for job in self.select_reconciler_jobs(self.jobs())]
         try:
-            new = self._queue((), "", seconds)
+            new = self._reschedule_or_submit((), "", seconds)
         except Throttled:
-            self._cancel(old[1:])  # The backup makes room.
-            new = self._queue((), "", seconds)
-        self.clear(keep=new)
+            # Cancel the backup pass, to get below the limit on submitted jobs.
+            self._cancel_pending_jobs(old[1:])
+            new = self._reschedule_or_submit((), "", seconds)
+        self.cancel_passes(keep=new)
 
-    def _cancel(self, queued: Sequence[str]) -> None:
+    def _cancel_pending_jobs(self, queued: Sequence[str]) -> None:
         if queued:
-            self._run("scancel", "--quiet", "--state=PENDING", *queued)
+            self._run_slurm_command("scancel", "--quiet", "--state=PENDING", *queued)
 
-    def _queue(self, existing: Sequence[str], dependency: str, seconds: float | None) -> str:
-        """Set when the `existing` job starts, or else submit a new job.  Return the job's id."""
+    def _reschedule_or_submit(
+        self, existing: Sequence[str], dependency: str, seconds: float | None
+    ) -> str:
+        """Make a Slurm job for the reconciler wait for `dependency` and `seconds`, and return its
+        id.
+
+        The first job in `existing` is updated.  If `existing` is empty, a new job is submitted.
+        """
         begin = f"now+{math.ceil(seconds or 0)}"
         for job in existing:
             changes = f"Dependency={dependency}", f"StartTime={begin}"
-            self._run("scontrol", "update", f"JobId={job}", *changes)
+            self._run_slurm_command("scontrol", "update", f"JobId={job}", *changes)
             return job
         when = [f"--dependency={dependency}"] if dependency else []
         if seconds or not dependency:
             when.append(f"--begin={begin}")
         return self._clients.submit((*self._options, *when), self._script)
 
-    def is_shut_out(self, job: Job) -> bool:
-        """Return whether the job's partitions are closed, which a dependency hides in `squeue`."""
+    def are_all_partitions_down(self, job: Job) -> bool:
+        """Return whether none of the job's partitions is up.  `squeue` does not show that for a job
+        that waits for a dependency.
+        """
         with suppress(ProviderError):
-            states = self._run("sinfo", "-h", f"--partition={job.partitions}", "-o%a").split()
+            states = self._run_slurm_command(
+                "sinfo", "-h", f"--partition={job.partitions}", "-o%a"
+            ).split()
             return bool(states) and "up" not in states
         return False
 
-    def requeue(self) -> None:
-        """Put this pass back into the queue, which ends it but needs no room for another job."""
-        self._run("scontrol", "requeue", self._own_job)
+    def requeue_own_job(self) -> None:
+        """Put the Slurm job in which this reconciler runs back into the queue.
 
-    def clear(self, keep: str = "") -> None:
-        """Cancel any probe and all other passes but `keep`, and wait a while for their end."""
+        That ends this reconciler, and submits no further job.
+        """
+        self._run_slurm_command("scontrol", "requeue", self._own_job)
+
+    def cancel_passes(self, keep: str = "") -> None:
+        """Cancel the Slurm jobs that run this run's reconciler, and wait a while for them to end.
+
+        The test job of `submit_probe` is cancelled too.  The job `keep`, and the job in which this
+        process runs, are not cancelled.
+        """
         names, deadline = {self.name, f"{self.name}.probe"}, time.monotonic() + CLEAR_S
         pause = 0.2
-        while time.monotonic() < deadline:  # A pass that has just started may queue another.
+        # Cancel repeatedly, because a pass that has just started may queue another.
+        while time.monotonic() < deadline:
             jobs = (job for job in self.jobs().values() if job.name in names and not job.is_over)
             if not (others := [job.id for job in jobs if job.id not in {self._own_job, keep}]):
                 return
-            self._run("scancel", "--quiet", *others)
+            self._run_slurm_command("scancel", "--quiet", *others)
             time.sleep(pause)
             pause *= 1.5
 
-    def probe(self, python: str, lock: Path, folders: Sequence[str]) -> None:
-        """Submit a trial job, which checks that a compute node could run the reconciler.
+    def submit_probe(self, python: str, lock: Path, folders: Sequence[str]) -> None:
+        """Submit a test job, the probe, to check that a compute node can run the reconciler.
 
         The job must be able to run `python`, write to `folders`, and see the POSIX lock that the
         caller holds on the file `lock`.
@@ -291,23 +344,33 @@ class Chain:
         options = *self._options, f"--job-name={self.name}.probe"
         self._probe = self._clients.submit(options, script)
 
-    def probe_is_ending(self) -> bool:
-        """Return True once, when the trial job has left its mark.  This does not ask Slurm."""
+    def consume_probe_end_marker(self) -> bool:
+        """Return whether the job that tests a compute node for the reconciler has signalled that it
+        is ending.  See `submit_probe`.
+
+        The signal is a file, which this method deletes.  Slurm is not queried.
+        """
         with suppress(OSError):
-            os.listdir(self._folder)  # This makes NFS forget that the name was missing.
+            # Listing the folder refreshes the NFS cache, which may still say that the file is
+            # missing.
+            os.listdir(self._folder)
             (self._folder / PROBED_FILE).unlink()
             return True
         return False
 
-    def fault(self, *, has_tasks: bool) -> str | None:
-        """Return why passes cannot work here, "" if they can, or None until the probe has ended."""
+    def probe_failure(self, *, has_tasks: bool) -> str | None:
+        """Return why the reconciler cannot run on a compute node, according to the test job that
+        `submit_probe` submitted.
+
+        Return "" if the test has passed, or None if it has not ended yet.
+        """
         job = self.jobs().get(self._probe)
         if job is None or job.name != f"{self.name}.probe":
             return "this cluster renames or hides its jobs"
         if not job.is_over:
-            return f"its trial job {job.waiting}" if job.never_starts else None
-        code = _CANNOT_RUN if job.state == "OUT_OF_MEMORY" else job.own_code
-        if code == 0 or (code == _NO_ROOM and has_tasks):
+            return f"its trial job {job.wait_reason}" if job.never_starts else None
+        code = _CANNOT_RUN if job.state == "OUT_OF_MEMORY" else job.script_exit_code
+        if code == 0 or (code == _AT_SUBMIT_LIMIT and has_tasks):
             return ""
         other = f"its trial job {job.id} has ended as {job.state}"
         return _FAULTS.get(code or 0, other).format(host=f"the compute node {job.host}")

@@ -11,12 +11,12 @@ from cluster_reconciler.executors.node.machine import FUNCTIONS_VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.transport.programs import (
     AT_ONCE,
-    Finished,
     NotRun,
-    Programs,
+    ProgramResult,
+    ProgramRunner,
 )
 from cluster_reconciler.executors.providers.slurm.jobs import SPENT
-from cluster_reconciler.executors.providers.slurm.peers import Peers
+from cluster_reconciler.executors.providers.slurm.peers import HostAddressResolver
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
 from cluster_reconciler.messages import Disposition
 
@@ -46,7 +46,7 @@ _UNSET = (
 """A regex for the environment variables to remove before running Slurm commands.  They would change
 those commands' behaviour, or describe a Slurm job in which this process itself runs.
 """
-_BESIDE = "SLURM_EXTERNAL_LAUNCHER=1"
+_EXTERNAL_LAUNCHER = "SLURM_EXTERNAL_LAUNCHER=1"
 """The environment setting that keeps our `srun` connection from blocking the user's own `srun` in
 the same job.  Since Slurm 23.11, `--overlap` is not enough for that.  It is a variable because
 older releases would reject the equivalent option.
@@ -60,8 +60,10 @@ _STEP = (
     "--chdir=/",
     "--job-name=cluster-reconciler",
     "--mem=0",
-    "--gres=none",  # Before Slurm 22.05, steps that overlap share only their CPUs.
-    "--unbuffered",  # Else output without a line break is held back.
+    # Request no GPUs for this `srun`.  Before Slurm 22.05, the steps of a job cannot share GPUs.
+    "--gres=none",
+    # Without this option, `srun` holds back output until a line break.
+    "--unbuffered",
 )
 _IF_SILENT = (
     "`srun` needs the compute nodes to connect back to {host}, so ask the administrators whether "
@@ -86,7 +88,7 @@ The script must be a process group leader.  It also passes exported Bash functio
 truncated to fit Linux's limit of 128 kB per environment variable.
 """
 
-_AWAY = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
+_CONTROLLER_DOWN = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
 _LOST = re.compile(
     r"(?i)timed out|zero bytes|unable to contact|communication|unexpected (message|missing socket)"
     r"|message (send|receive) failure|connection reset|broken pipe|transport endpoint"
@@ -96,7 +98,7 @@ _FULL = re.compile(
     r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available|in DOWN state"
     r"|MaxJobCount|Rate limit exceeded|nodes are busy|connect to database"
 )
-_PASSING = re.compile(r"(?i)authentication|munge|I/O error|configuration source")
+_TRANSIENT = re.compile(r"(?i)authentication|munge|I/O error|configuration source")
 _MISUSED = re.compile(r'(?m)^(Try "sbatch|sbatch: error|sbatch: .*option).*\s*\Z')
 _KEYS = {
     "option '--|invalid --": "`sbatch`",
@@ -121,7 +123,7 @@ _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and 
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
 
 
-class Clients:
+class SlurmCommands:
     """Runs Slurm's commands, locally or on a login host.  Thread-safe.  Methods raise
     ProviderError.
     """
@@ -135,22 +137,26 @@ class Clients:
         """
         self.login = login
         self.host_name = login.host if login else THIS_MACHINE
-        # The temporary folder of the job that we run in exists only there.
+        # Inside a Slurm job, do not pass TMPDIR on: that folder exists only for this job.
         is_in_job = login is None and "SLURM_JOB_ID" in os.environ
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET
         if only:
             self._unset = f"(?!(?:{_KEPT}|{only})$).*"
-        self._programs = Programs(login, python=python, ssh_config=ssh_config, unset=self._unset)
+        self._programs = ProgramRunner(
+            login, python=python, ssh_config=ssh_config, unset=self._unset
+        )
         self._env: tuple[str, ...] = _ENV
-        self._submitting = threading.Semaphore(AT_ONCE - 1)  # A listing always finds room.
-        self.peers = Peers(self.output)
+        # Allow one `sbatch` fewer than the limit on concurrent commands, so that slow submissions
+        # cannot block `squeue`.
+        self._submitting = threading.Semaphore(AT_ONCE - 1)
+        self.peers = HostAddressResolver(self.output)
 
     def close(self) -> None:
         """End the unanswered queries, and release the connection to the login host."""
         self._programs.kill("squeue", "sacct", "sinfo")
         self._programs.close()
 
-    def cluster(self) -> str:
+    def cluster_id(self) -> str:
         """Return a short id that distinguishes this cluster from the user's other clusters."""
         env = dict(os.environ)
         if FIRST_CONF in env:
@@ -160,7 +166,7 @@ class Clients:
         selector = (self.login.host, self.login.port, self.login.user) if self.login else chosen
         return sha256(repr(selector).encode()).hexdigest()[:12]
 
-    def run(self, *words: str, script: str = "", within: str = "") -> Finished:
+    def run(self, *words: str, script: str = "", within: str = "") -> ProgramResult:
         """Run a Slurm command with `script` as its stdin, and return its result even if it fails.
 
         The command is set up to print times as Unix timestamps.  `within` is an optional wrapper
@@ -168,10 +174,10 @@ class Clients:
         """
         env = self._env
         line = ("/bin/sh", "-c", within, "sh", *words) if within else words
-        done = self._programs.run((*env, *line), input=script, name=_program(words))
+        done = self._programs.run((*env, *line), input=script, name=_program_name(words))
         is_over_ssh = self.login or is_controller()
-        if done.code == 127 and is_over_ssh and self._read_profile() != env:
-            done = self._programs.run((*self._env, *line), input=script, name=_program(words))
+        if done.code == 127 and is_over_ssh and self._load_login_shell_env() != env:
+            done = self._programs.run((*self._env, *line), input=script, name=_program_name(words))
         if done.code == 127:
             advice = (
                 f"check `{'login' if self.login else 'controller'}`, "
@@ -180,11 +186,12 @@ class Clients:
                 else 'run this on a login node, or name one in the provider: login = "host"'
             )
             raise NotRun(
-                f"`{_program(words)}` is not found on {self.host_name}; {advice}", needs_user=True
+                f"`{_program_name(words)}` is not found on {self.host_name}; {advice}",
+                needs_user=True,
             )
         return done
 
-    def _read_profile(self) -> tuple[str, ...]:
+    def _load_login_shell_env(self) -> tuple[str, ...]:
         """Load PATH and Slurm's variables from a login shell, and return the new `env` prefix.
 
         Many sites add Slurm to the PATH in login scripts, which ssh skips when it runs a command.
@@ -200,22 +207,23 @@ class Clients:
         """
         done = self.run(*words)
         if done.code:
-            raise ProviderError(f"{_program(words)} has failed: {error_text(done)}")
+            raise ProviderError(f"{_program_name(words)} has failed: {error_text(done)}")
         return done.stdout
 
-    def before_submit(self, *words: str) -> str:
+    def output_or_throttle(self, *words: str) -> str:
         """Run a Slurm command that is needed to prepare a job, and return its output.  A temporary
         failure raises Throttled, so that the submission is retried later.
         """
         try:
             return self.output(*words)
         except ProviderError as error:
-            raise _as_wait(error) from None
+            raise _throttled_unless_needs_user(error) from None
 
     def submit(self, options: Sequence[str], script: str, variable: Variable | None = None) -> str:
         """Submit a batch script with `sbatch`, and return the job's id."""
         within = _SUBMIT
-        if variable is not None:  # Through its input, because others can read a command line.
+        # Pass the variable through stdin, because other users can read a command line.
+        if variable is not None:
             name = variable[0]
             script = f"{variable[1]}\n{script}"
             within = f"IFS= read -r {name}; export {name}{_SUBMIT}"
@@ -223,7 +231,7 @@ class Clients:
             with self._submitting:
                 done = self.run("sbatch", "--parsable", *options, script=script, within=within)
         except NotRun as error:
-            raise _as_wait(error) from None
+            raise _throttled_unless_needs_user(error) from None
         if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):
             return str(ids[-1])
         raise failure_of_sbatch(done, self.partitions)
@@ -236,39 +244,46 @@ class Clients:
             return []
         return sorted({*re.findall(r"(?m)^partition\|(\S+)", output)})
 
-    def as_job(self) -> CommandAddress:
-        """Return the address at which a command runs on the login node with a job's variables."""
-        self.run("sbatch", "--version")  # This may add the PATH of a login shell.
+    def login_node_command_prefix(self) -> CommandAddress:
+        """Return the prefix that runs a command on the login node, in a job's environment."""
+        # Run any Slurm command first, for its side effect.  If Slurm is not on the PATH, `run`
+        # loads a login shell's PATH into `self._env`, which is used below.
+        self.run("sbatch", "--version")
         words = *self._env, "/bin/sh", "-c", f'{_FOR_JOB}cd 2>/dev/null; exec "$@"', "sh"
         return CommandAddress(words, login=self.login, unset=self._unset)
 
-    def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
+    def srun_address(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
         """Return the `srun` command line that runs `words` on one host of a running job, as a
         `CommandAddress`.
         """
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
         target = f"--jobid={job}", f"--nodelist={host}"
         return CommandAddress(
-            (*self._env, _BESIDE, "srun", *target, *_STEP, *at_home, *words),
+            (*self._env, _EXTERNAL_LAUNCHER, "srun", *target, *_STEP, *at_home, *words),
             self.peers.address_of(host),
             name=f"job {job} on {host}",
             login=self.login,
             is_relayed=True,
-            unset=f"{self._unset}|SLURM_JWT",  # Only the controller takes a token.
+            # Unset the authentication token SLURM_JWT.  `srun` also talks to compute nodes, but
+            # only Slurm's controller accepts such tokens.
+            unset=f"{self._unset}|SLURM_JWT",
             if_silent=_IF_SILENT.format(host=self.host_name),
         )
 
 
-def _program(words: Sequence[str]) -> str:
+def _program_name(words: Sequence[str]) -> str:
     """Return the program that a command line runs, skipping a prefix of `env NAME=VALUE`."""
     return next((word for word in words if word != "env" and "=" not in word), words[0])
 
 
-def _as_wait(error: ProviderError) -> ProviderError:
+def _throttled_unless_needs_user(error: ProviderError) -> ProviderError:
+    """Turn a temporary error into Throttled, so that the call is retried later.  Return an error
+    that the user must fix unchanged.
+    """
     return error if error.error.needs_user else Throttled(str(error), retry_after=AWAY_S)
 
 
-def error_text(done: Finished) -> str:
+def error_text(done: ProgramResult) -> str:
     """Return a command's error output, condensed into one line."""
     lines = (_PREFIX.sub("", line).strip(" .") for line in done.stderr.splitlines())
     useful = [line for line in lines if re.search(r"\w", line) and not line.startswith('Try "')]
@@ -277,7 +292,7 @@ def error_text(done: Finished) -> str:
 
 
 def failure_of_sbatch(
-    done: Finished, partitions: Callable[[], Sequence[str]] = list
+    done: ProgramResult, partitions: Callable[[], Sequence[str]] = list
 ) -> ProviderError:
     """Build the exception for a failed `sbatch` command from its exit code and output.
 
@@ -286,22 +301,24 @@ def failure_of_sbatch(
     suggest if the partition was wrong.
     """
     text = error_text(done)
-    if _AWAY.search(text):
+    if _CONTROLLER_DOWN.search(text):
         return Throttled(f"Slurm's controller does not answer ({text})", retry_after=AWAY_S)
     if any(words in text for words in _SLEEPS):
         why = f"{text.partition(', ')[0]}, as when the cluster has reached its MaxJobCount"
         return Throttled(f"Slurm takes no further job now ({why})", retry_after=FULL_S)
-    # It exits with 255 for a wrong option.  So does the ssh of a wrapper, with other last words.
+    # Recognize an invalid option by exit code 255 together with the error text.  The code is not
+    # enough, because `sbatch` may be a wrapper around `ssh`, which also fails with 255.
     is_misused = done.code == 255 and _MISUSED.search(done.stderr)
     if not (is_misused or 0 < done.code <= 128) or _LOST.search(text) or not done.stderr.strip():
         return ProviderError(f"sbatch has not confirmed the job: {text}", Disposition.AMBIGUOUS)
     if _FULL.search(text):
         return Throttled(f"Slurm takes no further job now ({text})", retry_after=FULL_S)
-    if _PASSING.search(text):
+    if _TRANSIENT.search(text):
         return ProviderError(
             f"sbatch has failed: {text}", advice="check whether `sinfo` works there"
         )
-    # This sentence ends every refusal by a limit, whichever that is.
+    # Work out which setting to suggest changing.  Ignore the generic sentence that Slurm appends
+    # for every limit, because it says nothing about which one was exceeded.
     specific = text.partition("Job violates accounting/QOS policy")[0]
     keys = next(
         (key for words, key in _KEYS.items() if re.search(f"(?i){words}", specific)), _ALL_KEYS

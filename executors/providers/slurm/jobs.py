@@ -10,9 +10,9 @@ from cluster_reconciler.executors.machines import Address, Machine
 from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK, TERMINATED
 from cluster_reconciler.executors.node.keeper.presence import UNWRITABLE
 from cluster_reconciler.executors.providers.common.first_process import cause_of_exit
-from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
+from cluster_reconciler.executors.providers.slurm.request import parse_slurm_time
 from cluster_reconciler.messages import WaitKind
-from cluster_reconciler.messages.uncoded import split_cause
+from cluster_reconciler.messages.uncoded import split_at_first_semicolon
 
 _FIELDS = (
     "JobID",
@@ -38,7 +38,7 @@ _FIELDS = (
 FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
 """The `--Format` argument of `squeue`.  It gives no widths, so that no field is cut off."""
 
-_OF_RECONCILER = re.compile(r"\.reconciler\.[0-9a-f]+(\.probe)?$")
+_RECONCILER_JOB_NAME = re.compile(r"\.reconciler\.[0-9a-f]+(\.probe)?$")
 """Matches the name of a pass or of its trial job, to which a group's keys do not apply."""
 _NEVER = {
     "PartitionTimeLimit": "its time is above the partition's limit; lower `time`",
@@ -51,7 +51,7 @@ _NEVER = {
         "it asks for more than its QoS or account allows a job; ask for less, or change `qos`"
     ),
     r"QOSMin\w+": "it asks for less than its QoS requires; ask for more, or change `qos`",
-    # Where Slurm has a sentence, squeue prints that in place of the code.
+    # `squeue` prints some of these wait reasons as a sentence instead of a code, so match both.
     "InvalidQOS|QOSNotAllowed|Job's QOS not (permitted|known).*": (
         "its QoS is not allowed there; change `qos` or `partition`"
     ),
@@ -67,7 +67,7 @@ _NEVER = {
     "DependencyNeverSatisfied": "its dependency cannot be met any more; change `sbatch`",
 }
 SPENT = r"(Assoc|QOS)Grp(\w+(?<!Run)Minutes|Wall)(Limit)?"
-"""Matches the reasons for limits on all the time used so far, which no job's end gives back."""
+"""Matches the pending reasons for limits on cumulative usage, which stay when other jobs end."""
 _WAITS = {
     "None|WaitingForScheduling": "Slurm has not looked at it yet",
     "Priority": "other jobs come first",
@@ -125,7 +125,7 @@ NOTE = " ended: "
 
 
 class Job(NamedTuple):
-    """One line of `squeue`."""
+    """A Slurm job, as parsed from one line of the output of `squeue`."""
 
     id: str
     state: str
@@ -150,13 +150,16 @@ class Job(NamedTuple):
     note: str
 
     @classmethod
-    def read(cls, line: str) -> Self | None:
+    def from_squeue_line(cls, line: str) -> Self | None:
         """Parse a line of `squeue` output.  Return None if it does not describe a job."""
-        *fields, comment = f"{line}|".split("|", len(_FIELDS) - 1)  # A name may end the line.
+        # Append a "|", so that the split also works if the last field, the comment, is missing.
+        *fields, comment = f"{line}|".split("|", len(_FIELDS) - 1)
         if len(fields) != len(_FIELDS) - 1 or not fields[0].isdecimal():
             return None
         comment = comment.removesuffix("|").removesuffix("|")
-        try:  # A site's plug-in may add to the comment.
+        # The job's comment holds our tags as JSON.  Decode from the first "{", because a Slurm
+        # plug-in might have added text around them.
+        try:
             tags, end = json.JSONDecoder().raw_decode(comment, comment.index("{"))
         except (ValueError, RecursionError):
             tags, end = {}, 0
@@ -173,7 +176,7 @@ class Job(NamedTuple):
         return self.restarts != "0"
 
     @property
-    def code_and_signal(self) -> tuple[int, int]:
+    def exit_code_and_signal(self) -> tuple[int, int]:
         """Return the batch script's exit code and signal.
 
         For exit code 1, Slurm 23.02 and later print "1:0", and older releases the wait status 256.
@@ -189,61 +192,69 @@ class Job(NamedTuple):
 
         Our batch script normally writes the reason for a failure into the job's comment field.
         """
-        return self.code_and_signal == (1, 0) and not self.note
+        return self.exit_code_and_signal == (1, 0) and not self.note
 
     @property
-    def own_code(self) -> int | None:
+    def script_exit_code(self) -> int | None:
         """Return the batch script's exit code, or None if the script did not exit by itself."""
         is_own = self.state in {"COMPLETED", "FAILED"} or self.reason_code == "NonZeroExitCode"
-        code, signal = self.code_and_signal
+        code, signal = self.exit_code_and_signal
         return code if is_own and not signal else None
 
-    def machine(self, address: Address, misfit: str = "") -> Machine:
+    def to_machine(self, address: Address, misfit: str = "") -> Machine:
         """Convert the job into a `Machine`, which has `address` if the job is running.
 
         `misfit` is the exact reason why the job can never start, if one is known.
         """
         machine = partial(Machine, self.id, self.name, self.tags)
-        if cause := self._cause():
+        if cause := self._end_cause():
             lacked_memory = self.state == "OUT_OF_MEMORY" or self.reason_code == "OutOfMemory"
             was_taken = self.preempted_at.isdecimal() or self.was_requeued
             machine = partial(machine, lacked_memory=lacked_memory, was_taken=was_taken)
             host = self.host if self.start.isdecimal() and self.host != "n/a" else ""
-            over, code = self.is_over, self.own_code
+            over, code = self.is_over, self.script_exit_code
             if self.note or code in _UNFIT or self.reason_code == "JobLaunchFailure":
                 machine = partial(machine, unfit_host=host)
             return machine(alive=False, cause=cause, is_over=over, host=host, exit_code=code)
         if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
-            return machine(address=address, host=self.host, time_left=self._left())
+            return machine(address=address, host=self.host, time_left=self._seconds_left())
         is_pending = self.state in {"PENDING", "RESV_DEL_HOLD"}
-        never = misfit or _words(_NEVER, self.reason_code) if is_pending else None
+        never = misfit or _explain_reason_code(_NEVER, self.reason_code) if is_pending else None
         return machine(
-            waiting=f"Slurm job {self.id} {self._wait(never)}",
+            waiting=f"Slurm job {self.id} {self._describe_wait(never)}",
             is_queued=True,
             is_placed=self.state == "CONFIGURING",
             wait_kind=WaitKind.QUEUE,
-            needs_user=self.lacks_allocation,
-            # Of several partitions, Slurm gives the reason of the one that it has tried last.
+            needs_user=self.is_out_of_compute_time,
+            # Slurm's reason for the wait covers only the last partition that it tried.  So a job
+            # that lists several partitions might still start in another one.
             never_starts=bool(never) and "," not in self.partitions,
         )
 
     @property
-    def waiting(self) -> str:
-        """Return why the job does not run, as words that follow its name."""
-        return self._wait(_words(_NEVER, self.reason_code))
+    def wait_reason(self) -> str:
+        """Return why the job does not run, as a phrase such as "is queued: other jobs
+        come first".
+        """
+        return self._describe_wait(_explain_reason_code(_NEVER, self.reason_code))
 
     @property
     def never_starts(self) -> bool:
-        """Return whether Slurm's reason shows that the job will stay queued for ever."""
-        return bool(_words(_NEVER, self.reason_code)) and "," not in self.partitions
+        """Return whether the reason that `squeue` gives for the job's wait shows that the job will
+        stay queued for ever.
+        """
+        return bool(_explain_reason_code(_NEVER, self.reason_code)) and "," not in self.partitions
 
     @property
-    def lacks_allocation(self) -> bool:
-        """Return whether the job waits until its account or QoS is granted more time."""
+    def is_out_of_compute_time(self) -> bool:
+        """Return whether the job is queued because its account or QoS lacks compute time."""
         return self.state == "PENDING" and bool(re.fullmatch(SPENT, self.reason_code))
 
-    def _spent(self) -> str:
-        if self.reason_code.startswith("QOS"):  # It may be that of the partition.
+    def _out_of_compute_time_message(self) -> str:
+        """Say that the job's account or QoS has too little compute time left, and what to do."""
+        # Say "its QoS" without a name, because we cannot tell whether the limit comes from the
+        # job's QoS or from the partition's.
+        if self.reason_code.startswith("QOS"):
             owner = "its QoS"
             keys = "`qos` or `account`"
         else:
@@ -257,15 +268,16 @@ class Job(NamedTuple):
         """Return whether the job waits for `scontrol release`, as after a failed Prolog."""
         return self.state == "PENDING" and bool(re.search("(?i)h[eo]ld", self.reason_code))
 
-    def _wait(self, never: str | None) -> str:
-        if never or self.lacks_allocation:
-            cause, advice = split_cause(never or self._spent())
-            if _OF_RECONCILER.search(self.name):
+    def _describe_wait(self, never: str | None) -> str:
+        """Say why the job is not running.  `never` is the reason if it can never start."""
+        if never or self.is_out_of_compute_time:
+            cause, advice = split_at_first_semicolon(never or self._out_of_compute_time_message())
+            if _RECONCILER_JOB_NAME.search(self.name):
                 advice = "`reconciler_sbatch` sets its options"
             return f"is queued, but {cause} ({self.reason_code}); {advice}"
         if self.state != "PENDING":
             return f"{_PAUSES.get(self.state, 'does not run')} ({self.state})"
-        words = _words(_WAITS, self.reason_code)
+        words = _explain_reason_code(_WAITS, self.reason_code)
         text = "is queued" + (f": {words.format(id=self.id)}" if words else "")
         if self.reason_code != "None":
             text += f" ({self.reason_code})"
@@ -275,24 +287,30 @@ class Job(NamedTuple):
             )
         return text
 
-    def _cause(self) -> str:
+    def _end_cause(self) -> str:
         """Return why the job has ended, or an empty string if it runs or may still start."""
         state = self.state
-        if state in {"COMPLETING", "STAGE_OUT"}:  # These hide the state in which it has ended.
-            reason = self.reason_code.partition(":")[0]  # As in "RaisedSignal:9(Killed)".
+        # While Slurm cleans up a job, the state does not show how the job ended.  Infer that from
+        # the reason code instead.
+        if state in {"COMPLETING", "STAGE_OUT"}:
+            # A reason may have a suffix, as in "RaisedSignal:9(Killed)".
+            reason = self.reason_code.partition(":")[0]
             state = _ENDS_BY_REASON.get(reason, "FAILED" if self.note else "CANCELLED")
         if state == "CANCELLED" and self.preempted_at.isdecimal():
             state = "PREEMPTED"
         if state not in {"PREEMPTED", "NODE_FAIL"} and self.was_requeued:
-            # Its processes are gone, and it would wait again under the same id.
+            # A requeued job counts as ended: its processes are gone, although it keeps its id.
             return "Slurm has requeued it (REQUEUED)"
         if state not in _ENDS:
             return ""
         text = _ENDS[state].format(time_limit=self.time_limit)
-        return self._failure() if state == "FAILED" else f"{text} ({state})"
+        return self._describe_script_failure() if state == "FAILED" else f"{text} ({state})"
 
-    def _failure(self) -> str:
-        code, signal = self.code_and_signal
+    def _describe_script_failure(self) -> str:
+        """Explain why the job's batch script failed, from the message that it left or its exit
+        status.
+        """
+        code, signal = self.exit_code_and_signal
         message = "exit code 1" if self.has_failed_silently else self.note
         if message:
             advice = "; set `python` to a Python 3.8 or later of the compute nodes"
@@ -308,13 +326,16 @@ class Job(NamedTuple):
         known = cause_of_exit(code) if code else ""
         return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason_code})"
 
-    def _left(self) -> float | None:
-        if self.preempted_at.isdecimal() and self.end.isdecimal():  # It is in its grace time.
+    def _seconds_left(self) -> float | None:
+        """Return the seconds until Slurm ends this job, or None if no limit is known."""
+        # For a preempted job, use the end of its grace period instead of its time limit.
+        if self.preempted_at.isdecimal() and self.end.isdecimal():
             return max(0.0, int(self.end) - time.time())
-        return 0 if self.time_left == "INVALID" else seconds_on_clock(self.time_left)
+        return 0 if self.time_left == "INVALID" else parse_slurm_time(self.time_left)
 
 
-def _words(table: dict[str, str], reason: str) -> str | None:
+def _explain_reason_code(table: dict[str, str], reason: str) -> str | None:
+    """Look up the explanation of a Slurm reason code in `table`, whose keys are regexes."""
     return next((text for codes, text in table.items() if re.fullmatch(codes, reason)), None)
 
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.gpus.key import is_model
-from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
+from cluster_reconciler.executors.providers.gpus.key import matches_gpu_model
+from cluster_reconciler.executors.providers.slurm.request import parse_slurm_time
 
 FORMAT = "hosts|%P|%l|%D|%G|%f"
 SHOW = "scontrol", "--all", "--oneliner", "show", "partition"
@@ -29,7 +29,7 @@ class PartitionHosts(NamedTuple):
     features: list[str]
 
 
-def read(output: str) -> list[PartitionHosts]:
+def parse_sinfo(output: str) -> list[PartitionHosts]:
     """Parse the output of `sinfo`, skipping other lines such as those from login scripts."""
     hosts = []
     for line in output.splitlines():
@@ -44,13 +44,13 @@ def read(output: str) -> list[PartitionHosts]:
     return hosts
 
 
-def settings(output: str) -> dict[str, dict[str, str]]:
+def parse_partition_settings(output: str) -> dict[str, dict[str, str]]:
     """Parse the output of `scontrol show partition` into the settings of each partition."""
     rows = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
     return {row["PartitionName"]: row for row in rows if "PartitionName" in row}
 
 
-def of_partitions(hosts: Sequence[PartitionHosts], names: str) -> list[PartitionHosts]:
+def hosts_in_partitions(hosts: Sequence[PartitionHosts], names: str) -> list[PartitionHosts]:
     """Return the entries of `hosts` that belong to the Slurm partitions in `names`, a
     comma-separated list.  An empty `names` means the default partition.
     """
@@ -61,7 +61,7 @@ def of_partitions(hosts: Sequence[PartitionHosts], names: str) -> list[Partition
     ]
 
 
-def time_above_limit(
+def time_limit_error(
     hosts: Sequence[PartitionHosts], names: str, time: str, seconds: int | None
 ) -> str:
     """Return an error message if a job asks for more time than any of the Slurm partitions in
@@ -71,10 +71,12 @@ def time_above_limit(
     number, with None or 0 for unlimited.
     """
     if names and {*names.split(",")} - {group.partition for group in hosts}:
-        return ""  # A partition that Slurm hides from the user may allow it.
+        # A requested partition is missing from `hosts`, perhaps because Slurm hides it from this
+        # user.  Its time limit is unknown, so report no problem.
+        return ""
     limits = {
-        seconds_on_clock(group.time_limit) or 0: group.time_limit
-        for group in of_partitions(hosts, names)
+        parse_slurm_time(group.time_limit) or 0: group.time_limit
+        for group in hosts_in_partitions(hosts, names)
     }
     if not limits or 0 in limits or 0 < (seconds or 0) <= max(limits):
         return ""
@@ -82,7 +84,7 @@ def time_above_limit(
     return f"{cause}; lower `time`, or change `partition`"
 
 
-def name_of_model(
+def slurm_name_of_gpu_model(
     hosts: Sequence[PartitionHosts], partition: str, model: str, count: int
 ) -> tuple[str, str]:
     """Return the name by which a Slurm job can request this GPU model.
@@ -91,8 +93,9 @@ def name_of_model(
     names fit, the name that most hosts have is chosen.  Raises ProviderError if no host has `count`
     such GPUs.
     """
-    # A site may choose the partition by the GPU, and sbatch knows best about a wrong partition.
-    chosen = of_partitions(hosts, partition)
+    chosen = hosts_in_partitions(hosts, partition)
+    # Fall back to all hosts if the user named no partition, because Slurm might choose one by GPU
+    # model.  Do the same for an unknown partition, which `sbatch` will report anyway.
     for among in [chosen] if chosen and partition else [chosen, hosts]:
         types = Counter[str]()
         features = Counter[str]()
@@ -105,9 +108,9 @@ def name_of_model(
                 for kind, installed in group.gpus.items()
             ):
                 features.update(dict.fromkeys(group.features, group.number))
-        if name := _best(types, model):
+        if name := _best_name_for_gpu_model(types, model):
             return name, ""
-        if name := _best(features, model):
+        if name := _best_name_for_gpu_model(features, model):
             return "", name
     most: dict[str, int] = {}
     for kind, installed in (item for group in among for item in group.gpus.items()):
@@ -121,6 +124,15 @@ def name_of_model(
     )
 
 
-def _best(names: Counter[str], model: str) -> str:
-    fit = [name for name in names if name and is_model(model, name) and not _SLICE.search(name)]
+def _best_name_for_gpu_model(names: Counter[str], model: str) -> str:
+    """Choose which of the cluster's GPU `names` to request for `model`, or return "" if none
+    matches.
+
+    An exact match wins, and otherwise the name with the highest count.
+    """
+    fit = [
+        name
+        for name in names
+        if name and matches_gpu_model(model, name) and not _SLICE.search(name)
+    ]
     return max(fit, key=lambda name: (name == model, names[name], name), default="")

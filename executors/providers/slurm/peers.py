@@ -15,7 +15,7 @@ _UNKNOWN = """for name; do
 done; wait"""
 
 
-class Peers:
+class HostAddressResolver:
     """Finds the address of a Slurm host, using its `NodeAddr` if its name is not in the DNS.
 
     Thread-safe.  Methods raise ProviderError.
@@ -23,10 +23,12 @@ class Peers:
 
     def __init__(self, output: Callable[..., str]) -> None:
         self._output = output
-        self._resolves = {"": True, "n/a": True}  # These stand for the host of a queued job.
+        # `squeue` prints "" or "n/a" as the host of a queued job.  Put both into the cache, so that
+        # `resolve_and_cache` never tries to resolve them.
+        self._resolves = {"": True, "n/a": True}
         self._addresses: tuple[float, dict[str, str]] | None = None
 
-    def look_up(self, hosts: Iterable[str]) -> None:
+    def resolve_and_cache(self, hosts: Iterable[str]) -> None:
         """Check in batches which host names resolve, and cache the results for `address_of`."""
         wanted = {*hosts}
         while new := [name for name in wanted if name not in self._resolves][:AT_ONCE]:
@@ -35,7 +37,7 @@ class Peers:
 
     def address_of(self, host: str) -> str:
         """Return the host's name if the login node can resolve it, or else its `NodeAddr`."""
-        self.look_up([host])
+        self.resolve_and_cache([host])
         if self._resolves[host]:
             return host
         if self._addresses is None or monotonic() > self._addresses[0] + ADDRESSES_S:

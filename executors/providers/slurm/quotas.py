@@ -10,7 +10,7 @@ from contextlib import suppress
 from cluster_reconciler.executors.machines import NoQuota, Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm import jobs
-from cluster_reconciler.executors.providers.slurm.clients import FULL_S, Clients
+from cluster_reconciler.executors.providers.slurm.clients import FULL_S, SlurmCommands
 
 _SUBMIT_LIMITS = {
     "AssocMaxSubmitJobLimit": "set `account` to one that may submit jobs",
@@ -19,19 +19,27 @@ _SUBMIT_LIMITS = {
     "QOSGrpSubmitJobsLimit": "change `qos` or `partition`, unless other users' jobs fill it",
     "MaxSubmitJobsPerAccount": "change `account` or `qos`, unless other users' jobs fill it",
 }
-_OF_EVERY_JOB = "cpu", "mem", "node", "billing"
+_COMMON_RESOURCES = "cpu", "mem", "node", "billing"
 
 Record = dict[str, str]
 """The fields of an association or a QoS, as Slurm's controller has them."""
 
 
-def explained(clients: Clients, error: ProviderError, words: Sequence[str]) -> ProviderError:
-    """Return the `error` of `sbatch WORDS`, as NoQuota if no job of the user is its cause."""
+def classify_submit_limit_error(
+    clients: SlurmCommands, error: ProviderError, words: Sequence[str]
+) -> ProviderError:
+    """Check whether an `sbatch` error about too many submitted jobs is caused by the user's own
+    jobs.
+
+    If none of them counts against the limit, return a NoQuota error, so that the user is notified.
+    Otherwise return `error` unchanged.
+    """
     limit = next((code for code in _SUBMIT_LIMITS if code in str(error)), None)
     if limit is None or not isinstance(error, Throttled):
         return error
     accounts = [word for word in words if word.startswith("--account=")]
-    # The other limits may count the jobs of several accounts.
+    # List only this account's jobs if the limit is per account (AssocMaxSubmitJobLimit).  The other
+    # limits may count the user's jobs in several accounts.
     scope = accounts[-1:] if limit == "AssocMaxSubmitJobLimit" else []
     with suppress(ProviderError):
         listed = clients.output("squeue", "--me", "--all", "--noheader", "--format=job|%i", *scope)
@@ -41,59 +49,80 @@ def explained(clients: Clients, error: ProviderError, words: Sequence[str]) -> P
     return error
 
 
-def spent_allocation(clients: Clients, account: str, qos: str, *, has_gpus: bool) -> str:
-    """Return which allocation of a job is spent and what to do, or "" if none is known to be.
+def describe_exhausted_time_quota(
+    clients: SlurmCommands, account: str, qos: str, *, has_gpus: bool
+) -> str:
+    """Return a message if the job's account or QoS has used up its compute time, or else "".
 
-    `sbatch --test-only` does not look at what has been used.  `account` and `qos` may be "".
+    `sbatch --test-only` does not check that.  `account` and `qos` may be "".
     """
-    resources = [*_OF_EVERY_JOB, "gres/gpu"] if has_gpus else _OF_EVERY_JOB
-    with suppress(ProviderError):  # The cluster keeps no accounts, or hides them.
-        records = [*_associations(clients, account)]
+    resources = [*_COMMON_RESOURCES, "gres/gpu"] if has_gpus else _COMMON_RESOURCES
+    # Ignore errors, because these queries fail if the cluster has no accounting or hides it.
+    with suppress(ProviderError):
+        records = [*_user_and_account_records(clients, account)]
         if records:
             account = records[0]["Account"]
         if qos:
-            records = [*_records(clients, "flags=qos", f"qos={qos}"), *records]
+            records = [*_query_accounting_records(clients, "flags=qos", f"qos={qos}"), *records]
         for record in records:
-            if usage := _spent(record, resources):
+            if usage := _describe_used_up_time_limit(record, resources):
                 key = "QOS" if "QOS" in record else "Account"
-                cause = f"the allocation of {key.lower()} {_name(record[key])} is spent ({usage})"
+                cause = (
+                    f"the allocation of {key.lower()} {_name_without_id(record[key])} "
+                    f"is spent ({usage})"
+                )
                 return f"{cause}; ask the site for more, or change `{key.lower()}`"
-    return _of_queued_job(clients, account, qos)
+    return _similar_job_quota_message(clients, account, qos)
 
 
-def _of_queued_job(clients: Clients, account: str, qos: str) -> str:
-    """Return why a similar job of the user waits for an allocation, or ""."""
+def _similar_job_quota_message(clients: SlurmCommands, account: str, qos: str) -> str:
+    """Return a message if one of the user's jobs with this account and QoS is already waiting
+    because too little compute time is left.  Otherwise return "".
+    """
     listed = clients.output("squeue", "--me", "--all", "--noheader", f"--Format={jobs.FORMAT}")
-    for job in filter(None, map(jobs.Job.read, listed.splitlines())):
+    for job in filter(None, map(jobs.Job.from_squeue_line, listed.splitlines())):
         is_similar = account.lower() in {"", job.account} and qos.lower() in {"", job.qos}
-        if is_similar and job.lacks_allocation:
-            return f"your job {job.id} {job.waiting}"
+        if is_similar and job.is_out_of_compute_time:
+            return f"your job {job.id} {job.wait_reason}"
     return ""
 
 
-def _associations(clients: Clients, account: str) -> Iterator[Record]:
-    """Yield the user's association with `account` or the default one, and all above it."""
+def _user_and_account_records(clients: SlurmCommands, account: str) -> Iterator[Record]:
+    """Yield Slurm's accounting records for the user in `account` (or in the default account), for
+    that account, and for its parent accounts.
+    """
     user = "".join(clients.output("id", "-un").split()[-1:])
-    own = [r for r in _records(clients, "flags=assoc", f"users={user}") if r.get("UserName")]
+    own = [
+        r
+        for r in _query_accounting_records(clients, "flags=assoc", f"users={user}")
+        if r.get("UserName")
+    ]
     defaults = (record["Account"] for record in own if record.get("DefAssoc") == "Yes")
     account = account.lower() or next(defaults, "")
     yield from (r for r in own if r["Account"] == account and not r.get("Partition"))
     while account:
-        records = _records(clients, "flags=assoc", f"accounts={account}")
+        records = _query_accounting_records(clients, "flags=assoc", f"accounts={account}")
         whole = [r for r in records if r.get("Account") == account and not r.get("UserName")]
         if not whole:
             return
         yield whole[0]
-        account = _name(whole[0].get("ParentAccount", ""))
+        account = _name_without_id(whole[0].get("ParentAccount", ""))
 
 
-def _records(clients: Clients, *query: str) -> list[Record]:
+def _query_accounting_records(clients: SlurmCommands, *query: str) -> list[Record]:
+    """Return Slurm's limits and usage for the accounts, users or QoS levels that `query` selects,
+    as one dict of fields each.
+    """
     lines = clients.output("scontrol", "--oneliner", "show", "assoc_mgr", *query).splitlines()
     return [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines if "GrpTRESMins=" in line]
 
 
-def _spent(record: Record, resources: Sequence[str]) -> str:
-    """Describe a limit that is used up, or return "".  Slurm prints each as LIMIT(USED)."""
+def _describe_used_up_time_limit(record: Record, resources: Sequence[str]) -> str:
+    """Describe a limit on compute time that is used up, such as "600 of 600 cpu minutes", or return
+    "".
+
+    `record` holds Slurm's accounting fields, in which each limit has the form LIMIT(USED).
+    """
     limits = f"{record['GrpTRESMins']},wall={record.get('GrpWall')}"
     for name, limit, used in re.findall(r"([^,=]+)=(\d+)\((\d+)", limits):
         if name in {*resources, "wall"} and int(used) >= int(limit):
@@ -101,6 +130,6 @@ def _spent(record: Record, resources: Sequence[str]) -> str:
     return ""
 
 
-def _name(field: str) -> str:
+def _name_without_id(field: str) -> str:
     """Return the name in a field such as "physics(4)"."""
     return field.partition("(")[0]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import OWNER, RUN
 from cluster_reconciler.executors.providers.slurm.jobs import Job
@@ -50,7 +50,7 @@ class Submission(msgspec.Struct):
     kept_until: float = 0.0
     """The time before which no listing deletes the record, or 0 if the comment has the tags."""
 
-    def has_time_of(self, job: Job) -> bool:
+    def matches_submit_time(self, job: Job) -> bool:
         """Return whether `job` was submitted at the right time to be the result of this `sbatch`
         call.
         """
@@ -75,8 +75,10 @@ class Submissions:
         read.
         """
 
-    def keep_ended(self) -> None:
-        """Stop deleting the records of ended jobs, because a reconciler has yet to see them."""
+    def keep_records_of_ended_jobs(self) -> None:
+        """Stop deleting the files that identify our ended Slurm jobs, because a reconciler has yet
+        to see those jobs.
+        """
         self._may_remove = False
 
     def begin(self, name: str, tags: Mapping[str, str], *, must_save: bool = False) -> Submission:
@@ -87,42 +89,42 @@ class Submissions:
         """
         record = Submission(name, dict(tags), time.time() - SKEW_S)
         record.kept_until = time.time() + SOLE_S if must_save else 0.0
-        self._keep(record)
-        if must_save and not os.path.exists(self._folder / _file(record)):
+        self._save(record)
+        if must_save and not os.path.exists(self._folder / _record_file_name(record)):
             self.discard(record)
             raise ProviderError(
-                f"a job with your own --comment is found again only by a file in {self._folder}, "
-                "which cannot be written; check that folder's permissions and free space",
+                f"cannot write to {self._folder} to track a job with a custom --comment; check "
+                "the folder's permissions and free space",
                 needs_user=True,
             )
-        self._own.add(_file(record))
+        self._own.add(_record_file_name(record))
         return record
 
-    def confirm(self, record: Submission, job: str) -> None:
+    def record_job_id(self, record: Submission, job: str) -> None:
         """Save the job id that `sbatch` has returned for this submission."""
         record.job, record.latest = job, time.time() + SKEW_S
-        self._keep(record)
+        self._save(record)
 
     def discard(self, record: Submission) -> None:
         """Forget a submission that Slurm has refused."""
-        self._remove(_file(record))
-        self._known.pop(_file(record), None)
+        self._delete_record_file(_record_file_name(record))
+        self._known.pop(_record_file_name(record), None)
 
-    def has_unanswered(self, run_id: int) -> bool:
-        """Return whether a job of the run may be on its way, since `sbatch` has not answered."""
+    def has_unanswered_sbatch(self, run_id: int) -> bool:
+        """Return whether a recent `sbatch` has not answered, and so may yet create a job."""
         if not self._known:
-            self._load()
+            self._load_record_files()
         of_run = (record for record in self._known.values() if record.tags.get(RUN) == str(run_id))
         return any(not r.job and time.time() < r.earliest + UNANSWERED_S for r in of_run)
 
-    def recognise(self, listed: Sequence[Job]) -> dict[str, Job]:
+    def recognise_our_jobs(self, listed: Sequence[Job]) -> dict[str, Job]:
         """Pick out the Slurm jobs in `listed` that this program submitted, and return them by job
         id.
 
         A job is normally recognised by the tags in its comment field.  If the comment was
         overwritten, the tags are restored from our record of the submission.
         """
-        files = self._load()
+        files = self._load_record_files()
         by_name = {record.name: record for record in self._known.values()}
         by_id = {
             record.job: record
@@ -132,7 +134,7 @@ class Submissions:
         seen = set()
         for job in listed:
             record = by_id.get(job.id)
-            if record is None or not record.has_time_of(job):
+            if record is None or not record.matches_submit_time(job):
                 record = by_name.get(job.name)
             tags = job.tags if record is None or OWNER in job.tags else record.tags
             if tags:
@@ -140,16 +142,16 @@ class Submissions:
             record = by_id.get(job.id, record)
             if record is not None and record.tags == tags:
                 seen.add(record.name)
-                self._follow(record, job, files)
+                self._update_record(record, job, files)
         for file, record in [*self._known.items()]:
             expiry = record.kept_until or record.earliest + UNLISTED_S
             if record.name not in seen and time.time() > expiry:
-                self._remove(file)
+                self._delete_record_file(file)
                 del self._known[file]
                 self._own.discard(file)
         return ours
 
-    def _follow(self, record: Submission, job: Job, files: set[str]) -> None:
+    def _update_record(self, record: Submission, job: Job, files: set[str]) -> None:
         """Update our record of an `sbatch` call from `job`, which `squeue` has just reported.
 
         While the job is queued or running, save its id and submission time.  Once it has ended,
@@ -159,19 +161,22 @@ class Submissions:
         tags.
         """
         if job.is_over:
-            if job.id == record.job and _file(record) in files:
+            if job.id == record.job and _record_file_name(record) in files:
                 if not record.kept_until:
-                    self._remove(_file(record))
+                    self._delete_record_file(_record_file_name(record))
                 elif record.kept_until > time.time() + ENDED_S:
                     record.kept_until = time.time() + ENDED_S
-                    self._keep(record)
-        elif record.job in {job.id, ""} and not record.has_time_of(job):
+                    self._save(record)
+        elif record.job in {job.id, ""} and not record.matches_submit_time(job):
             with suppress(ValueError):
                 record.earliest = record.latest = int(job.submitted)
                 record.job = job.id
-                self._keep(record)
+                self._save(record)
 
-    def _load(self) -> set[str]:
+    def _load_record_files(self) -> set[str]:
+        """Load the files in which other processes recorded their `sbatch` calls.  Return the names
+        of all such files, including our own.
+        """
         files = set()
         with suppress(OSError):
             files = {file for file in os.listdir(self._folder) if file.endswith(".json")}
@@ -181,23 +186,24 @@ class Submissions:
                 self._known[file] = msgspec.json.decode(data, type=Submission)
         return files
 
-    def _keep(self, record: Submission) -> None:
+    def _save(self, record: Submission) -> None:
         """Save a submission record to its file.  Write errors are ignored, because the tags in the
         job's Slurm comment normally identify the job anyway.
         """
-        file = _file(record)
+        file = _record_file_name(record)
         self._known[file] = record
         with suppress(OSError):
-            make_private(self._folder)
+            make_private_folder(self._folder)
             new = self._folder / f"{file}.{os.getpid()}"
             new.write_bytes(msgspec.json.encode(record))
             new.replace(self._folder / file)
 
-    def _remove(self, file: str) -> None:
+    def _delete_record_file(self, file: str) -> None:
+        """Delete the file that records an `sbatch` call, unless such files must be kept."""
         with suppress(OSError):
             if self._may_remove:
                 (self._folder / file).unlink()
 
 
-def _file(record: Submission) -> str:
+def _record_file_name(record: Submission) -> str:
     return f"{sha256(record.name.encode()).hexdigest()[:24]}.json"

@@ -9,8 +9,8 @@ from functools import partial
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.executors.fleet import Cordon, Demand, SshHost
-from cluster_reconciler.executors.node.keeper.logs import replace_file
+from cluster_reconciler.executors.fleet import Cordon, NodeDemand, SshHost
+from cluster_reconciler.executors.node.keeper.logs import try_write_atomically
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     LeaseState,
@@ -21,14 +21,14 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.gpus.choice import (
     GpuRequirement,
-    fitting,
-    requirement_of,
+    gpu_requirement_of,
+    suitable_gpus,
 )
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue
 from cluster_reconciler.executors.providers.gpus.sites import Capacities
-from cluster_reconciler.executors.providers.remote.agent.gpus import HostSite, NodeGpus
+from cluster_reconciler.executors.providers.remote.agent.gpus import NodeGpus, SshHostGpus
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
-from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
+from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, RemoteRunner
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.providers.ssh.host_pool import HostPool
 from cluster_reconciler.executors.providers.ssh.placement import (
@@ -58,12 +58,18 @@ _Stored = dict[str, frozenset[Cordon]]
 """Maps each host to the states that the user has given it: "drained", "gone" or both.  A host with
 both stays drained when it comes back.
 """
+_NEW_DRAIN_KEY = "{} drains to any provider"
+"""An extra key, with no states, for each host that was drained with release 0.9.0 or later.
+
+Older releases ignore such a key, but would discard the whole file if it had an unknown state.
+"""
 
 
-class Cordons:
-    """Stores which hosts the user has drained or declared gone.  Thread-safe.
+class OutOfServiceHosts:
+    """Stores which SSH hosts the user has taken out of service for a run.  Thread-safe.
 
-    The data is saved in a file beside the run's lock, and is kept after the run is shut down.
+    A "drained" host should be cleared of nodes, and a "gone" host no longer exists.  The data is
+    saved in a file beside the run's lock, and is kept after the run is shut down.
     """
 
     def __init__(self, ownership: Ownership, run_id: RunId) -> None:
@@ -72,8 +78,11 @@ class Cordons:
         self._marks: _Stored = {}
         with suppress(OSError, msgspec.DecodeError):
             self._marks = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
+        drained = _drained_hosts(self._marks)
+        self.old_drains = {h for h in drained if _NEW_DRAIN_KEY.format(h) not in self._marks}
+        """The hosts that were drained with release 0.8.0 or earlier, and not again since."""
 
-    def of(self, host: str) -> Cordon | None:
+    def state_of_host(self, host: str) -> Cordon | None:
         """Return why the user has taken this host out of service, or None if they have not.
 
         "drained" means that the host should be cleared of nodes.  "gone" means that it no longer
@@ -86,7 +95,7 @@ class Cordons:
 
     def all(self) -> Mapping[str, Cordon]:
         """Return "drained" or "gone" for each host that the user has taken out of service."""
-        return {host: mark for host in self._marks if (mark := self.of(host))}
+        return {host: mark for host in self._marks if (mark := self.state_of_host(host))}
 
     def set(self, hosts: Iterable[str], mark: Cordon | None) -> None:
         """Take hosts out of service, or put them back if `mark` is None.
@@ -99,23 +108,40 @@ class Cordons:
             now = self._marks
             changed = {h: frozenset({*now.get(h, ()), mark} if mark else ()) for h in hosts}
             marks = now | changed
-            if not self._write(marks):
-                raise ProviderError(f"{self._path} cannot be written; make room (`gc --disk`)")
+            old_drains = self.old_drains if mark == "gone" else self.old_drains - changed.keys()
+            if not self._write(marks, old_drains):
+                raise ProviderError(
+                    f"{self._path} cannot be written; free some disk space, for example by "
+                    "running `gc --disk`"
+                )
             self._marks = marks
+            self.old_drains = old_drains
 
-    def has_returned(self, host: str) -> None:
+    def clear_gone_mark(self, host: str) -> None:
         """Undo the user's declaration that this host no longer exists, because the host is
         answering again.
         """
         with self._lock:
             self._marks = self._marks | {host: self._marks[host] - {"gone"}}
-            self._write(self._marks)
+            self._write(self._marks, self.old_drains)
 
-    def _write(self, marks: _Stored) -> bool:
+    def _write(self, marks: _Stored, old_drains: Iterable[str]) -> bool:
+        """Save which hosts are out of service and why, and return whether the file was written.
+
+        `old_drains` are the hosts on which the user last ran `hosts drain` with release 0.8.0 or
+        earlier.
+        """
         with suppress(OSError):
             self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
         stored = {host: sorted(host_marks) for host, host_marks in marks.items() if host_marks}
-        return replace_file(str(self._path), msgspec.json.encode(stored))
+        for host in sorted(_drained_hosts(marks).difference(old_drains)):
+            stored[_NEW_DRAIN_KEY.format(host)] = []
+        return try_write_atomically(str(self._path), msgspec.json.encode(stored))
+
+
+def _drained_hosts(marks: _Stored) -> set[str]:
+    """Return the hosts that the user has asked to clear of nodes, with `hosts drain`."""
+    return {host for host, host_marks in marks.items() if "drained" in host_marks}
 
 
 class SlotRecord(Struct):
@@ -141,7 +167,7 @@ class SshHosts:
     same `identity` must not overlap.
     """
 
-    def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: Runner) -> None:
+    def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: RemoteRunner) -> None:
         """Set up the given SSH hosts.  `slots` is the default limit of nodes per host, or None if
         the user has set none.
         """
@@ -156,17 +182,17 @@ class SshHosts:
             capacities=self.capacity,
             home=lambda _site, identity: runner.ownership.name(identity),
             notices=lambda: runner.links.notices,
-            why_barred=self.placement.why_barred,
+            why_barred=self.placement.why_out_of_service,
         )
         self._expected: list[AttemptIdentity] = []
         self._earlier_orphan_after, self._earlier_finished = 0.0, False
         self._run_id: RunId | None = None
-        self._cordons: dict[RunId, Cordons] = {}
+        self._cordons: dict[RunId, OutOfServiceHosts] = {}
         self._tidying: asyncio.Task[None] | None = None
 
     # -- the run ----------------------------------------------------------------------------------
 
-    def take_over(self, run_id: RunId) -> None:
+    def load_earlier_unattended_settings(self, run_id: RunId) -> None:
         """Load the timeout that previous reconciler processes gave this run's nodes.  A node stops
         itself once it has had no contact with a reconciler for that long.
 
@@ -177,15 +203,22 @@ class SshHosts:
         with suppress(OSError, ValueError):
             self._earlier_orphan_after = float(file.read_text())
         self._earlier_finished = self._ownership.file_of_run(run_id, "finish").exists()
-        self._save_orphan_after(run_id)
+        self._save_unattended_timeout(run_id)
 
-    def _save_orphan_after(self, run_id: RunId) -> None:
+    def _save_unattended_timeout(self, run_id: RunId) -> None:
+        """Save for the next reconciler how long this run's nodes may keep running without contact,
+        and whether its jobs may run to their end.
+        """
         longest = max(self._earlier_orphan_after, self._links.settings.orphan_after)
-        replace_file(str(self._ownership.file_of_run(run_id, "unattended")), str(longest).encode())
+        try_write_atomically(
+            str(self._ownership.file_of_run(run_id, "unattended")), str(longest).encode()
+        )
         self._run_id = run_id
-        self.note_finishing(self._earlier_finished or self._links.settings.finishes_jobs)
+        self.save_finish_unattended_setting(
+            self._earlier_finished or self._links.settings.finishes_jobs
+        )
 
-    def note_finishing(self, finishes: bool) -> None:
+    def save_finish_unattended_setting(self, finishes: bool) -> None:
         """Save whether this run's jobs are allowed to finish while no reconciler is running.
 
         The next reconciler that manages the run reads the setting from disk.
@@ -198,46 +231,48 @@ class SshHosts:
                 else:
                     file.unlink()
 
-    def serve(self, run_id: RunId) -> Cordons:
+    def load_out_of_service_hosts(self, run_id: RunId) -> OutOfServiceHosts:
         """Return the record of which hosts the user has taken out of service for this run, loading
         it if necessary.
 
         From now on, no new node is assigned to those hosts.
         """
         if run_id not in self._cordons:
-            self._cordons.setdefault(run_id, Cordons(self._ownership, run_id))
-        self.pool.mark_of = self._cordons[run_id].of
+            self._cordons.setdefault(run_id, OutOfServiceHosts(self._ownership, run_id))
+        self.pool.mark_of = self._cordons[run_id].state_of_host
         return self._cordons[run_id]
 
-    async def watch_demand(self, run_id: RunId, demand: Demand) -> None:
+    async def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:
         """Use `demand` to learn which nodes the run still needs, so that host capacity stays
         reserved for them during restarts.
 
         This also starts a background task that releases unneeded reservations.
         """
 
-        async def tidy_often() -> None:
+        async def refresh_periodically() -> None:
             while True:
-                await self.tidy(run_id)
+                await self.refresh_host_state(run_id)
                 await asyncio.sleep(TIDY_S)
 
         self.placement.demand = demand
         self.gpus.watch_demand(demand)
-        self._tidying = asyncio.create_task(tidy_often())
+        self._tidying = asyncio.create_task(refresh_periodically())
 
-    async def tidy(self, run_id: RunId) -> None:
+    async def refresh_host_state(self, run_id: RunId) -> None:
         """Clean up outdated records about the run's SSH hosts.
 
         A host that was declared gone is put back into service if it answers again.  Room that was
         reserved on a host is released if no node needs it any more.
         """
-        cordons = self.serve(run_id)
+        cordons = self.load_out_of_service_hosts(run_id)
         for name, mark in cordons.all().items():
             host = self.pool.hosts.get(name)
             if mark == "gone" and host is not None and host.is_up and not host.is_late:
-                cordons.has_returned(name)
-        if self.placement.demand is not None:  # Otherwise another process may have the run.
-            await self.placement.tidy(self._ownership.tags_of_run(run_id))
+                cordons.clear_gone_mark(name)
+        # `demand` says which nodes still need a slot, and is set only in the run's reconciler.
+        # Other processes must therefore leave the slot reservations alone.
+        if self.placement.demand is not None:
+            await self.placement.refresh_reservations(self._ownership.tags_of_run(run_id))
 
     # -- slots ------------------------------------------------------------------------------------
 
@@ -247,67 +282,87 @@ class SshHosts:
         """Start tracking a node that an earlier reconciler created.  The node is assumed to still
         have its slot until the host can be asked.
         """
-        self.serve(identity.run_id)
+        self.load_out_of_service_hosts(identity.run_id)
         self.records[identity] = SlotRecord(spec, lease_id)
-        self.gpus.expect(identity, spec, lease_id)
+        self.gpus.record_existing_node(identity, spec, lease_id)
         self._expected.append(identity)
         if lease_id is not None:
             tags = self._runner.tags(identity, spec)
-            with suppress(ValueError):  # Another kind of provider had this name.
-                self._links.run(self.placement.expect(identity, lease_id, tags))
+            # Skip a lease id that names no SSH host (ValueError).  Such an id comes from a provider
+            # that had the same name, but was of another kind.
+            with suppress(ValueError):
+                self._links.run(self.placement.record_existing_node(identity, lease_id, tags))
 
-    def _record(self, identity: AttemptIdentity) -> SlotRecord:
+    def _slot_record_of(self, identity: AttemptIdentity) -> SlotRecord:
+        """Return what is known about the node's host and directory, or else an empty record."""
         return self.records.get(identity) or SlotRecord()
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, _price_max: float
     ) -> CreateDeferred | None:
         """Reserve the node's GPUs, if it needs any, which also decides its host."""
-        self._runner.check(spec)
-        self.serve(identity.run_id)
-        return None if self._record(identity).machine else self.gpus.prepare(identity, spec)
+        self._runner.validate_options(spec)
+        self.load_out_of_service_hosts(identity.run_id)
+        return (
+            None
+            if self._slot_record_of(identity).machine
+            else self.gpus.reserve_or_defer(identity, spec)
+        )
 
     def capacity(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Capacities:
         """Return the hosts that the node may use, best first, each with its free slots."""
-        hosts = self._links.run(self.placement.capacity(self._placement_request(identity, spec)))
-        return [(HostSite(self._links, host.link), free) for host, free in hosts]
+        hosts = self._links.run(
+            self.placement.free_slots_by_host(self._placement_request(identity, spec))
+        )
+        return [(SshHostGpus(self._links, host.link), free) for host, free in hosts]
 
     def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
-        """Return whether a host that answers has a slot and the GPUs for the task."""
-        self.serve(identity.run_id)
-        hosts = self._links.run(self.placement.capacity(self._placement_request(identity, spec)))
+        """Return whether any responsive SSH host has a free slot and the GPUs that the task
+        needs.
+        """
+        self.load_out_of_service_hosts(identity.run_id)
+        hosts = self._links.run(
+            self.placement.free_slots_by_host(self._placement_request(identity, spec))
+        )
         capacities = [
-            (HostSite(self._links, host.link), free)
+            (SshHostGpus(self._links, host.link), free)
             for host, free in hosts
-            if host.was_seen and not host.is_late
+            if host.has_ever_listed_nodes and not host.is_late
         ]
-        return self.gpus.room_among(capacities, spec)
+        return self.gpus.free_capacity(capacities, spec)
 
     def _placement_request(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec
     ) -> PlacementRequest:
+        """Collect what is needed to choose an SSH host for the node: its directory name, tags and
+        options, and a function that lists the suitable hosts.
+        """
         tags = self._runner.tags(identity, spec)
         options = SshOptions.of(spec.shape.options)
-        fitting = partial(self._fitting, options.hosts, requirement_of(spec))
+        fitting = partial(self._suitable_hosts, options.hosts, gpu_requirement_of(spec))
         return PlacementRequest(identity, self._ownership.name(identity), tags, options, fitting)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Assign the node to an SSH host, and return its location.  Raises Throttled while no host
         can take the node.
         """
-        self.serve(identity.run_id)
+        self.load_out_of_service_hosts(identity.run_id)
         if self._earlier_orphan_after and not any(map(self.records.get, self._expected)):
-            # No node of an earlier process is left.
+            # Forget the earlier reconciler's `unattended` settings, since none of its nodes remain.
             self._earlier_orphan_after, self._earlier_finished = 0.0, False
-            self._save_orphan_after(identity.run_id)
-        if (machine := self._record(identity).machine) is None:
-            with self.gpus.creating(identity, spec):
-                machine = self._claim(identity, spec)
+            self._save_unattended_timeout(identity.run_id)
+        if (machine := self._slot_record_of(identity).machine) is None:
+            with self.gpus.claim_for_creation(identity, spec):
+                machine = self._claim_slot(identity, spec)
             self.records[identity] = SlotRecord(spec, machine, is_new=True)
-        return LeaseCreated(self._lease(machine))
+        return LeaseCreated(self._lease_facts_of(machine))
 
-    def _claim(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
-        site = self.gpus.site_of(identity)
+    def _claim_slot(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
+        """Take a slot for the node on an SSH host, and return its location as `HOST/DIRECTORY`.
+
+        If the node has to wait, this reports the reason for its status and raises NoSlot.
+        """
+        site = self.gpus.gpu_host_of(identity)
         wait = None
         try:
             request = self._placement_request(identity, spec)
@@ -318,7 +373,7 @@ class SshHosts:
         finally:
             self._links.notices.waits(identity, wait)
 
-    def _lease(self, machine: str) -> LeaseFacts:
+    def _lease_facts_of(self, machine: str) -> LeaseFacts:
         """Build the reconciler's description of the "machine" `HOST/DIRECTORY`, which is a node's
         directory on an SSH host.
 
@@ -335,38 +390,50 @@ class SshHosts:
         If we remember a host, that one is checked first.  All hosts are searched only if that
         fails.
         """
-        record = self._record(identity)
-        if record.machine and self._is_alive(record.machine) is not None:
-            return LeaseCreated(self._lease(record.machine))
-        if (listed := self._find(identity, record.machine)) is None:
+        record = self._slot_record_of(identity)
+        if record.machine and self._is_node_alive(record.machine) is not None:
+            return LeaseCreated(self._lease_facts_of(record.machine))
+        if (listed := self._find_on_any_host(identity, record.machine)) is None:
             return None
         if not record.was_looked_up:
             record.machine = listed.lease.lease_id
         return LeaseCreated(listed.lease)
 
-    def _is_alive(self, machine: str) -> bool | None:
+    def _is_node_alive(self, machine: str) -> bool | None:
+        """Ask the host whether the node at `machine` (`HOST/DIRECTORY`) is alive.  Return None if
+        there is no such directory.
+        """
         return self._links.run(self.pool.is_alive(machine, is_fresh=True))
 
-    def _find(self, identity: AttemptIdentity, machine: str | None = None) -> ListedLease | None:
+    def _find_on_any_host(
+        self, identity: AttemptIdentity, machine: str | None = None
+    ) -> ListedLease | None:
         """Search all hosts for this node's directory, and return its location and state, or None.
 
         If there are several, prefer the one at `machine` (`HOST/DIRECTORY`), and then one whose
         node is alive.
         """
         return max(
-            (listed for listed in self._list(identity.run_id) if listed.identity == identity),
+            (
+                listed
+                for listed in self._list_run_leases(identity.run_id)
+                if listed.identity == identity
+            ),
             key=lambda listed: (listed.lease.lease_id == machine, listed.state is LeaseState.LIVE),
             default=None,
         )
 
-    def _list(self, run_id: RunId) -> list[ListedLease]:
-        self.serve(run_id)
+    def _list_run_leases(self, run_id: RunId) -> list[ListedLease]:
+        """List the run's nodes on all hosts, each with its location and whether it is alive."""
+        self.load_out_of_service_hosts(run_id)
         leases = []
         for machine in self._links.run(self.pool.list(self._ownership.tags_of_run(run_id))):
-            if (identity := self._ownership.identity(machine.tags)) is not None:
+            if (identity := self._ownership.identity_from_tags(machine.tags)) is not None:
                 state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
                 digest = machine.tags.get(DIGEST, "")
-                leases.append(ListedLease(identity, self._lease(machine.id), state, "", digest))
+                leases.append(
+                    ListedLease(identity, self._lease_facts_of(machine.id), state, "", digest)
+                )
         return leases
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
@@ -374,11 +441,11 @@ class SshHosts:
 
         Also report dead nodes as failed, and release reserved host capacity that no node needs.
         """
-        listed = self._list(run_id)
-        self._links.run(self.tidy(run_id))
+        listed = self._list_run_leases(run_id)
+        self._links.run(self.refresh_host_state(run_id))
         for lease in listed:
             if lease.state is LeaseState.DEAD and (node := self._runner.nodes.get(lease.identity)):
-                self._links.run(node.machine_has_stopped())
+                self._links.run(node.mark_machine_stopped())
         return listed
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
@@ -386,19 +453,21 @@ class SshHosts:
 
         If the node will restart, capacity on the host stays reserved for it.
         """
-        self.serve(identity.run_id)
+        self.load_out_of_service_hosts(identity.run_id)
         session = self._runner.session(identity)
         was_ready = session.has_joined if session and (session.has_joined or session.end) else None
-        returns = self._links.run(self.placement.leave(identity, machine, was_ready=was_ready))
+        returns = self._links.run(
+            self.placement.vacate_slot(identity, machine, was_ready=was_ready)
+        )
         self._runner.fetches.cancel(identity)
-        if (node := self._node(identity, machine)) is not None:
+        if (node := self._remote_node_of(identity, machine)) is not None:
             self._runner.remove(node)
         self._runner.disconnect(identity)
         self._links.run(self.pool.forget(machine))
         self.records.pop(identity, None)
         self._runner.forget(identity)
         if not returns:
-            self.gpus.give_up(identity)
+            self.gpus.release_granted_gpus(identity)
         self.gpus.release(identity)
         return True
 
@@ -407,7 +476,7 @@ class SshHosts:
 
         Always return True, which means that the cleanup is complete.
         """
-        self._runner.take_back(identity, self._node(identity, machine))
+        self._runner.prepare_machine_for_reuse(identity, self._remote_node_of(identity, machine))
         return True
 
     # -- nodes ------------------------------------------------------------------------------------
@@ -418,23 +487,25 @@ class SshHosts:
         The result has no address while the host is unreachable.  It is `LeaseAbsent` if the node's
         directory on the host no longer exists.
         """
-        record = self._record(identity)
+        record = self._slot_record_of(identity)
         record.was_looked_up = True
-        if (node := self._node(identity, machine)) is None:
+        if (node := self._remote_node_of(identity, machine)) is None:
             return LeaseAbsent()
         if (answer := self._runner.endpoint(node, node.link.name)) is not None:
             return answer
-        if (is_alive := self._is_alive(machine)) is None:
+        if (is_alive := self._is_node_alive(machine)) is None:
             return LeaseAbsent()
         if not is_alive:
             raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)
         if node.session is None:
-            if record.is_new:  # Another host may be free.
-                raise ProviderError(node.link.trouble(), Disposition.ATTEMPT_ENDING)
-            self._links.run(node.show_silence())
+            # The host is unreachable.  If the node has only just been placed there, fail this
+            # attempt instead of waiting, since another host may be free.
+            if record.is_new:
+                raise ProviderError(node.link.failure_message(), Disposition.ATTEMPT_ENDING)
+            self._links.run(node.report_outage())
         return EndpointLookup()
 
-    def _node(self, identity: AttemptIdentity, machine: str) -> RemoteNode | None:
+    def _remote_node_of(self, identity: AttemptIdentity, machine: str) -> RemoteNode | None:
         """Return the object that controls this node on its SSH host, creating the object if needed.
 
         Return None if the node's directory does not exist.  `machine` names it, as
@@ -453,25 +524,28 @@ class SshHosts:
         record = self.records.setdefault(identity, SlotRecord())
         record.machine = record.machine or machine
         earlier = None if record.is_new else self._earlier_orphan_after
-        configure = partial(self._configure, record.spec)
-        return self._runner.add(identity, record.spec, address, earlier, configure)
+        configure = partial(self._configure_node, record.spec)
+        return self._runner.connect_node(identity, record.spec, address, earlier, configure)
 
-    def _configure(self, spec: LogicalNodeSpec | None, node: RemoteNode) -> None:
+    def _configure_node(self, spec: LogicalNodeSpec | None, node: RemoteNode) -> None:
+        """Give the object that controls a node its SSH-specific settings: the host's slot limit,
+        the node's GPUs, and how long to wait for an unreachable host.
+        """
         host = node.link.name
         options = SshOptions.of(spec.shape.options if spec else {})
-        requirement = requirement_of(spec) if spec else None
-        site = HostSite(self._links, node.link)
-        node.slots = partial(self.placement.limit, host, options)
+        requirement = gpu_requirement_of(spec) if spec else None
+        site = SshHostGpus(self._links, node.link)
+        node.slots = partial(self.placement.slot_limit, host, options)
         node.gpus = NodeGpus(self.gpus, node.identity, site, requirement)
-        node.note_unfit = lambda: self.placement.note_unfit(
-            node.identity.node, host, self._fitting(options.hosts, requirement)
+        node.note_unfit = lambda: self.placement.record_unsuitable_host(
+            node.identity.node, host, self._suitable_hosts(options.hosts, requirement)
         )
         if self._earlier_finished and spec is not None:
-            node.timeout.may_finish(spec.boot)
+            node.timeout.allow_time_to_finish(spec.boot)
         if self.pool.mark_of(host) == "gone":
-            node.timeout.give_up()
+            node.timeout.stop_waiting()
 
-    def _fitting(self, choice: str, requirement: GpuRequirement | None) -> list[str]:
+    def _suitable_hosts(self, choice: str, requirement: GpuRequirement | None) -> list[str]:
         """Return the hosts that could run a node, ignoring what is running on them now.
 
         A host must match `choice`, which is the `hosts` setting of the node's group.  It must also
@@ -479,10 +553,15 @@ class SshHosts:
         """
 
         def has_gpus(name: str, requirement: GpuRequirement) -> bool:
-            survey = self.gpus.surveys.last(HostSite(self._links, self.pool.hosts[name].link))
-            return survey is not None and len(fitting(requirement, survey)) >= requirement.count
+            """Return whether the host `name` is known to have enough suitable GPUs."""
+            survey = self.gpus.surveys.last_known_survey(
+                SshHostGpus(self._links, self.pool.hosts[name].link)
+            )
+            return (
+                survey is not None and len(suitable_gpus(requirement, survey)) >= requirement.count
+            )
 
-        chosen = self.placement.chosen(choice)
+        chosen = self.placement.selected_hosts(choice)
         return [host for host in chosen if not requirement or has_gpus(host, requirement)]
 
     def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> RemoteNode | None:
@@ -492,15 +571,21 @@ class SshHosts:
         Raises ProviderError if the node is alive but was not found at its expected location,
         `machine`.
         """
-        node = self._node(identity, machine)
-        if node is None and (listed := self._find(identity)) and listed.state is LeaseState.LIVE:
-            raise ProviderError("its machine has no address now")
+        node = self._remote_node_of(identity, machine)
+        if (
+            node is None
+            and (listed := self._find_on_any_host(identity))
+            and listed.state is LeaseState.LIVE
+        ):
+            raise ProviderError(
+                "the node's machine still exists, but cannot be reached at the moment"
+            )
         return node
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
         """Start the node's command on the SSH host that the node was assigned to."""
-        node = self._node(context.identity, session.lease_id)
-        self._runner.start(node, self._record(context.identity).spec, session, context)
+        node = self._remote_node_of(context.identity, session.lease_id)
+        self._runner.start(node, self._slot_record_of(context.identity).spec, session, context)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown."""

@@ -1,4 +1,4 @@
-"""Runs nodes in containers that are rented at Vast.ai.
+"""Runs nodes in containers that are rented at Vast.ai.  Read `provider.py` first.
 
     provider.py      the `Provider`, and its key pair for SSH
     machines.py      the calls that rent, list and destroy; the checks of `doctor`
@@ -18,7 +18,8 @@ from cluster_reconciler.lazy_names import lazy_names
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.providers.vast.provider import VastProvider as VastProvider
-else:  # A type checker must not see this `__getattr__`: it would accept any name.
+else:
+    # Hide `__getattr__` from type checkers, which would otherwise accept any imported name.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__, {f"{__name__}.provider": ("VastProvider",)}
     )

@@ -15,17 +15,22 @@ from time import monotonic
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.trust import make_private
+from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.providers.vast.api import USER_S, Api, VastRefused, text
-from cluster_reconciler.executors.synced import write_synced
+from cluster_reconciler.executors.providers.vast.api import (
+    NEEDS_USER_RETRY_S,
+    VastApi,
+    VastRefused,
+    text_field,
+)
+from cluster_reconciler.executors.support.synced import write_synced
 
 USER = "/api/v0/users/current/"
-TIMEOUT_S, AGAIN_S = 5.0, 600.0
+TIMEOUT_S, ACCOUNT_RETRY_S = 5.0, 600.0
 
 
-class AccountNote(Struct, frozen=True):
+class MachineAccountRecord(Struct, frozen=True):
     """Records which Vast.ai account and API key a rented machine belongs to.  It is saved on disk
     until the machine is destroyed.
     """
@@ -36,10 +41,10 @@ class AccountNote(Struct, frozen=True):
     """The id of the account that owns the machine.  Empty if the API key may not read it."""
 
 
-class Accounts:
-    """Stores the account of each rented machine in the user's state directory.  Thread-safe."""
+class MachineAccounts:
+    """Records on disk which Vast.ai account has rented each machine.  Thread-safe."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: VastApi) -> None:
         self._api = api
         self._folder = default_state_dir() / "vast"
         self._key = hashlib.sha256(api.key.encode()).hexdigest()[:16]
@@ -51,22 +56,22 @@ class Accounts:
         self._lock = threading.Lock()
         self._gone = set[str]()
 
-    def keep(self, machine: str) -> None:
+    def record_machine(self, machine: str) -> None:
         """Record that the current API key can see this machine.  Write errors are ignored."""
         with self._lock, suppress(OSError):
-            old = self.note(machine) or AccountNote(self._key)
+            old = self.read_account_record(machine) or MachineAccountRecord(self._key)
             self._own_keys.add(old.key)
             note, file = (
-                AccountNote(self._key, self._account or old.account),
+                MachineAccountRecord(self._key, self._account or old.account),
                 self._folder / machine,
             )
             if machine not in self._gone and (note != old or not file.exists()):
-                make_private(self._folder)
+                make_private_folder(self._folder)
                 new = file.with_suffix(".new")
                 write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
                 new.replace(file)
 
-    def listed(self, machines: Iterable[str]) -> None:
+    def record_under_current_account(self, machines: Iterable[str]) -> None:
         """Remember that these machines belong to the Vast.ai account whose API key is in use.
 
         This also asks Vast.ai for the account's id.  Asking only when the id is needed could fail,
@@ -74,20 +79,24 @@ class Accounts:
         """
         for machine in machines:
             if monotonic() >= self._ask_at:
-                self._ask_at = monotonic() + AGAIN_S
+                self._ask_at = monotonic() + ACCOUNT_RETRY_S
                 with suppress(ProviderError):
-                    self._own_account()
-            self.keep(machine)
+                    self._current_account_id()
+            self.record_machine(machine)
 
-    def check(self, missing: Iterable[str]) -> None:
+    def confirm_gone(self, missing: Iterable[str]) -> None:
         """Make sure that machines that are `missing` from Vast.ai's list can be considered gone.
 
         An API key sees only its own account's machines.  So this raises ProviderError if one of
         them may have been rented under a different account, where it could still be running.
         """
-        notes = {machine: note for machine in sorted(missing) if (note := self.note(machine))}
+        notes = {
+            machine: note
+            for machine in sorted(missing)
+            if (note := self.read_account_record(machine))
+        }
         owners = {machine: n.account for machine, n in notes.items() if n.key not in self._own_keys}
-        account = self._own_account() if owners else ""
+        account = self._current_account_id() if owners else ""
         foreign = [machine for machine, owner in owners.items() if not account or owner != account]
         if not foreign:
             return
@@ -103,7 +112,7 @@ class Accounts:
             f", or, if the machine is gone or its account is lost, delete {' '.join(foreign)} in "
             f"{self._folder}"
         )
-        raise ProviderError(cause, retry_after=USER_S, needs_user=True, advice=advice)
+        raise ProviderError(cause, retry_after=NEEDS_USER_RETRY_S, needs_user=True, advice=advice)
 
     def forget(self, machine: str) -> None:
         """Delete the file that records which account rented a now destroyed machine.  This object
@@ -113,22 +122,26 @@ class Accounts:
             self._gone.add(machine)
             (self._folder / machine).unlink()
 
-    def note(self, machine: str) -> AccountNote | None:
+    def read_account_record(self, machine: str) -> MachineAccountRecord | None:
         """Read the file that records which account rented the machine, or return None if there is
         none.  It is not cached, because the user may delete it.
         """
         with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((self._folder / machine).read_bytes(), type=AccountNote)
+            return msgspec.json.decode(
+                (self._folder / machine).read_bytes(), type=MachineAccountRecord
+            )
         return None
 
-    def _own_account(self) -> str:
+    def _current_account_id(self) -> str:
         """Return the id of the API key's account, or an empty string if the key may not read it.
 
         Raises ProviderError for a temporary failure.
         """
         try:
             if not self._account:
-                self._account = text(self._api.ask("GET", USER, penalty=0, timeout=TIMEOUT_S), "id")
+                self._account = text_field(
+                    self._api.ask("GET", USER, penalty=0, timeout=TIMEOUT_S), "id"
+                )
         except ProviderError as error:
             if not (isinstance(error, VastRefused) or error.error.needs_user):
                 raise

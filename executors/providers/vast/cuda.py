@@ -12,7 +12,7 @@ NEW_GPUS = (11.0, 800, "Ampere"), (11.8, 900, "Hopper"), (12.8, 1000, "Blackwell
 """The first release for each architecture, oldest first.  Ada is missing: it runs Ampere's code."""
 OLDEST_FOR_PYTORCH = 12.8, 750, "Turing"
 """PyTorch's builds drop GPUs before CUDA does: those for 12.8 lack Pascal, and since 2.11 Volta."""
-OF_TORCH = (
+CUDA_BY_TORCH_VERSION = (
     ((2, 15), 13.2),
     ((2, 11), 13.0),
     ((2, 8), 12.8),
@@ -32,7 +32,7 @@ _RELEASE = re.compile(
 )
 
 
-def release_in(image: str) -> tuple[float, float] | None:
+def cuda_range_of_image(image: str) -> tuple[float, float] | None:
     """Return the lowest and highest CUDA release that the image's name may mean, or None.
 
     The two differ only for a name without a minor version, such as "jax:cuda12".
@@ -46,16 +46,22 @@ def release_in(image: str) -> tuple[float, float] | None:
     return float(f"{major}.{minor or 0}"), float(f"{major}.{minor or 9}")
 
 
-def is_pytorch(image: str) -> bool:
+def is_pytorch_image(image: str) -> bool:
     """Return whether the image is named after PyTorch, as "vastai/pytorch:cuda-12.8.1-auto" is."""
     return "pytorch" in image.rpartition("/")[2].lower()
 
 
-def oldest_gpu(release: float) -> tuple[int, str] | None:
-    """Return the capability and name of a release's oldest architecture, if it has dropped any."""
+def oldest_supported_gpu(release: float) -> tuple[int, str] | None:
+    """Return the oldest GPU architecture that a CUDA release supports, or None if it has no limit.
+
+    The result is (compute capability, name).
+    """
     return next(((least, name) for since, least, name in OLDEST_GPUS if release >= since), None)
 
 
-def first_unknown_gpu(release: float) -> tuple[int, str] | None:
-    """Return the capability and name of the first architecture that is too new for a release."""
+def first_too_new_gpu(release: float) -> tuple[int, str] | None:
+    """Return the oldest GPU architecture that is too new for a CUDA release, or None.
+
+    The result is (compute capability, name).
+    """
     return next(((least, name) for since, least, name in NEW_GPUS if release < since), None)

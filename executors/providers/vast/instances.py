@@ -10,7 +10,12 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.machines import Machine, SshAddress
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, NODE, OWNER, RUN
-from cluster_reconciler.executors.providers.vast.api import Row, amount, number, text
+from cluster_reconciler.executors.providers.vast.api import (
+    Row,
+    number_field,
+    price_field,
+    text_field,
+)
 from cluster_reconciler.executors.providers.vast.label import parse_label
 from cluster_reconciler.executors.providers.vast.requirements import is_port
 
@@ -45,7 +50,7 @@ _WAITS = {
 }
 
 
-class _Load(Struct):
+class _ImagePull(Struct):
     """Tracks a rented machine's progress in downloading its container image.  Timestamps are
     monotonic.
     """
@@ -55,7 +60,7 @@ class _Load(Struct):
     messages: set[str]
 
 
-class Instances:
+class InstanceConverter:
     """Converts the instances that Vast.ai's API lists into `Machine` values.  Not thread-safe.
 
     It also tracks each instance's download of its container image, to detect instances that will
@@ -66,7 +71,7 @@ class Instances:
         self, key_file: str, load_timeout: float, settle_time: float, *, has_login: bool = False
     ) -> None:
         self._key_file, self._load_timeout, self._settle_time = key_file, load_timeout, settle_time
-        self._loads: dict[str, _Load] = {}
+        self._loads: dict[str, _ImagePull] = {}
         self._has_login = has_login
         self._images_that_ran = set[str]()
         self.wrong_images: set[str] = set()
@@ -78,42 +83,58 @@ class Instances:
         edits the Vast.ai label that normally stores them.  Any thread may use it.
         """
 
-    def machines(self, rows: Sequence[Row]) -> list[Machine]:
+    def to_machines(self, rows: Sequence[Row]) -> list[Machine]:
         """Convert Vast.ai's complete list of our instances into `Machine` values.
 
         Also note how far each instance has got with downloading its container image.
         """
-        started = {text(row, "id") for row in rows if text(row, "actual_status") not in _LOADING}
+        started = {
+            text_field(row, "id")
+            for row in rows
+            if text_field(row, "actual_status") not in _LOADING
+        }
         self._loads = {id_: load for id_, load in self._loads.items() if id_ not in started}
-        running = (row for row in rows if text(row, "actual_status") == "running")
-        self._images_that_ran.update(text(row, "image_uuid") for row in running)
-        self.wrong_images = {text(row, "id") for row in rows if self._has_wrong_image(row)}
-        return [self._machine(row) for row in rows]
+        running = (row for row in rows if text_field(row, "actual_status") == "running")
+        self._images_that_ran.update(text_field(row, "image_uuid") for row in running)
+        self.wrong_images = {
+            text_field(row, "id") for row in rows if self._is_image_unavailable(row)
+        }
+        return [self._machine_from_row(row) for row in rows]
 
-    def _label(self, row: Row) -> tuple[str, Mapping[str, str]]:
+    def _name_and_tags_from_label(self, row: Row) -> tuple[str, Mapping[str, str]]:
         """Return the name and tags that we stored in a Vast.ai instance's `label` field.
 
         If someone has overwritten that field, return the last known values.
         """
-        name, tags = parse_label(text(row, "label"))
+        name, tags = parse_label(text_field(row, "label"))
         if tags.keys() >= {OWNER, RUN, NODE, ATTEMPT}:
-            self.labels[text(row, "id")] = name, tags
-        return self.labels.get(text(row, "id"), (name, tags))
+            self.labels[text_field(row, "id")] = name, tags
+        return self.labels.get(text_field(row, "id"), (name, tags))
 
-    def _has_wrong_image(self, row: Row) -> bool:
-        message = text(row, "status_msg") if text(row, "actual_status") in _LOADING else ""
+    def _is_image_unavailable(self, row: Row) -> bool:
+        """Return whether the registry has refused this instance's container image, and no instance
+        has been seen to run that image.
+        """
+        message = (
+            text_field(row, "status_msg") if text_field(row, "actual_status") in _LOADING else ""
+        )
         is_refused = _NO_IMAGE.search(message) or (self._has_login and _NO_LOGIN.search(message))
-        return bool(is_refused) and text(row, "image_uuid") not in self._images_that_ran
+        return bool(is_refused) and text_field(row, "image_uuid") not in self._images_that_ran
 
-    def _machine(self, row: Row) -> Machine:
-        status = text(row, "actual_status")
-        message = text(row, "status_msg")[-200:]
-        address = self._address(row) if status not in _LOADING else None
+    def _machine_from_row(self, row: Row) -> Machine:
+        """Convert one instance in Vast.ai's API response into a `Machine` with its state, address
+        and price.
+        """
+        status = text_field(row, "actual_status")
+        message = text_field(row, "status_msg")[-200:]
+        address = self._ssh_address_of(row) if status not in _LOADING else None
         cause, waiting, waits_at_most = "", "", None
         if status in _LOADING:
             cause = self._why_it_never_starts(row, message)
             if not cause:
-                waits_at_most = self._deadline(self._loads[text(row, "id")]) - monotonic()
+                waits_at_most = (
+                    self._image_pull_deadline(self._loads[text_field(row, "id")]) - monotonic()
+                )
             waiting = "its host loads the image" + (f" ({message})" if message else "")
             if status == "scheduling":
                 waiting = "it waits for its GPUs, which somebody else may have rented"
@@ -125,59 +146,65 @@ class Instances:
             waiting = _WAITS.get(status, f"Vast.ai calls it {status!r} ({message or 'no message'})")
         elif address is None:
             waiting = "its host has not opened a port for SSH"
-        is_idle = status in {*_LOADING, "exited", "stopped"}  # Only its disk is billed then.
-        disk_price = 0.0 if status == "offline" else amount(row, "storage_total_cost")
-        began = number(row, "start_date") or 0
+        # Report only the disk's price for a loading or stopped instance, as nothing else is billed.
+        is_idle = status in {*_LOADING, "exited", "stopped"}
+        disk_price = 0.0 if status == "offline" else price_field(row, "storage_total_cost")
+        began = number_field(row, "start_date") or 0
         return Machine(
-            text(row, "id"),
-            *self._label(row),
+            text_field(row, "id"),
+            *self._name_and_tags_from_label(row),
             alive=not cause,
             waiting="" if cause else waiting,
             is_queued=not cause and status in _LOADING,
             cause=cause,
             address=None if cause and status != "offline" else address,
-            host=text(row, "machine_id"),
-            price=amount(row, "dph_total"),
+            host=text_field(row, "machine_id"),
+            price=price_field(row, "dph_total"),
             price_now=disk_price if is_idle or status == "offline" else None,
             rented_at=datetime.fromtimestamp(began, UTC) if 0 < began < time() + _DAY_S else None,
             waits_at_most=waits_at_most,
             can_resume=bool(cause) and is_idle and _can_resume(row),
             is_offline=status == "offline",
-            price_stopped=amount(row, "storage_total_cost"),
+            price_stopped=price_field(row, "storage_total_cost"),
         )
 
     def _why_it_never_starts(self, row: Row, message: str) -> str:
-        whole = text(row, "status_msg")
+        """Return why an instance that is still loading its container image will never start, or "".
+
+        `message` is its status text.  A new text counts as progress, which extends the timeout.
+        """
+        whole = text_field(row, "status_msg")
         if _NO_IMAGE.search(whole) or _NO_LOGIN.search(whole):
             advice = "check `image`, and `image_login` if it is private"
             return f"its image cannot be pulled ({message}); {advice}"
-        if _cannot_start(row):
+        if _has_container_start_failed(row):
             return f"its host cannot start the container ({message})"
         now = monotonic()
-        load = self._loads.setdefault(text(row, "id"), _Load(now, now, set()))
+        load = self._loads.setdefault(text_field(row, "id"), _ImagePull(now, now, set()))
         if message not in load.messages:
             load.messages.add(message)
             load.progressed = now
-        if text(row, "intended_status") == "stopped" and now > load.began + self._settle_time:
+        if text_field(row, "intended_status") == "stopped" and now > load.began + self._settle_time:
             return _why_stopped(row)
-        if now > self._deadline(load):
+        if now > self._image_pull_deadline(load):
             cause = f"its host has not loaded the image in {(now - load.began) / 60:.0f} min"
             return f"{cause} ({message or 'no message'}); raise min_down_mbps or load_timeout"
         return ""
 
-    def _deadline(self, load: _Load) -> float:
+    def _image_pull_deadline(self, load: _ImagePull) -> float:
+        """Return the monotonic time at which to give up on the download of a container image."""
         timeout = self._load_timeout
         return min(load.progressed + timeout, load.began + LOAD_TIMEOUTS_MAX * timeout)
 
-    def _address(self, row: Row) -> SshAddress | None:
-        host = text(row, "public_ipaddr")
+    def _ssh_address_of(self, row: Row) -> SshAddress | None:
+        host = text_field(row, "public_ipaddr")
         table = row.get("ports")
         ports = {}
         for name, bindings in table.items() if isinstance(table, dict) else ():
             inner = re.fullmatch("([0-9]+)/tcp", name)
             first = bindings[0] if isinstance(bindings, list) and bindings else None
             if inner and isinstance(first, dict):
-                outer = text(first, "HostPort")
+                outer = text_field(first, "HostPort")
                 if is_port(outer):
                     ports[int(inner[1])] = int(outer)
         if not host or 22 not in ports:
@@ -193,13 +220,13 @@ class Instances:
         )
 
 
-def _cannot_start(row: Row) -> bool:
+def _has_container_start_failed(row: Row) -> bool:
     """Return whether Vast.ai's latest try to start this instance's container has failed."""
-    return bool(_NO_START.search(_RETRY.split(text(row, "status_msg"))[-1]))
+    return bool(_NO_START.search(_RETRY.split(text_field(row, "status_msg"))[-1]))
 
 
 def _has_expired(row: Row) -> bool:
-    return (number(row, "end_date") or math.inf) <= time()
+    return (number_field(row, "end_date") or math.inf) <= time()
 
 
 def _can_resume(row: Row) -> bool:
@@ -208,7 +235,7 @@ def _can_resume(row: Row) -> bool:
     It cannot if its rental has expired or its container fails to start.  Nor can an instance that
     was rented by bidding, because a higher bidder has taken its GPUs.
     """
-    return not (row.get("is_bid") or _has_expired(row) or _cannot_start(row))
+    return not (row.get("is_bid") or _has_expired(row) or _has_container_start_failed(row))
 
 
 def _why_stopped(row: Row) -> str:
@@ -216,7 +243,7 @@ def _why_stopped(row: Row) -> str:
         return "its rental has reached the end date that its host set; raise min_duration"
     if row.get("is_bid"):
         return "it was outbid, or its container has ended"
-    if text(row, "intended_status") == "stopped":
+    if text_field(row, "intended_status") == "stopped":
         return "it was stopped, by a person or because the account has no credit left"
-    message = text(row, "status_msg")[-200:]
+    message = text_field(row, "status_msg")[-200:]
     return f"its container has ended ({message})" if message else "its container has ended"

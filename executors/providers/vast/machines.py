@@ -19,23 +19,26 @@ from cluster_reconciler.executors.machines import (
 )
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.vast import label, pins, start
-from cluster_reconciler.executors.providers.vast.accounts import USER, Accounts
+from cluster_reconciler.executors.providers.vast.accounts import USER, MachineAccounts
 from cluster_reconciler.executors.providers.vast.api import (
     BILLING_PAGE,
     LASTING_KEY,
-    USER_S,
-    Api,
+    NEEDS_USER_RETRY_S,
     Row,
     UnknownAnswer,
+    VastApi,
     VastRefused,
-    number,
-    rows_of,
-    unclear,
-    words_of,
+    ambiguous_error,
+    error_message,
+    number_field,
+    valid_rows_of_response,
 )
-from cluster_reconciler.executors.providers.vast.instances import Instances
+from cluster_reconciler.executors.providers.vast.instances import InstanceConverter
 from cluster_reconciler.executors.providers.vast.market import BID, OFFERS_MAX, VastMarket
-from cluster_reconciler.executors.providers.vast.requirements import Requirements, requirements_of
+from cluster_reconciler.executors.providers.vast.requirements import (
+    Requirements,
+    build_search_requirements,
+)
 from cluster_reconciler.executors.renting import FEW_OFFERS, Finding, Offer, failed_check
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.messages.money import dollars
@@ -65,7 +68,7 @@ class VastMachines:
 
     def __init__(
         self,
-        api: Api,
+        api: VastApi,
         key: tuple[str, str],
         *,
         rate_factor: float,
@@ -82,7 +85,7 @@ class VastMachines:
         is set, no machine is rented.
         """
         self._key_fault, self._cannot_rent = key_fault, cannot_rent
-        self._requirements = partial(requirements_of, finishes_jobs=finishes_jobs)
+        self._requirements = partial(build_search_requirements, finishes_jobs=finishes_jobs)
         self._api = api
         self._public_key = key[1]
         self.settle_time = settle_time
@@ -98,13 +101,13 @@ class VastMachines:
             pace,
             lists_addresses=True,
             sells=True,
-            self_destruct=start.self_destruct(api.url),
-            self_stop=start.self_stop(api.url),
+            self_destruct=start.self_destruct_command(api.url),
+            self_stop=start.self_stop_command(api.url),
         )
         self._market = VastMarket(api, rate_factor)
         has_login = bool(api.image_login)
-        self.instances = Instances(key[0], load_timeout, settle_time, has_login=has_login)
-        self._accounts = Accounts(api)
+        self.instances = InstanceConverter(key[0], load_timeout, settle_time, has_login=has_login)
+        self._accounts = MachineAccounts(api)
         self.warn: Callable[[str, str | None], None] = lambda _topic, _text: None
         """A hook that sets the user's warning for a topic, or clears it with None."""
         self._listing = threading.Lock()
@@ -132,7 +135,7 @@ class VastMachines:
         """
         fault = self._key_fault or self._cannot_rent
         if fault:
-            raise ProviderError(str(fault), retry_after=USER_S, needs_user=True)
+            raise ProviderError(str(fault), retry_after=NEEDS_USER_RETRY_S, needs_user=True)
         requirements = self._requirements(shape)
         offers = self._market.offers(requirements, count)
         self._found[requirements] = len(offers)
@@ -151,23 +154,33 @@ class VastMachines:
         offer = order.offer
         path = f"/api/v0/asks/{order.offer.id}/"
         try:
-            answer = self._api.ask("PUT", path, body=self._request(order), penalty=self._penalty)
+            answer = self._api.ask(
+                "PUT", path, body=self._rental_request(order), penalty=self._penalty
+            )
         except VastRefused as refused:
             is_outbid = offer.is_spot and "invalid_price" in refused.words
             if refused.status == 410 or "no_such_ask" in refused.words or is_outbid:
-                raise OfferGone(f"somebody else has taken offer {offer.id}") from None
+                raise OfferGone(f"offer {offer.id} is no longer available") from None
             if refused.status not in _NOT_DONE and "invalid_args" not in refused.words:
-                raise unclear(f"Vast.ai does not confirm the order ({refused.words})") from None
-            raise refused if refused.error.needs_user else self._bad_offer(order, refused) from None
+                raise ambiguous_error(
+                    "Vast.ai did not confirm the rental request, so a machine may or may not have "
+                    f"been rented ({refused.words})"
+                ) from None
+            raise (
+                refused if refused.error.needs_user else self._refused_rental_error(order, refused)
+            ) from None
         self._refused.pop(self._requirements(order.shape), None)
         made = str(answer.get("new_contract") or "")
         if not made.isdecimal():
-            raise unclear(f"the answer of Vast.ai names no instance ({words_of(answer)})")
+            raise ambiguous_error(
+                "Vast.ai's response has no instance id, so a machine may or may not have been "
+                f"rented ({error_message(answer)})"
+            )
         self.instances.labels[made] = order.name, {**order.shape.provider_labels, **order.tags}
-        self._accounts.keep(made)
+        self._accounts.record_machine(made)
         return made
 
-    def _bad_offer(self, order: Order, refused: VastRefused) -> OfferGone:
+    def _refused_rental_error(self, order: Order, refused: VastRefused) -> OfferGone:
         """Build the error for a refused rental.
 
         Vast.ai does not say whether the offer or our settings are at fault.  The error blames the
@@ -180,22 +193,26 @@ class VastMachines:
         alike = [*earlier.values()].count(words)
         if alike < REFUSALS_MAX and len(earlier) < self._found.get(requirements, REFUSALS_MAX):
             return OfferGone(f"Vast.ai refuses offer {order.offer.id} ({refused.words})")
-        which = f"{alike} offers alike" if alike >= REFUSALS_MAX else "every offer that fits"
+        which = (
+            f"{alike} offers for the same reason"
+            if alike >= REFUSALS_MAX
+            else "every offer that fits"
+        )
         advice = "check image, disk and ports, and the account in the console"
         reason = f"Vast.ai refuses {which} ({refused.words}); {advice}"
-        return OfferGone(reason, retry_after=USER_S, needs_user=True)
+        return OfferGone(reason, retry_after=NEEDS_USER_RETRY_S, needs_user=True)
 
-    def _request(self, order: Order) -> Row:
+    def _rental_request(self, order: Order) -> Row:
         shape = order.shape
         requirements = self._requirements(order.shape)
-        text = label.label_of(order.name, {**shape.provider_labels, **order.tags})
+        text = label.encode_label(order.name, {**shape.provider_labels, **order.tags})
         if (over := len(text) - label.LENGTH_MAX) > 0:
-            cause = f"its label is {over} characters too long for Vast.ai"
+            cause = f"the machine's label is {over} characters too long for Vast.ai"
             advice = "shorten the name of its group, or provider_labels"
             raise ProviderError(cause, needs_user=True, advice=advice)
-        onstart = start.onstart(order.script, self._public_key)
+        onstart = start.boot_script(order.script, self._public_key)
         if len(onstart) > start.ONSTART_MAX:
-            cause = "its start script is too long for Vast.ai with this ssh_key"
+            cause = "the machine's start script is too long for Vast.ai with this ssh_key"
             raise ProviderError(cause, needs_user=True, advice="use an Ed25519 key")
         return {
             "client_id": "me",
@@ -215,9 +232,9 @@ class VastMachines:
         account's instances are read.
         """
         with self._listing:
-            machines = self.instances.machines(self._all_rows())
-            self._check_account(tags, {machine.id for machine in machines})
-            self._attach_key(machines)
+            machines = self.instances.to_machines(self._fetch_all_instances())
+            self._verify_unlisted_are_gone(tags, {machine.id for machine in machines})
+            self._attach_key_to_next_machine(machines)
             lacking = {
                 machine.id
                 for machine in machines
@@ -226,33 +243,44 @@ class VastMachines:
             for machine in self._refused_keys - lacking:
                 self.warn(f"key of {machine}", None)
             self._refused_keys &= lacking
-        if self._cannot_rent:  # After a takeover, the next rental may be hours away.
-            self.warn("renting", f"no further machine can be rented: {self._cannot_rent}")
+        # If renting is blocked, warn immediately.  After a takeover, the next attempt to rent might
+        # be hours away, and the user would not learn of the problem until then.
+        if self._cannot_rent:
+            self.warn("renting", f"cannot rent more machines: {self._cannot_rent}")
         return [machine for machine in machines if tags.items() <= machine.tags.items()]
 
-    def _check_account(self, tags: Mapping[str, str], listed: set[str]) -> None:
+    def _verify_unlisted_are_gone(self, tags: Mapping[str, str], listed: set[str]) -> None:
+        """Record the account of each `listed` machine, and check the machines that are not listed.
+
+        Raises ProviderError if an unlisted machine may still be running under another account.
+        """
         ours = (
             machine
             for machine in listed
-            if machine in self._attach_at or self._accounts.note(machine)
+            if machine in self._attach_at or self._accounts.read_account_record(machine)
         )
-        self._accounts.listed(ours)
+        self._accounts.record_under_current_account(ours)
         known = self.instances.labels.copy().items()
         wanted = {machine for machine, (_, its_tags) in known if tags.items() <= its_tags.items()}
-        self._accounts.check(wanted - listed)
+        self._accounts.confirm_gone(wanted - listed)
 
-    def _all_rows(self) -> Sequence[Row]:
+    def _fetch_all_instances(self) -> Sequence[Row]:
         query = {"limit": PAGE_ROWS, "order_by": json.dumps([{"col": "id", "dir": "asc"}])}
         rows: dict[object, Row] = {}
         for _ in range(PAGES_MAX):
-            page = self._page(query, PAGE_TRIES if rows else 1)
-            rows |= {row["id"]: row for row in rows_of(page, "instances", whole=True)}
+            page = self._fetch_page(query, PAGE_TRIES if rows else 1)
+            rows |= {
+                row["id"]: row for row in valid_rows_of_response(page, "instances", whole=True)
+            }
             if not page.get("next_token"):
                 return [*rows.values()]
             query["after_token"] = page["next_token"]
-        raise unclear("the listing of Vast.ai does not end")
+        raise ambiguous_error(
+            f"cannot list your machines: Vast.ai's response exceeds the limit of {PAGES_MAX} "
+            "pages; check your instances on Vast.ai's website"
+        )
 
-    def _page(self, query: Row, tries: int) -> Row:
+    def _fetch_page(self, query: Row, tries: int) -> Row:
         """Fetch one page of the account's instances, after waiting for the rate limit."""
         pause = self.traits.pace.list
         sleep(max(0.0, self._next_page_at - monotonic()))
@@ -262,9 +290,9 @@ class VastMachines:
         except Throttled:
             if tries <= 1:
                 raise
-        return self._page(query, tries - 1)
+        return self._fetch_page(query, tries - 1)
 
-    def let_in(self, machine: str) -> None:
+    def schedule_key_attach(self, machine: str) -> None:
         """Arrange for Vast.ai to authorize our SSH key on this machine.  The API request is sent
         later, when `list` is called.
 
@@ -273,7 +301,7 @@ class VastMachines:
         """
         self._attach_at.setdefault(machine, 0.0)
 
-    def _attach_key(self, machines: Sequence[Machine]) -> None:
+    def _attach_key_to_next_machine(self, machines: Sequence[Machine]) -> None:
         """Attach our SSH key to the next machine that needs it.  Only one is handled per call,
         because the rate limit of that API endpoint is undocumented.
         """
@@ -286,10 +314,14 @@ class VastMachines:
         body = {"ssh_key": self._public_key}
         self._attach_at[machine] = now + self._penalty
         try:
-            self._api.do("POST", f"/api/v0/instances/{machine}/ssh/", body, 0, ATTACH_TIMEOUT_S)
+            self._api.send_and_require_success(
+                "POST", f"/api/v0/instances/{machine}/ssh/", body, 0, ATTACH_TIMEOUT_S
+            )
         except ProviderError as error:
             words = error.words if isinstance(error, VastRefused | UnknownAnswer) else ""
-            if _MISSING.search(words):  # The listed machine does not exist yet, or is gone.
+            # Do not warn if Vast.ai cannot find the machine.  It is still being created, or was
+            # destroyed since it was listed.
+            if _MISSING.search(words):
                 return
             if "already" not in words:
                 self._refused_keys.add(machine)
@@ -300,7 +332,7 @@ class VastMachines:
 
     def boot_log(self, machine: str) -> str:
         """Return the last lines of the container's log."""
-        return self._api.log(int(machine))
+        return self._api.fetch_log(int(machine))
 
     def address(self, machine: str) -> Address | None:
         """Return the instance's SSH address from a new listing, or None if it has none."""
@@ -308,16 +340,17 @@ class VastMachines:
 
     def destroy(self, machine: str) -> bool:
         """Destroy the instance and return True, also if it was already gone."""
-        if not machine.isdecimal():  # With an empty id, the path is that of all instances.
+        # Never send an invalid id: with an empty one, the DELETE would address all instances.
+        if not machine.isdecimal():
             return True
         path = f"/api/v0/instances/{machine}/"
         penalty = 2 * self.traits.pace.destroy
         try:
-            self._api.do("DELETE", path, {}, penalty)
+            self._api.send_and_require_success("DELETE", path, {}, penalty)
         except VastRefused as refused:
             if not (_MISSING.search(refused.words) or self._is_missing(path)):
                 raise
-            self._accounts.check([machine])
+            self._accounts.confirm_gone([machine])
         self._accounts.forget(machine)
         return True
 
@@ -332,16 +365,17 @@ class VastMachines:
 
     def resume(self, machine: str) -> None:
         """Start a stopped instance."""
-        self._set_state(machine, "running")
+        self._start_or_stop_instance(machine, "running")
 
     def stop(self, machine: str) -> None:
         """Stop the instance and keep its disk."""
-        self._set_state(machine, "stopped")
+        self._start_or_stop_instance(machine, "stopped")
 
-    def _set_state(self, machine: str, state: str) -> None:
+    def _start_or_stop_instance(self, machine: str, state: str) -> None:
+        """Ask Vast.ai to start ("running") or stop ("stopped") the instance."""
         path = f"/api/v0/instances/{int(machine)}/"
         body = {"state": state}
-        self._api.do("PUT", path, body, self._penalty)
+        self._api.send_and_require_success("PUT", path, body, self._penalty)
 
     def credit(self) -> float:
         """Return the account's remaining credit in US dollars."""
@@ -362,19 +396,23 @@ class VastMachines:
 
 
 def _diagnose(
-    api: Api, search: Callable[[DesiredNodeShape], list[Offer]], groups: Sequence[RunNodeGroupSpec]
+    api: VastApi,
+    search: Callable[[DesiredNodeShape], list[Offer]],
+    groups: Sequence[RunNodeGroupSpec],
 ) -> Iterator[Finding]:
     """Check the API key, the account's credit, and that each group can find machines to rent.  This
     changes nothing.
     """
     try:
-        with suppress(Throttled):  # A reconciler of this account is listing.
+        # Test the API key by listing one instance.  `Throttled` does not mean that the key is bad:
+        # a running reconciler might have used up the account's rate limit.
+        with suppress(Throttled):
             answer = api.ask("GET", "/api/v1/instances/", query={"limit": 1}, penalty=0)
-            rows_of(answer, "instances")
+            valid_rows_of_response(answer, "instances")
     except ProviderError as error:
-        yield _failed("credentials", error)
+        yield _failure_finding("credentials", error)
         return
-    if api.uses_session:
+    if api.uses_two_factor_session:
         cause = "Vast.ai accepts only your two-factor session, which may expire during a run"
         yield Finding("credentials", "warning", cause, LASTING_KEY)
     else:
@@ -387,32 +425,38 @@ def _diagnose(
         try:
             prices = [offer.price or 0 for offer in search(shape)]
         except ProviderError as error:
-            yield _failed(topic, error)
+            yield _failure_finding(topic, error)
             continue
         per_hour += sum(prices[:wanted])
         text = f"{len(prices)} fit, from {dollars(prices[0])}/h"
         text = f"at least {text}" if len(prices) >= wanted + FEW_OFFERS else text
         if len(prices) < wanted:
             advice = "lower count, raise max_price, or ask for less"
-            yield Finding(topic, "warning", f"{text}, but it has {wanted} nodes", advice)
+            yield Finding(topic, "warning", f"{text}, but the group has {wanted} nodes", advice)
         else:
             yield Finding(topic, "ok", text)
     yield _credit_finding(api, per_hour)
 
 
-def _credit_of(api: Api) -> float:
+def _credit_of(api: VastApi) -> float:
     """Return the account's remaining credit in US dollars.  Raises ProviderError."""
     user = api.ask("GET", USER, penalty=0)
-    # What was paid in advance is `credit`.  Debts are a `balance` below 0.
-    credit = number(user, "credit")
-    balance = number(user, "balance")
+    # Subtract any debt, which Vast.ai reports as a negative `balance`, from the prepaid `credit`.
+    credit = number_field(user, "credit")
+    balance = number_field(user, "balance")
     left = balance if credit is None else credit + min(balance or 0, 0)
     if left is None:
-        raise ProviderError(f"the answer of Vast.ai lacks it ({words_of(user)})")
+        raise ProviderError(
+            "cannot check your account's credit, because Vast.ai's response does not include the "
+            f"amount ({error_message(user)})"
+        )
     return left
 
 
-def _credit_finding(api: Api, per_hour: float) -> Finding:
+def _credit_finding(api: VastApi, per_hour: float) -> Finding:
+    """Report for `doctor` whether the account has enough credit for machines that together cost
+    `per_hour` dollars an hour.
+    """
     try:
         left = _credit_of(api)
     except ProviderError as error:
@@ -424,14 +468,16 @@ def _credit_finding(api: Api, per_hour: float) -> Finding:
         return Finding("credit", "error", "the account has no credit", advice)
     text = dollars(left)
     if per_hour:
-        # `doctor` prints the run's real rate, which considers `after`, on another line.
+        # The text says "at once" because `per_hour` is the sum for all groups.  A pipeline runs its
+        # groups one after another, so the hourly cost that `doctor` prints elsewhere can be lower.
         text += f", which would pay for all these groups at once for {left / per_hour:.1f} h"
     if left < HOURS_MIN * per_hour:
         return Finding("credit", "warning", text, advice)
     return Finding("credit", "ok", text)
 
 
-def _failed(topic: str, error: ProviderError) -> Finding:
+def _failure_finding(topic: str, error: ProviderError) -> Finding:
+    """Turn an API error into a `doctor` result, which is only a warning for a rate limit."""
     return failed_check(
         topic, error, "try again in a minute", is_passing=isinstance(error, Throttled)
     )

@@ -9,18 +9,18 @@ from time import monotonic
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.vast.api import (
-    USER_S,
-    Api,
+    NEEDS_USER_RETRY_S,
     Row,
-    amount,
-    number,
-    rows_of,
-    text,
+    VastApi,
+    number_field,
+    price_field,
+    text_field,
+    valid_rows_of_response,
 )
 from cluster_reconciler.executors.providers.vast.requirements import (
     OfferRequirement,
     Requirements,
-    spellings,
+    gpu_name_spellings,
 )
 from cluster_reconciler.executors.renting import FEW_OFFERS, Offer
 from cluster_reconciler.messages.money import dollars
@@ -50,7 +50,7 @@ class VastMarket:
     """Searches Vast.ai for offers within its rate limit, and explains empty results.
     Thread-safe."""
 
-    def __init__(self, api: Api, rate_factor: float) -> None:
+    def __init__(self, api: VastApi, rate_factor: float) -> None:
         self._api = api
         self._minute = _MINUTE_S / rate_factor
         self._lock = threading.RLock()
@@ -64,15 +64,18 @@ class VastMarket:
         `count` offers.  Raises ProviderError if a search fails or no offer fits.
         """
         searches = requirements, *requirements.others
-        # Check for all searches at once, or each try would spend the limit on the first ones.
-        self._need_searches(len(searches))
-        offers = {offer.id: offer for search in searches for offer in self._fitting(search, count)}
+        # Check first that the rate limit allows all the searches.  Otherwise each retry could use
+        # up the limit on the first few, and never reach the rest.
+        self._check_search_limit(len(searches))
+        offers = {
+            offer.id: offer for search in searches for offer in self._matching_offers(search, count)
+        }
         if offers:
             return sorted(offers.values(), key=lambda offer: offer.price or 0)
         why, until = self._explained.get(requirements, ("", 0.0))
         if monotonic() >= until:
             try:
-                why = self._explain(requirements)
+                why = self._explain_no_offers(requirements)
                 self._explained[requirements] = why, monotonic() + EXPLANATION_S
             except ProviderError:
                 keys = [
@@ -85,13 +88,22 @@ class VastMarket:
                 )
         if requirements.others:
             why = f"none for any alternative in gpu; for the first, {why}"
-        raise ProviderError(f"no offer at Vast.ai fits: {why}", retry_after=USER_S, needs_user=True)
+        raise ProviderError(
+            f"no offer at Vast.ai fits: {why}", retry_after=NEEDS_USER_RETRY_S, needs_user=True
+        )
 
-    def _fitting(self, requirements: Requirements, count: int) -> list[Offer]:
+    def _matching_offers(self, requirements: Requirements, count: int) -> list[Offer]:
+        """Search Vast.ai for about `count` offers, and return those that meet all requirements."""
         offers: list[Offer] = []
-        for limit in count, max(SAMPLE_MAX, 2 * count):  # Rows that do not fit may hide others.
+        # If too few of the returned offers fit, search again with a higher limit: unsuitable offers
+        # may have filled the first result.
+        for limit in count, max(SAMPLE_MAX, 2 * count):
             rows = self._search(requirements, requirements.model, requirements.conditions, limit)
-            offers = [_offer(row, requirements) for row in rows if not _unmet(row, requirements)]
+            offers = [
+                _offer_from_row(row, requirements)
+                for row in rows
+                if not _unmet_conditions(row, requirements)
+            ]
             if len(rows) < limit or len(offers) > max(0, count - FEW_OFFERS):
                 break
         return offers
@@ -103,6 +115,9 @@ class VastMarket:
         conditions: Sequence[OfferRequirement],
         limit: int,
     ) -> list[Row]:
+        """Ask Vast.ai for the cheapest `limit` offers with this GPU model and these conditions, and
+        return them as normalised JSON objects.  An empty `model` means any GPU.
+        """
         query: dict[str, object] = {
             "type": "bid" if requirements.is_spot else "ondemand",
             "rentable": {"eq": True},
@@ -111,23 +126,28 @@ class VastMarket:
             "allocated_storage": requirements.disk,
             "order": [["dph_total", "asc"], ["reliability", "desc"]],
             "limit": limit,
-            **({"gpu_name": {"in": spellings(model)}} if model else {}),
+            **({"gpu_name": {"in": gpu_name_spellings(model)}} if model else {}),
         }
         filters: dict[str, dict[str, object]] = {}
         for condition in conditions:
             limits = filters.setdefault(condition.field, {})
-            # The search takes only one limit of each kind per field, so it gets the strictest.
+            # Keep only the strictest value for each field and operator, such as the highest
+            # minimum, because Vast.ai accepts only one.
             if condition.operator not in limits or not condition.allows(limits[condition.operator]):
                 limits[condition.operator] = condition.value
-        if "cuda_max_good" in filters:  # Alone, that filter has hidden the newest cards.
+        # Pair the CUDA filter with a filter on `compute_cap`.  With the CUDA filter alone, Vast.ai
+        # has been seen to hide the newest GPUs.
+        if "cuda_max_good" in filters:
             filters.setdefault("compute_cap", {}).setdefault("gte", COMPUTE_CAP_MIN)
         query.update(filters)
-        self._count_search()
+        self._record_search_or_throttle()
         answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._minute / 5)
-        rows = (_completed(row, requirements) for row in rows_of(answer, "offers"))
+        rows = (
+            _normalize_offer(row, requirements) for row in valid_rows_of_response(answer, "offers")
+        )
         return [row for row in rows if row["dph_total"] is not None]
 
-    def _count_search(self) -> None:
+    def _record_search_or_throttle(self) -> None:
         """Record that we are about to search for offers.  Raise Throttled if that would exceed the
         number of searches that Vast.ai allows per minute.
 
@@ -135,15 +155,17 @@ class VastMarket:
         add a six-second wait for each group at startup.
         """
         with self._lock:
-            self._need_searches(1)
+            self._check_search_limit(1)
             self._searched_at.append(monotonic())
 
-    def _need_searches(self, count: int) -> None:
+    def _check_search_limit(self, count: int) -> None:
+        """Raise Throttled if `count` more searches would exceed Vast.ai's limit per minute."""
         with self._lock:
             over = len(self._searched_at) + count - SEARCHES_A_MINUTE
             wait = self._searched_at[over - 1] + self._minute - monotonic() if over > 0 else 0
         if wait > 0:
-            # Only this process is counted here, so the same command would fail again later.
+            # Do not advise a retry.  This process's own searches exceed the limit, so running the
+            # subcommand again would fail in the same way.
             cause = f"Vast.ai limits the rate of searches to {SEARCHES_A_MINUTE} a minute"
             advice = (
                 "if a command ends at this, shorten the lists in gpu, because each number or "
@@ -151,22 +173,25 @@ class VastMarket:
             )
             raise Throttled(cause, retry_after=wait, advice=advice)
 
-    def _explain(self, requirements: Requirements) -> str:
+    def _explain_no_offers(self, requirements: Requirements) -> str:
+        """Search with fewer conditions, and return a message that says why no offer fits."""
         model = requirements.model
         if rows := self._search(requirements, model, (), SAMPLE_MAX):
             if len(rows) >= SAMPLE_MAX:
-                rows = self._informative_sample(rows, requirements)
-            return _below_floors(rows, requirements) or _worst_requirement(rows, requirements)
+                rows = self._near_miss_offers(rows, requirements)
+            return _advice_on_defaults(rows, requirements) or _advice_on_blocking_requirement(
+                rows, requirements
+            )
         if not model:
-            return "it has no free machine at all; try again later"
+            return "Vast.ai has no free machine at all; try again later"
         rows = self._search(requirements, "", (), SAMPLE_MAX)
-        models = {text(row, "gpu_name") for row in rows}
+        models = {text_field(row, "gpu_name") for row in rows}
         near = get_close_matches(requirements.model.upper(), models, 4, 0)
         advice = f"check its spelling, or choose one of {', '.join(near)}" if near else "try later"
         cause = f'gpu = "{requirements.model}" excludes all, as no free machine has that model'
         return f"{cause}; {advice}"
 
-    def _informative_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
+    def _near_miss_offers(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
         """Return rental offers that nearly meet the requirements, to show the user why none meets
         them all.
 
@@ -178,7 +203,7 @@ class VastMarket:
         floors = {condition for condition in whole if condition.lowered_by}
         prices = {condition for condition in whole if condition.field == "dph_total"}
         for lifted in filter(None, (floors, prices)):
-            if any(lifted.issuperset(_unmet(row, requirements)) for row in cheapest):
+            if any(lifted.issuperset(_unmet_conditions(row, requirements)) for row in cheapest):
                 break
             others = [condition for condition in whole if condition not in lifted]
             if rows := self._search(requirements, requirements.model, others, SAMPLE_MAX):
@@ -187,15 +212,16 @@ class VastMarket:
 
 
 def _disk_price(row: Row, requirements: Requirements) -> float:
-    return (amount(row, "storage_cost") or 0) * requirements.disk / _HOURS_A_MONTH
+    """Return what the requested disk space costs at this offer, in US dollars per hour."""
+    return (price_field(row, "storage_cost") or 0) * requirements.disk / _HOURS_A_MONTH
 
 
-def _completed(row: Row, requirements: Requirements) -> Row:
+def _normalize_offer(row: Row, requirements: Requirements) -> Row:
     """Return an offer from the API with its price, location and quality fields normalised, so that
     the requirements can be checked against it.
     """
-    least_bid = amount(row, "min_bid")
-    price = amount(row, "dph_total")
+    least_bid = price_field(row, "min_bid")
+    price = price_field(row, "dph_total")
     if requirements.is_spot:
         disk = _disk_price(row, requirements)
         price = None if least_bid is None else max(least_bid, BID_MIN) + disk
@@ -204,13 +230,13 @@ def _completed(row: Row, requirements: Requirements) -> Row:
         "verification": "unverified",
         **row,
         "dph_total": price,
-        "place": text(row, "geolocation").strip(", "),
-        "geolocation": text(row, "geolocation").rpartition(",")[2].strip(),
+        "place": text_field(row, "geolocation").strip(", "),
+        "geolocation": text_field(row, "geolocation").rpartition(",")[2].strip(),
         "verified": row.get("verification") == "verified",
     }
 
 
-def _unmet(row: Row, requirements: Requirements) -> list[OfferRequirement]:
+def _unmet_conditions(row: Row, requirements: Requirements) -> list[OfferRequirement]:
     """Return the requirements that an offer fails.  They are checked locally because Vast.ai may
     ignore a search filter.
     """
@@ -221,13 +247,20 @@ def _unmet(row: Row, requirements: Requirements) -> list[OfferRequirement]:
     ]
 
 
-def _offer(row: Row, requirements: Requirements) -> Offer:
-    price = number(row, "dph_total")
-    down, up = (amount(row, f"inet_{way}_cost") or 0 for way in ("down", "up"))
+def _offer_from_row(row: Row, requirements: Requirements) -> Offer:
+    """Convert one search result of Vast.ai's API into an `Offer`.
+
+    The price of a spot machine is our bid plus the cost of its disk.
+    """
+    price = number_field(row, "dph_total")
+    down, up = (price_field(row, f"inet_{way}_cost") or 0 for way in ("down", "up"))
     details = {
-        "reliability": f"{number(row, 'reliability') or 0:.3f}",
-        "link": f"{number(row, 'inet_down') or 0:.0f}/{number(row, 'inet_up') or 0:.0f} Mb/s",
-        "CUDA": text(row, "cuda_max_good"),
+        "reliability": f"{number_field(row, 'reliability') or 0:.3f}",
+        "link": (
+            f"{number_field(row, 'inet_down') or 0:.0f}/"
+            f"{number_field(row, 'inet_up') or 0:.0f} Mb/s"
+        ),
+        "CUDA": text_field(row, "cuda_max_good"),
         "traffic": f"{dollars(down)}/GB in, {dollars(up)}/GB out",
     }
     if needs := [rule.for_image for rule in requirements.conditions if rule.for_image]:
@@ -236,15 +269,15 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
         disk = _disk_price(row, requirements)
         price = min((price - disk) * OVERBID + disk, requirements.max_price)
         details[BID] = f"{price - disk:.6f}"
-    gpu_gb, ram_gb = ((number(row, name) or 0) / 1024 for name in ("gpu_ram", "cpu_ram"))
+    gpu_gb, ram_gb = ((number_field(row, name) or 0) / 1024 for name in ("gpu_ram", "cpu_ram"))
     machine = (
-        f"{text(row, 'num_gpus')}x {text(row, 'gpu_name')} ({gpu_gb:.0f} GB), "
-        f"{number(row, 'cpu_cores_effective') or 0:.0f} CPUs, {ram_gb:.0f} GB"
+        f"{text_field(row, 'num_gpus')}x {text_field(row, 'gpu_name')} ({gpu_gb:.0f} GB), "
+        f"{number_field(row, 'cpu_cores_effective') or 0:.0f} CPUs, {ram_gb:.0f} GB"
     )
-    place = text(row, "place")
-    host = text(row, "machine_id")
+    place = text_field(row, "place")
+    host = text_field(row, "machine_id")
     return Offer(
-        text(row, "id"),
+        text_field(row, "id"),
         price,
         machine,
         place,
@@ -255,14 +288,14 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
     )
 
 
-def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
+def _advice_on_defaults(rows: Sequence[Row], requirements: Requirements) -> str:
     """Return advice on which of our defaults to override in order to get one of the rental offers
     in `rows`.
 
     An offer may have everything that the user asked for, yet fall short of a default such as our
     minimum reliability.  Return "" if there is no such offer.
     """
-    unmet = ((row, _unmet(row, requirements)) for row in rows)
+    unmet = ((row, _unmet_conditions(row, requirements)) for row in rows)
     worse = [
         ({condition.key: condition.lowered_by for condition in failed}, row["dph_total"])
         for row, failed in unmet
@@ -275,14 +308,14 @@ def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
     return f"{cause}; to accept it, give the group {' and '.join(floors.values())}"
 
 
-def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
+def _advice_on_blocking_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
     """Return a message that tells the user which requirement to relax, given that none of the
     rental offers in `rows` meets them all.
 
     A requirement is preferred if relaxing it alone would make an offer fit.  Ties go to the
     requirement that rules out the most offers.
     """
-    unmet = [(row, _unmet(row, requirements)) for row in rows]
+    unmet = [(row, _unmet_conditions(row, requirements)) for row in rows]
     excluded = Counter(condition for _, failed in unmet for condition in failed)
     alone = {failed[0] for _, failed in unmet if len(failed) == 1}
     worst = max(
@@ -294,7 +327,9 @@ def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
     cause = f"{worst.key} excludes {excluded[worst]} of {among}"
     prices = [row["dph_total"] for row, failed in unmet if failed == [worst]]
     if prices:
-        return f"{cause}; change it: the other wishes can be met from {dollars(min(prices))}/h"
+        return (
+            f"{cause}; change it: the other requirements can be met from {dollars(min(prices))}/h"
+        )
     others = [
         condition.key
         for condition in requirements.conditions

@@ -11,7 +11,12 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import locations, resources
 from cluster_reconciler.executors.providers.common.options import OF_CLOUDS, ProviderOptions
-from cluster_reconciler.executors.providers.gpus.key import EXPECTED, is_named, model_in, parse_gpus
+from cluster_reconciler.executors.providers.gpus.key import (
+    EXPECTED,
+    matches_name,
+    parse_gpu_alternatives,
+    parse_gpu_model,
+)
 from cluster_reconciler.executors.providers.vast import cuda
 from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE
@@ -84,7 +89,7 @@ class VastOptions(ProviderOptions, frozen=True):
     rent_exclude_hosts: tuple[str, ...] = ()
     pinned_cuda: str = ""
     pinned_torch_cuda: str = ""
-    """These two are in no spec.  `pins.py` adds them for a search."""
+    """The two `pinned_` options are never in a node's spec.  `pins.py` adds them for a search."""
 
 
 class OfferRequirement(Struct, frozen=True):
@@ -116,7 +121,7 @@ class OfferRequirement(Struct, frozen=True):
         return allowed.get(self.operator, actual <= self.value)
 
 
-_USUAL = (
+_NVIDIA_ON_X86 = (
     OfferRequirement("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
     OfferRequirement("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
 )
@@ -141,54 +146,59 @@ class Requirements(Struct, frozen=True):
     """
 
 
-def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:
+def build_search_requirements(
+    shape: DesiredNodeShape, *, finishes_jobs: bool = False
+) -> Requirements:
     """Convert a node's machine settings into conditions for a Vast.ai search.  Raises ProviderError
     for an invalid setting.
     """
     default = {"min_duration": str(FINISH_DURATION_S)} if finishes_jobs else {}
     options = VastOptions.of({**default, **shape.options})
-    gpus = parse_gpus(options.gpu) if options.gpu else [(None, 0)]
+    gpus = parse_gpu_alternatives(options.gpu) if options.gpu else [(None, 0)]
     if not gpus:
-        raise _wrong("gpu", EXPECTED, options.gpu)
+        raise _invalid_setting("gpu", EXPECTED, options.gpu)
     if not shape.image:
-        raise _wrong("image", f'an image, such as "{EXAMPLE_IMAGE}"', "")
+        raise _invalid_setting("image", f'an image, such as "{EXAMPLE_IMAGE}"', "")
     texts = options.ports.split()
     if not all(map(is_port, texts)) or len(texts) > PORTS_MAX:
-        raise _wrong("ports", f"at most {PORTS_MAX} port numbers", options.ports)
+        raise _invalid_setting("ports", f"at most {PORTS_MAX} port numbers", options.ports)
     ports = tuple(sorted({*map(int, texts)} - {22}))
     disk = max(shape.disk_gb or DISK_GB, DISK_GB_MIN)
-    price = _number(MAX_PRICE, options.max_price) or math.inf
+    price = _parse_positive_setting(MAX_PRICE, options.max_price) or math.inf
     searches = []
-    for models, count in searches_for([(name or shape.gpu_name, count) for name, count in gpus]):
-        model = "" if model_in(models[0]).is_memory_alone else ",".join(models)
+    for models, count in plan_searches([(name or shape.gpu_name, count) for name, count in gpus]):
+        model = "" if parse_gpu_model(models[0]).specifies_only_memory else ",".join(models)
         conditions = (
-            *_conditions(shape, options, count, disk, len(ports), price),
+            *_hardware_and_price_requirements(shape, options, count, disk, len(ports), price),
             *_location_requirements(options),
-            *_memory_in(models[0]),
-            *_floors(shape, options, model),
+            *_gpu_memory_requirements(models[0]),
+            *_default_minimums(shape, options, model),
             *_image_requirements(shape.image, options, model),
-            *_package_requirements(options, model),
-            *(() if model else _USUAL),
+            *_cuda_requirements(options, model),
+            *(() if model else _NVIDIA_ON_X86),
         )
         searches.append(Requirements(model, disk, ports, options.spot, price, conditions))
     if len(searches) > SEARCHES_MAX:
-        raise _wrong("gpu", FEW_SEARCHES, options.gpu)
+        raise _invalid_setting("gpu", FEW_SEARCHES, options.gpu)
     return replace(searches[0], others=tuple(searches[1:]))
 
 
-def searches_for(gpus: Iterable[tuple[str | None, int]]) -> list[tuple[list[str], int]]:
+def plan_searches(gpus: Iterable[tuple[str | None, int]]) -> list[tuple[list[str], int]]:
     """Plan the fewest Vast.ai searches that cover all the GPU choices that a node accepts.
 
     Each choice is `(model or None, number of GPUs)`.  Each search is `(models, number of GPUs)`.
     """
     alike: dict[tuple[int, object], list[str]] = {}
     for name, count in gpus:
-        filters = model_in(name).memory_mib if name else None, bool(_AMD.search(name or ""))
+        filters = (
+            parse_gpu_model(name).memory_range_mib if name else None,
+            bool(_AMD.search(name or "")),
+        )
         alike.setdefault((count, filters), []).append(name or "")
     return [(models, count) for (count, _), models in alike.items()]
 
 
-def expected_url(text: str) -> str | None:
+def url_format_error(text: str) -> str | None:
     """Return None for a valid API URL, or else a description of the expected form."""
     is_allowed = re.fullmatch(r"https?://[\w.-]{1,100}(:[0-9]{1,5})?/?", text, re.ASCII)
     return None if is_allowed else f'an address without a path, such as "{URL}"'
@@ -199,38 +209,38 @@ def is_port(text: str) -> bool:
     return bool(re.fullmatch("[1-9][0-9]{0,4}", text)) and int(text) < 2**16
 
 
-def spellings(model: str) -> list[str]:
+def gpu_name_spellings(model: str) -> list[str]:
     """Return the names that Vast.ai may use for a GPU model, since its search matches whole
     names."""
     if "," in model:
         return [
             *dict.fromkeys(
-                name for alternative in model.split(",") for name in spellings(alternative)
+                name for alternative in model.split(",") for name in gpu_name_spellings(alternative)
             )
         ]
     given = " ".join(model.replace("_", " ").split())
-    requirement = model_in(model)
+    requirement = parse_gpu_model(model)
     name = " ".join(word for word in requirement.words if word not in {"rtx", "gtx"}).upper()
     ends = "".join(end for variant, end in _ENDS.items() if variant in requirement.variants)
     names = (form.format(name + end) for end in (ends, f" {ends}".rstrip()) for form in _FORMS)
     fitting = (
         spelling
         for spelling in names
-        if "  " not in spelling and is_named(requirement, model_in(spelling))
+        if "  " not in spelling and matches_name(requirement, parse_gpu_model(spelling))
     )
     return [*dict.fromkeys((given, given.upper(), *fitting))]
 
 
-def _memory_in(model: str) -> tuple[OfferRequirement, ...]:
+def _gpu_memory_requirements(model: str) -> tuple[OfferRequirement, ...]:
     """Return search conditions for the memory size in a GPU model such as "A100 80GB".  They are
     needed because Vast.ai's model names do not include the memory.
     """
-    least, most = model_in(model).memory_mib
+    least, most = parse_gpu_model(model).memory_range_mib
     key = f'the memory in gpu = "{model}"'
     if not most:
         return ()
     if most == math.inf:
-        least = model_in(model).memory_gb * 1024 * GPU_RAM_SHARE
+        least = parse_gpu_model(model).memory_gb * 1024 * GPU_RAM_SHARE
         return (OfferRequirement(key, "gpu_ram", "gte", least),)
     return OfferRequirement(key, "gpu_ram", "gte", least), OfferRequirement(
         key, "gpu_ram", "lte", most
@@ -238,20 +248,21 @@ def _memory_in(model: str) -> tuple[OfferRequirement, ...]:
 
 
 def _location_requirements(options: VastOptions) -> Iterator[OfferRequirement]:
+    """Yield the search conditions for the settings `location` and `exclude_hosts`."""
     if options.rent_location:
         written = " ".join(options.rent_location)
         try:
-            codes = locations.countries(options.rent_location)
+            codes = locations.expand_to_country_codes(options.rent_location)
         except ValueError as error:
-            raise _wrong("location", str(error), written) from None
+            raise _invalid_setting("location", str(error), written) from None
         yield OfferRequirement(f"location ({written})", "geolocation", "in", tuple(sorted(codes)))
     if hosts := options.rent_exclude_hosts:
-        if expected := next(filter(None, map(expected_host, hosts)), None):
-            raise _wrong("exclude_hosts", expected, " ".join(hosts))
+        if expected := next(filter(None, map(host_id_format_error, hosts)), None):
+            raise _invalid_setting("exclude_hosts", expected, " ".join(hosts))
         yield OfferRequirement("exclude_hosts", "machine_id", "notin", tuple(map(int, hosts)))
 
 
-def expected_host(text: str) -> str | None:
+def host_id_format_error(text: str) -> str | None:
     """Return None for a valid entry of `exclude_hosts`, or else the expected form."""
     return None if re.fullmatch("[0-9]{1,18}", text) else "the number of a host, as `offers` shows"
 
@@ -261,69 +272,75 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
 
     `min_cuda` overrides the tag, because `setup` may install the libraries of another release.
     """
-    if (release := cuda.release_in(image)) is None or _AMD.search(model):
+    if (release := cuda.cuda_range_of_image(image)) is None or _AMD.search(model):
         return
-    given = positive(options.min_cuda) or release[0]
+    given = parse_positive(options.min_cuda) or release[0]
     lowest, highest = min(release[0], given), max(release[1], given)
 
-    def needs(
+    def image_requirement(
         what: str, field: str, operator: Literal["gte", "lte"], value: float
     ) -> OfferRequirement:
+        """Build a search condition for something that the image's CUDA release needs.  `what`
+        describes that need in messages.
+        """
         key = f"image (CUDA {lowest} needs {what}; min_cuda overrides the tag)"
         return OfferRequirement(key, field, operator, value, for_image=what)
 
     if not options.min_cuda:
-        yield needs(f"a driver for CUDA {lowest}", "cuda_max_good", "gte", lowest)
-    oldest = cuda.oldest_gpu(lowest)
+        yield image_requirement(f"a driver for CUDA {lowest}", "cuda_max_good", "gte", lowest)
+    oldest = cuda.oldest_supported_gpu(lowest)
     since, capability, name = cuda.OLDEST_FOR_PYTORCH
-    # A user who names an older GPU may have a build of PyTorch that supports it.
-    needs_newer = cuda.is_pytorch(image) and not model and lowest >= since
+    # Recent PyTorch builds do not support old GPUs.  Allow such a GPU if the user has named its
+    # `model`, because that user might have a build that supports it.
+    needs_newer = cuda.is_pytorch_image(image) and not model and lowest >= since
     if needs_newer and oldest and oldest[0] < capability:
         what = f"{name} or later"
         key = f"image (PyTorch for CUDA {lowest} needs {what}, unless gpu names a model)"
         yield OfferRequirement(key, "compute_cap", "gte", capability, for_image=what)
     elif oldest:
         capability, name = oldest
-        yield needs(f"{name} or later", "compute_cap", "gte", capability)
-    # A user who names a newer GPU may install the libraries for it in `setup`.
-    if not model and (unknown := cuda.first_unknown_gpu(highest)):
+        yield image_requirement(f"{name} or later", "compute_cap", "gte", capability)
+    # Exclude GPUs that are too new for the image's CUDA.  Skip this if the user has named a
+    # `model`, because that user might install newer libraries in `setup`.
+    if not model and (unknown := cuda.first_too_new_gpu(highest)):
         capability, name = unknown
-        yield needs(f"a GPU before {name}", "compute_cap", "lte", capability - 1)
+        yield image_requirement(f"a GPU before {name}", "compute_cap", "lte", capability - 1)
 
 
-def _package_requirements(options: VastOptions, model: str) -> Iterator[OfferRequirement]:
-    """Yield the conditions under which a host can run the CUDA of `requirements` and `min_cuda`."""
+def _cuda_requirements(options: VastOptions, model: str) -> Iterator[OfferRequirement]:
+    """Yield the GPU and driver conditions that follow from the group's packages and `min_cuda`."""
     if _AMD.search(model):
         return
-    given = positive(options.min_cuda) or 0
-    pinned = positive(options.pinned_cuda) or 0
-    # Most code runs on any driver of its major release, so within that `min_cuda` decides.
+    given = parse_positive(options.min_cuda) or 0
+    pinned = parse_positive(options.pinned_cuda) or 0
+    # `pinned` is the CUDA version that the packages need.  Compare only its major version with
+    # `min_cuda`, because most code for CUDA 12.8, for example, also runs on a driver for 12.4.
     if int(pinned) > int(given):
         key = f"requirements (they need a driver for CUDA {pinned})"
         yield OfferRequirement(key, "cuda_max_good", "gte", pinned)
-    if oldest := cuda.oldest_gpu(pinned):
+    if oldest := cuda.oldest_supported_gpu(pinned):
         capability, name = oldest
         key = f"requirements (CUDA {pinned} needs {name} or later)"
         yield OfferRequirement(key, "compute_cap", "gte", capability)
     if model:
         return
     unless = "unless gpu names a model"
-    if oldest := cuda.oldest_gpu(given):
+    if oldest := cuda.oldest_supported_gpu(given):
         capability, name = oldest
         key = f"min_cuda (CUDA {given} needs {name} or later, {unless})"
         yield OfferRequirement(key, "compute_cap", "gte", capability)
-    if of_torch := positive(options.pinned_torch_cuda):
+    if of_torch := parse_positive(options.pinned_torch_cuda):
         since, capability, name = cuda.OLDEST_FOR_PYTORCH
         if of_torch >= since:
             key = f"requirements (PyTorch for CUDA {of_torch} needs {name} or later, {unless})"
             yield OfferRequirement(key, "compute_cap", "gte", capability)
-        if unknown := cuda.first_unknown_gpu(of_torch):
+        if unknown := cuda.first_too_new_gpu(of_torch):
             capability, name = unknown
             key = f"requirements (PyTorch for CUDA {of_torch} needs a GPU before {name}, {unless})"
             yield OfferRequirement(key, "compute_cap", "lte", capability - 1)
 
 
-def _floors(
+def _default_minimums(
     shape: DesiredNodeShape, options: VastOptions, model: str
 ) -> Iterator[OfferRequirement]:
     """Yield search conditions that exclude barely usable machines, such as a default minimum for
@@ -346,18 +363,18 @@ def _floors(
     if shape.min_reliability is None or shape.min_reliability >= RELIABILITY:
         key, how = '"no deverified host"', "a lower min_reliability"
         yield OfferRequirement(key, "verification", "notin", ("deverified",), how)
-    least = resources.least(resources.memory, options.memory)
+    least = resources.parse_minimum_or_zero(resources.parse_memory, options.memory)
     memory, how = (options.memory, "") if least else (MEMORY, "a lower memory")
-    mib = resources.memory(memory) / 1024**2 * RAM_SHARE
+    mib = resources.parse_memory(memory) / 1024**2 * RAM_SHARE
     yield OfferRequirement(f'memory = "{memory}"', "cpu_ram", "gte", mib, how)
-    given = _number("max_traffic_price", options.rent_max_traffic_price)
+    given = _parse_positive_setting("max_traffic_price", options.rent_max_traffic_price)
     most = given or MAX_TRAFFIC_PRICE
     how = "" if given else "a higher max_traffic_price"
     for field in ("inet_down_cost", "inet_up_cost"):
         yield OfferRequirement(f"max_traffic_price = {most:g}", field, "lte", most, how)
 
 
-def _conditions(
+def _hardware_and_price_requirements(
     shape: DesiredNodeShape, options: VastOptions, gpus: int, disk: int, ports: int, price: float
 ) -> Iterator[OfferRequirement]:
     if price < math.inf:
@@ -366,7 +383,7 @@ def _conditions(
         yield OfferRequirement(f"the number of GPUs ({gpus})", "num_gpus", "eq", gpus)
     if shape.require_verified:
         yield OfferRequirement("require_verified = true", "verified", "eq", True)
-    cpus = resources.least(resources.cpus, options.cpus)
+    cpus = resources.parse_minimum_or_zero(resources.parse_cpus, options.cpus)
     for key, field, least in (
         ("disk", "disk_space", disk),
         ("cpus", "cpu_cores_effective", cpus),
@@ -374,18 +391,18 @@ def _conditions(
         ("min_down_mbps", "inet_down", shape.min_down_mbps),
         ("min_up_mbps", "inet_up", shape.min_up_mbps),
         ("min_reliability", "reliability", shape.min_reliability),
-        ("min_cuda", "cuda_max_good", _number("min_cuda", options.min_cuda)),
+        ("min_cuda", "cuda_max_good", _parse_positive_setting("min_cuda", options.min_cuda)),
     ):
         if least:
             yield OfferRequirement(f"{key} = {least:g}", field, "gte", least)
-    seconds = _number("min_duration", options.min_duration) or DURATION_S
+    seconds = _parse_positive_setting("min_duration", options.min_duration) or DURATION_S
     yield OfferRequirement(f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds)
     yield OfferRequirement(
         f"the open ports ({ports + 1} with SSH)", "direct_port_count", "gte", ports + 1
     )
 
 
-def positive(text: str) -> float | None:
+def parse_positive(text: str) -> float | None:
     """Parse a finite number above 0, or return None."""
     try:
         return number if 0 < (number := float(text)) < math.inf else None
@@ -393,11 +410,11 @@ def positive(text: str) -> float | None:
         return None
 
 
-def _number(option: str, text: str) -> float | None:
-    if text and positive(text) is None:
-        raise _wrong(option, "a number above 0", text)
-    return positive(text)
+def _parse_positive_setting(option: str, text: str) -> float | None:
+    if text and parse_positive(text) is None:
+        raise _invalid_setting(option, "a number above 0", text)
+    return parse_positive(text)
 
 
-def _wrong(key: str, expected: str, found: str) -> ProviderError:
+def _invalid_setting(key: str, expected: str, found: str) -> ProviderError:
     return ProviderError(f"{key} must be {expected}, found {found!r}", needs_user=True)

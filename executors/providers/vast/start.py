@@ -38,7 +38,7 @@ _REQUEST = (
 )
 
 
-def onstart(script: str, public_key: str) -> str:
+def boot_script(script: str, public_key: str) -> str:
     """Build the container's boot script.  It begins with `script`, which starts the self-destruct
     timer, so that the timer runs even if later steps fail on a full disk.
     """
@@ -58,17 +58,17 @@ def with_image_environment(python: str) -> str:
     return f"sh -c {shlex.quote(_LOGIN)} sh {python}"
 
 
-def self_destruct(url: str) -> str:
+def self_destruct_command(url: str) -> str:
     """Return the shell command with which a container destroys its own instance."""
-    return _request(url, "DELETE", "{}")
+    return _own_instance_api_command(url, "DELETE", "{}")
 
 
-def self_stop(url: str) -> str:
+def self_stop_command(url: str) -> str:
     """Return the shell command with which a container stops its own instance."""
-    return _request(url, "PUT", '{"state":"stopped"}')
+    return _own_instance_api_command(url, "PUT", '{"state":"stopped"}')
 
 
-def _request(url: str, method: str, body: str) -> str:
+def _own_instance_api_command(url: str, method: str, body: str) -> str:
     """Return a shell command with which a container calls Vast.ai's API to act on its own instance.
 
     The command authenticates with the API key that Vast.ai gives the container, which works for

@@ -11,13 +11,13 @@ from contextlib import nullcontext
 import pytest
 
 from cluster_reconciler.actors.bench import run
-from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value, value_of
-from cluster_reconciler.actors.bench.loop import Work
+from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value, make_measurement
+from cluster_reconciler.actors.bench.loop import StartupCost
 from cluster_reconciler.actors.bench.report import ProfileLine
-from cluster_reconciler.actors.bench.run import BenchChoice, measure
+from cluster_reconciler.actors.bench.run import BenchmarkSelection, run_benchmarks
 from tests.kits.waiting import DEADLINE_S
 
-USUAL = BenchChoice().measures
+USUAL = BenchmarkSelection().measures
 FOUND = {
     "full_pass": 150.0, "bare_walk": 75.0, "full_pass_to_walk": 2.0,
     "plan": 5.0, "full_pass_to_plan": 600.0,
@@ -44,14 +44,14 @@ def figures_of(*measures):
 
 COSTS = {
     "cycle_cost": figures_of(Measure.PASS, Measure.PLAN),
-    "event_cost": figures_of(Measure.EVENT),
-    "repair_cost": figures_of(Measure.REPAIRS),
-    "memory_cost": figures_of(Measure.MEMORY),
-    "trace_cost": figures_of(Measure.TRACE),
+    "measure_single_repairs": figures_of(Measure.EVENT),
+    "measure_repairs_under_load": figures_of(Measure.REPAIRS),
+    "measure_memory_per_node": figures_of(Measure.MEMORY),
+    "measure_trace_overhead": figures_of(Measure.TRACE),
     "converge_with_actors": 6.0,
-    "quiet": nullcontext(),
-    "converge": (None, Work(messages=200, driver_seconds=2.0, wall_seconds=3.0)),
-    "event_profile": [ProfileLine("handle", "actors/driver/driver.py:1", 3.0, 12.0, 150.0)],
+    "gc_disabled": nullcontext(),
+    "converge": (None, StartupCost(messages=200, driver_seconds=2.0, wall_seconds=3.0)),
+    "profile_node_losses": [ProfileLine("handle", "actors/driver/driver.py:1", 3.0, 12.0, 150.0)],
 }
 
 
@@ -65,7 +65,9 @@ def measured(*nodes, measures=USUAL, **options):
     """All that is found, and the lines of progress."""
     said = []
     return list(
-        measure(BenchChoice(nodes, frozenset(measures), quick=True, **options), said.append)
+        run_benchmarks(
+            BenchmarkSelection(nodes, frozenset(measures), quick=True, **options), said.append
+        )
     ), said
 
 
@@ -99,13 +101,13 @@ def test_bench_command_reports_the_growth_of_planning_time_relative_to_a_1000_no
 
 def test_bench_command_profiles_event_handling_only_for_the_largest_requested_node_count():
     found, said = measured(30, 20, measures={Measure.PLAN}, profile=True)
-    assert found[-1:] == COSTS["event_profile"]
+    assert found[-1:] == COSTS["profile_node_losses"]
     assert [one.nodes for one in found if isinstance(one, Value)] == [20, 20, 30, 30]
     assert [line for line in said if "profile" in line] == ["30 nodes: the profile of one event"]
 
 
 def test_a_benchmark_result_keeps_its_obsolete_performance_target_fields_set_to_none():
-    found = value_of("full_pass", 10_000, 0.25)
+    found = make_measurement("full_pass", 10_000, 0.25)
     assert (found.aim, found.aim_is, found.met) == (None, None, None)
 
 

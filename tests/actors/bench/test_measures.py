@@ -12,20 +12,38 @@ import pytest
 from msgspec import Struct
 
 from cluster_reconciler.actors.bench import cycles, production, repairs, tracing
-from cluster_reconciler.actors.bench.cycles import bare_walk, cycle_cost, memory_cost, size_of
+from cluster_reconciler.actors.bench.cycles import (
+    count_idle_nodes,
+    cycle_cost,
+    deep_size_bytes,
+    measure_memory_per_node,
+)
 from cluster_reconciler.actors.bench.figures import FIGURES
 from cluster_reconciler.actors.bench.loop import converge
-from cluster_reconciler.actors.bench.peers import OurCluster, Peer, measure_peer
+from cluster_reconciler.actors.bench.peers import (
+    ComparedTool,
+    ReconcilerBenchCluster,
+    benchmark_against_tool,
+)
 from cluster_reconciler.actors.bench.production import (
-    RESTED,
-    Production,
+    SETTLE_TIME,
+    DriverHarness,
     converge_with_actors,
 )
-from cluster_reconciler.actors.bench.repairs import event_cost, event_profile, lose, repair_cost
+from cluster_reconciler.actors.bench.repairs import (
+    fail_node_and_await_destroy,
+    measure_repairs_under_load,
+    measure_single_repairs,
+    profile_node_losses,
+)
 from cluster_reconciler.actors.bench.replies import shape_of
-from cluster_reconciler.actors.bench.run import LARGE, QUICK, THOROUGH, repeats_with
-from cluster_reconciler.actors.bench.stopwatch import percentile, spread
-from cluster_reconciler.actors.bench.tracing import Stretch, of_a_message, trace_cost
+from cluster_reconciler.actors.bench.run import LARGE, QUICK, THOROUGH, repeat_counts
+from cluster_reconciler.actors.bench.stopwatch import evenly_spaced_sample, percentile
+from cluster_reconciler.actors.bench.tracing import (
+    BatchCpuSample,
+    measure_trace_overhead,
+    nanoseconds_per_message,
+)
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.decider import expand_shape, is_converged
 from cluster_reconciler.messages import SafetyTick
@@ -73,27 +91,27 @@ def test_the_planning_cycle_benchmark_visits_every_node_and_leaves_the_cluster_s
     assert min(cost.values()) > 0
     assert cost["full_pass_to_walk"] == pytest.approx(cost["full_pass"] / cost["bare_walk"])
     assert cost["full_pass_to_plan"] == pytest.approx(cost["full_pass"] * 12 / cost["plan"])
-    assert bare_walk(ready.state, ready.desired.nodes) == 12
+    assert count_idle_nodes(ready.state, ready.desired.nodes) == 12
     assert ready.state.nodes == before
 
 
 def test_replacing_a_lost_node_takes_seventeen_messages_to_the_reconcile_loop(ready):
-    production = Production(ready.desired.shape, ready=ready)
-    production.connect(production.reply)
+    production = DriverHarness(ready.desired.shape, ready=ready)
+    production.connect(production.send_success_replies)
 
     def rest():
         """Handle all messages; their number."""
         count = 0
-        while production.actor.pump_one():
+        while production.actor.handle_one_message():
             count += 1
         return count
 
     production.actor.tell(SafetyTick())
     rest()
-    production.skip(RESTED)
-    production.lose(min(ready.state.nodes))
+    production.advance_clock(SETTLE_TIME)
+    production.lose_node(min(ready.state.nodes))
     messages = rest()
-    production.skip(RESTED)  # The delay before the node is created again.
+    production.advance_clock(SETTLE_TIME)  # The delay before the node is created again.
     messages += rest()
     production.close()
     assert messages == 17
@@ -101,16 +119,16 @@ def test_replacing_a_lost_node_takes_seventeen_messages_to_the_reconcile_loop(re
 
 
 def test_profiling_of_event_handling_lists_call_counts_with_the_slowest_function_first(ready):
-    lines = event_profile(ready, events=3, lines=1_000)
+    lines = profile_node_losses(ready, events=3, lines=1_000)
     calls = {line.function: line.calls for line in lines if line.place.startswith("actors/")}
     # The loss and two cycles are handled, and one effect is submitted.
     assert [calls[name] for name in ("handle", "_run_cycle", "submit")] == [3.0, 2.0, 1.0]
     assert lines == sorted(lines, key=lambda line: -line.own_microseconds)
-    assert len(event_profile(ready, events=1, lines=2)) == 2
+    assert len(profile_node_losses(ready, events=1, lines=2)) == 2
 
 
 def test_the_benchmark_replaces_lost_nodes_no_faster_than_the_requested_rate(ready):
-    cost = repair_cost(ready, rate=200, seconds=0.3)
+    cost = measure_repairs_under_load(ready, rate=200, seconds=0.3)
     assert 0 < cost["repairs_rate"] <= 200 * 1.02
     assert cost["repairs_messages"] >= 6  # Lost, destroyed, created, started, joined, handed over.
     assert 0 < cost["repairs_p50"] <= cost["repairs_p99"]
@@ -120,14 +138,14 @@ def test_the_benchmark_replaces_lost_nodes_no_faster_than_the_requested_rate(rea
 def test_the_benchmarked_median_time_to_handle_an_event_is_less_than_the_time_to_replace_a_node(
     ready,
 ):
-    event = event_cost(ready, events=4)
+    event = measure_single_repairs(ready, events=4)
 
     assert 0 < event["event_p50"] <= event["event_p99"]
     assert event["event_p50"] < event["repair"]
 
 
 def test_the_trace_benchmark_gives_the_ratio_of_traced_to_untraced_time():
-    traced = trace_cost(12, pairs=1, repairs=2)
+    traced = measure_trace_overhead(12, pairs=1, repairs=2)
 
     assert min(traced.values()) > 0
     assert traced["traced_to_untraced"] == pytest.approx(traced["traced"] / traced["untraced"])
@@ -140,7 +158,7 @@ def test_the_benchmark_of_cluster_startup_on_the_actor_system_reports_a_positive
 def test_the_memory_benchmark_reports_that_the_planner_uses_less_memory_than_the_cluster_state(
     ready,
 ):
-    memory = memory_cost(ready)
+    memory = measure_memory_per_node(ready)
 
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
 
@@ -148,10 +166,10 @@ def test_the_memory_benchmark_reports_that_the_planner_uses_less_memory_than_the
 def test_each_benchmark_returns_exactly_the_measurements_declared_for_it(ready):
     found = {
         ("pass", "plan"): [*cycle_cost(ready, turns=1, planned=1), "plan_growth"],
-        ("event",): [*event_cost(ready, events=1)],
-        ("repairs",): [*repair_cost(ready, seconds=0.01)],
-        ("memory",): [*memory_cost(ready)],
-        ("trace",): [*trace_cost(12, pairs=1, repairs=1)],
+        ("event",): [*measure_single_repairs(ready, events=1)],
+        ("repairs",): [*measure_repairs_under_load(ready, seconds=0.01)],
+        ("memory",): [*measure_memory_per_node(ready)],
+        ("trace",): [*measure_trace_overhead(12, pairs=1, repairs=1)],
     }
     for measures, names in found.items():
         assert names == [figure.name for figure in FIGURES if figure.measure in measures]
@@ -167,16 +185,16 @@ def ready_with(nodes):
 def test_profiling_of_event_handling_excludes_time_spent_sleeping(monkeypatch):
     def waits(*of):
         time.sleep(0.005)
-        lose(*of)
+        fail_node_and_await_destroy(*of)
 
-    monkeypatch.setattr(repairs, "lose", waits)
-    lines = event_profile(ready_with(20), events=5)
+    monkeypatch.setattr(repairs, "fail_node_and_await_destroy", waits)
+    lines = profile_node_losses(ready_with(20), events=5)
     assert [line for line in lines if line.own_microseconds > 2_000] == []
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 21, 1_000, 7_919])
 def test_the_far_apart_function_orders_nodes_so_that_consecutive_nodes_have_distant_indices(nodes):
-    order = list(repairs.far_apart(range(nodes)))
+    order = list(repairs.scattered_order(range(nodes)))
     assert sorted(order) == list(range(nodes))
     steps = {(after - before) % nodes for before, after in itertools.pairwise(order)}
     assert all(min(step, nodes - step) >= nodes // 4 for step in steps)
@@ -185,28 +203,28 @@ def test_the_far_apart_function_orders_nodes_so_that_consecutive_nodes_have_dist
 def test_the_repair_benchmark_simulates_node_losses_spread_across_the_cluster(
     monkeypatch,
 ):
-    lost, tell = [], Production.lose
+    lost, tell = [], DriverHarness.lose_node
 
     def told(production, node):
         lost.append(node)
         tell(production, node)
 
-    monkeypatch.setattr(Production, "lose", told)
+    monkeypatch.setattr(DriverHarness, "lose_node", told)
     cluster = ready_with(21)
-    repairs.repair_cost(cluster, seconds=0.02)
-    assert lost == list(repairs.far_apart(sorted(cluster.state.nodes)))
+    repairs.measure_repairs_under_load(cluster, seconds=0.02)
+    assert lost == list(repairs.scattered_order(sorted(cluster.state.nodes)))
 
 
 def test_automatic_garbage_collection_is_off_during_the_benchmark_of_tracing_overhead():
     seen = []
 
     def note(phase, about):
-        if phase == "start" and about["generation"] < 2:  # `quiet` asks for the oldest itself.
+        if phase == "start" and about["generation"] < 2:  # `gc_disabled` collects the oldest.
             seen.append(about["generation"])
 
     gc.callbacks.append(note)
     try:
-        tracing.trace_cost(100, pairs=1, repairs=5)
+        tracing.measure_trace_overhead(100, pairs=1, repairs=5)
     finally:
         gc.callbacks.remove(note)
     assert seen == []
@@ -216,15 +234,15 @@ def test_garbage_collection_is_disabled_while_benchmarking_against_another_libra
     noted = []
 
     def side(name):
-        class Side(OurCluster):
+        class Side(ReconcilerBenchCluster):
             def converge(self):
                 noted.append((name, gc.isenabled()))
                 return super().converge()
 
         return Side
 
-    peer = Peer("msgspec", "msgspec>=0", side("theirs"))
-    measure_peer(peer, 5, lambda _text: None, side("ours"))
+    peer = ComparedTool("msgspec", "msgspec>=0", side("theirs"))
+    benchmark_against_tool(peer, 5, lambda _text: None, side("ours"))
     turns = [("theirs", False), ("ours", False), ("ours", False), ("theirs", False)]
     assert noted == [("theirs", True), *turns, *turns[:2]]  # The first is the trial.
 
@@ -244,20 +262,20 @@ def test_the_trace_replay_benchmark_includes_the_time_spent_reading_the_trace_fi
             yield item
 
     monkeypatch.setattr(tracing, "read_trace", slowly)
-    messages, speed = tracing.replay_speed(run.close(), quick=quick)
+    messages, speed = tracing.measure_replay_speed(run.close(), quick=quick)
     assert (messages > 10, speed < 1_000) == (True, True)
 
 
 def test_the_planning_cycle_benchmark_measures_the_requested_number_of_distinct_nodes_per_round(
     monkeypatch,
 ):
-    planned, after_loss = [], cycles._after_loss
+    planned, after_loss = [], cycles._time_plan_after_loss
 
     def noted(*of):
         planned.append(of[-1])
         return after_loss(*of)
 
-    monkeypatch.setattr(cycles, "_after_loss", noted)
+    monkeypatch.setattr(cycles, "_time_plan_after_loss", noted)
     cluster = ready_with(12)
     cycles.cycle_cost(cluster, turns=4, planned=5)
     turns = [planned[first : first + 5] for first in range(0, len(planned), 5)]
@@ -270,18 +288,22 @@ def test_the_planning_cycle_benchmark_measures_the_requested_number_of_distinct_
 
 
 def test_bench_command_uses_fewer_repeats_for_large_clusters():
-    assert [repeats_with(nodes, quick=False) for nodes in (10_000, 10_001)] == [THOROUGH, LARGE]
-    assert repeats_with(100_000, quick=True) == QUICK
+    assert [repeat_counts(nodes, quick=False) for nodes in (10_000, 10_001)] == [THOROUGH, LARGE]
+    assert repeat_counts(100_000, quick=True) == QUICK
 
 
 def test_a_benchmark_times_out_when_its_cluster_is_stuck(monkeypatch):
     monkeypatch.setattr(production, "SECONDS_MAX", 0)
     cluster = ready_with(1)
     [node] = cluster.state.nodes
-    stuck = Production(cluster.desired.shape, ready=cluster)
-    with pytest.raises(TimeoutError, match=f"^{node} has not become ready within 0 s$"):
+    stuck = DriverHarness(cluster.desired.shape, ready=cluster)
+    with pytest.raises(
+        TimeoutError, match=f"^the benchmark timed out: {node} has not become ready within 0 s$"
+    ):
         stuck.wait_ready(node, lambda: False)
-    with pytest.raises(TimeoutError, match=r"^the cluster has not converged within 0 s$"):
+    with pytest.raises(
+        TimeoutError, match=r"^the benchmark timed out: the cluster has not converged within 0 s$"
+    ):
         stuck.wait_converged()
     stuck.close()
 
@@ -299,17 +321,23 @@ def test_the_benchmarks_memory_measurement_counts_a_shared_object_once():
     value = Pair({text: [text]}, (text,))
     sizes = map(sys.getsizeof, (value, value.left, [text], value.right, text))
     seen = set()
-    assert size_of(value, seen) == sum(sizes)
-    assert size_of(text, seen) == 0
+    assert deep_size_bytes(value, seen) == sum(sizes)
+    assert deep_size_bytes(text, seen) == 0
 
 
 def test_the_benchmarked_time_per_message_uses_the_fastest_timing_of_each_batch_of_messages():
-    runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
-    assert of_a_message(runs) == (100 + 50) / 15
+    runs = [
+        [BatchCpuSample(100, 10), BatchCpuSample(900, 5)],
+        [BatchCpuSample(700, 10), BatchCpuSample(50, 5)],
+    ]
+    assert nanoseconds_per_message(runs) == (100 + 50) / 15
 
 
 def test_the_percentile_and_spread_helpers_pick_the_expected_items_from_a_sequence():
     times = [float(number) for number in range(200, 0, -1)]
     assert [percentile(times, percent) for percent in (50, 99, 100)] == [100.0, 198.0, 200.0]
     assert percentile([7.0], 99) == 7.0
-    assert (spread(range(10), 4), spread({"a": 1}, 4)) == ([0, 2, 5, 7], ["a"])
+    assert (evenly_spaced_sample(range(10), 4), evenly_spaced_sample({"a": 1}, 4)) == (
+        [0, 2, 5, 7],
+        ["a"],
+    )

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from cluster_reconciler.actors.store.file import RESTING_MANY
+from cluster_reconciler.actors.store.file import APPEND_THRESHOLD
 from tests.proofs.local_costs import PARALLEL, TASKS, UP
 
 pytestmark = pytest.mark.process
@@ -38,4 +38,4 @@ def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
     assert len(paths) - len(shared) == IN_ITS_FOLDER * COUNT
     # Until then the state file is replaced whole, which takes two syncs.
     first_append = [path.endswith(".changes") for path in shared].index(True)
-    assert len(shared) - first_append <= SHARED_MAX * (COUNT - RESTING_MANY)
+    assert len(shared) - first_append <= SHARED_MAX * (COUNT - APPEND_THRESHOLD)

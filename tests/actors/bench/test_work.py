@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler.actors.bench.loop import DriverLoop
 from cluster_reconciler.actors.bench.replies import shape_of
-from cluster_reconciler.actors.bench.stopwatch import quiet
+from cluster_reconciler.actors.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import Trigger
 
 NODES = 200
@@ -20,11 +20,11 @@ class CountingLoop(DriverLoop):
         super().__init__(shape_of(NODES, in_flight=NODES))
         self.calls = Counter()
 
-    def drive(self):
+    def run_until_idle(self):
         profiler = sys.getprofile()
         sys.setprofile(self._count)
         try:
-            super().drive()
+            super().run_until_idle()
         finally:
             sys.setprofile(profiler)
 
@@ -43,7 +43,7 @@ def test_starting_a_plain_node_takes_a_limited_number_of_function_calls(converge
     """If a new feature fails this test, skip its work for the nodes that do not use it."""
     loop = CountingLoop()
 
-    with quiet():
+    with gc_disabled():
         converge(loop, Trigger())
 
     table = "\n".join(f"{n / NODES:5.1f} {name}" for name, n in loop.calls.most_common(80))

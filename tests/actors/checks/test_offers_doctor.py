@@ -255,7 +255,7 @@ def test_doctor_command_shows_the_install_command_for_a_missing_optional_package
     extra, notice = problems()
 
     assert extra == "error extra: not_installed is not installed (the extra [docker])"
-    assert notice == "warning file: line 4: groups.w.env.A: $B_1 stays as it is here"
+    assert notice == "warning file: line 4: groups.w.env.A: $B_1 is not expanded in env"
     assert "-m pip install not_installed" in run_verb("doctor").out
 
 
@@ -283,6 +283,6 @@ def test_doctor_command_reports_an_unusable_state_directory_and_unavailable_pid_
     monkeypatch.setattr(spawning, "unshare_command", lambda own_proc=True: None)
 
     assert problems() == [
-        f"error state: {tmp_path / 'a'} is no folder",
-        "error containment: this machine allows no pid namespace",
+        f"error state: {tmp_path / 'a'} is not a folder",
+        "error containment: this machine does not allow creating PID namespaces",
     ]

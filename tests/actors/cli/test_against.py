@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.shapes.comparison import succession_faults
+from cluster_reconciler.actors.shapes.comparison import shape_change_errors
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.orders.shapes import accepted_offer
+from cluster_reconciler.decider.orders.shapes import validate_new_shape
 from cluster_reconciler.messages import ShapeRefused
 
 
@@ -36,11 +36,11 @@ def test_validate_with_the_against_flag_refuses_the_same_edits_that_a_running_cl
 ):
     old, new = write("old.yaml", generation=3), write("new.yaml", run_id, generation, count)
     try:
-        accepted_offer(new.shape, expand_shape(old.shape), None)
+        validate_new_shape(new.shape, expand_shape(old.shape), None)
         refused = False
     except ShapeRefused:
         refused = True
-    assert bool(succession_faults(old, new)) == refused
+    assert bool(shape_change_errors(old, new)) == refused
 
 
 def test_validating_several_shape_files_against_an_old_version_reports_errors_per_file(capsys):

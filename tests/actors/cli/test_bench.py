@@ -12,13 +12,13 @@ import pytest
 from loguru import logger
 
 from cluster_reconciler.actors.bench import run
-from cluster_reconciler.actors.bench.figures import FIGURES, value_of
+from cluster_reconciler.actors.bench.figures import FIGURES, make_measurement
 from cluster_reconciler.actors.bench.report import (
+    BenchMachine,
     BenchReport,
-    Compared,
-    Machine,
-    Missing,
     ProfileLine,
+    SkippedTool,
+    ToolComparison,
     this_machine,
 )
 from cluster_reconciler.actors.cli import arguments, bench
@@ -27,25 +27,25 @@ from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from tests.kits.waiting import DEADLINE_S
 
-MACHINE = Machine("Some CPU", 2, "CPython 3.11.7", 0.25)
+MACHINE = BenchMachine("Some CPU", 2, "CPython 3.11.7", 0.25)
 VALUES = (
-    value_of("full_pass", 1_000, 0.2212),
-    value_of("full_pass", 10_000, 0.2512),
-    value_of("full_pass_to_plan", 10_000, 1234.56),
-    value_of("converge_single", 1_000, 0.0912),
-    value_of("memory_state", 1_000, 1053.1),
+    make_measurement("full_pass", 1_000, 0.2212),
+    make_measurement("full_pass", 10_000, 0.2512),
+    make_measurement("full_pass_to_plan", 10_000, 1234.56),
+    make_measurement("converge_single", 1_000, 0.0912),
+    make_measurement("memory_state", 1_000, 1053.1),
 )
 REPORT = BenchReport(MACHINE, quick=False, values=VALUES)
 PEERS = (
-    Compared(
+    ToolComparison(
         "ray", "2.60.0", 10_000, 5.21, 0.251, 20.757, 0.0312, 0.0000213, 1464.8, 0.00213, 14.648,
     ),
-    Compared(
+    ToolComparison(
         "distributed", "2026.8.0", 10_000, 0.501, 0.251, 1.996, 0.0012, 0.0000213, 56.3, 0.00213,
         0.5634,
     ),
 )  # fmt: skip
-MISSING = Missing("other", "other>=3", "not installed")
+MISSING = SkippedTool("other", "other>=3", "not installed")
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +79,7 @@ def test_the_benchmark_table_has_one_row_per_measured_quantity():
         ["state of a node, ready", "B", "1053", "-"],
     ]  # fmt: skip
     rough = msgspec.structs.replace(REPORT, quick=True)
-    assert rows(rough)[-1] == ["these figures are rough: --quick"]
+    assert rows(rough)[-1] == ["these figures are rough, because --quick was given"]
 
 
 def test_bench_command_prints_comparisons_with_other_libraries_in_a_separate_table():
@@ -90,7 +90,7 @@ def test_bench_command_prints_comparisons_with_other_libraries_in_a_separate_tab
          "0.021 ms", "1465", "2.13 ms", "14.6"],
         ["distributed 2026.8.0", "10000", "0.501 s", "0.251 s", "2.00",
          "1.20 ms", "0.021 ms", "56.3", "2.13 ms", "0.563"],
-        ["other was not measured: not installed; it takes other>=3"],
+        ["other was not measured: not installed; it requires other>=3"],
     ]  # fmt: skip
 
 
@@ -138,8 +138,10 @@ def test_bench_command_caps_comparisons_with_other_libraries_at_ten_thousand_nod
     monkeypatch, capsys
 ):
     asked = []
-    monkeypatch.setattr(bench, "compare", lambda nodes, _: asked.append(nodes) or [*PEERS, MISSING])
-    monkeypatch.setattr(bench, "measure", lambda _wanted, _progress: iter(()))
+    monkeypatch.setattr(
+        bench, "benchmark_other_tools", lambda nodes, _: asked.append(nodes) or [*PEERS, MISSING]
+    )
+    monkeypatch.setattr(bench, "run_benchmarks", lambda _wanted, _progress: iter(()))
     for nodes in ("20", "100000"):
         assert main(["bench", "--peers", "--nodes", nodes, "--json"]) == 0
     assert asked == [20, 10_000]
@@ -172,7 +174,7 @@ def test_an_interrupted_bench_prints_a_partial_table_but_no_partial_json(
             yield VALUES[0]
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(bench, "measure", interrupted)
+    monkeypatch.setattr(bench, "run_benchmarks", interrupted)
     assert main(["bench", *flags]) == 130
     logger.warning("a repair on another thread")  # It is not logged.
     out, errors = capsys.readouterr()
@@ -180,7 +182,7 @@ def test_an_interrupted_bench_prints_a_partial_table_but_no_partial_json(
         assert [re.split("  +", line)[0] for line in out.splitlines()[1:]] == [
             "FIGURE", "full pass, a node",
         ]  # fmt: skip
-        assert errors == "interrupted: what was not measured yet is left out\n"
+        assert errors == "interrupted: the report omits the benchmarks that had not finished\n"
     else:
         assert (out, errors) == ("", "")
 

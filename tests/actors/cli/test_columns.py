@@ -3,16 +3,16 @@
 import pytest
 from rich.cells import cell_len
 
-from cluster_reconciler.actors.cli.columns import Column, Role, fit, rounded
+from cluster_reconciler.actors.cli.columns import Column, ColumnRole, fit_table, round_cells
 
-NODE = Column("node", ["t-0", "t-1"], Role.KEY)
+NODE = Column("node", ["t-0", "t-1"], ColumnRole.KEY)
 SWEEP = [
     NODE,
-    Column("optimizer", ["adam", "adam"], Role.SETTING),
-    Column("lr", ["0.1", "0.2"], Role.SETTING),
-    Column("duration", ["1s", "2s"], Role.DETAIL),
-    Column("acc", ["0.5", "0.6"], Role.NUMBER),
-    Column("loss", ["0.3", "0.4"], Role.NUMBER),
+    Column("optimizer", ["adam", "adam"], ColumnRole.SETTING),
+    Column("lr", ["0.1", "0.2"], ColumnRole.SETTING),
+    Column("duration", ["1s", "2s"], ColumnRole.DETAIL),
+    Column("acc", ["0.5", "0.6"], ColumnRole.NUMBER),
+    Column("loss", ["0.3", "0.4"], ColumnRole.NUMBER),
 ]
 
 
@@ -28,21 +28,21 @@ SWEEP = [
     ],
 )
 def test_constant_settings_give_way_first_and_the_loss_last(width, headings):
-    table = fit(SWEEP, width, "look")
+    table = fit_table(SWEEP, width, "look")
 
     assert table.lines[0].split() == headings.split()
     assert len(table.below) == (width < 41)
 
 
 def test_one_line_names_what_is_hidden_as_fully_as_it_can():
-    assert fit(SWEEP, 40, "look").below == ["hidden: optimizer=adam; look"]
-    assert fit(SWEEP, 27, "?").below == ["hidden: duration and 1 more; ?"]
+    assert fit_table(SWEEP, 40, "look").below == ["hidden: optimizer=adam; look"]
+    assert fit_table(SWEEP, 27, "?").below == ["hidden: duration and 1 more; ?"]
 
 
 def test_named_columns_stay_even_if_they_do_not_fit():
-    named = [Column(f"n{n}", ["1", "2"], Role.NAMED) for n in range(3)]
+    named = [Column(f"n{n}", ["1", "2"], ColumnRole.NAMED) for n in range(3)]
 
-    assert fit([*SWEEP, *named], 8, "look").lines[0].split() == ["node", "n0", "n1", "n2"]
+    assert fit_table([*SWEEP, *named], 8, "look").lines[0].split() == ["node", "n0", "n1", "n2"]
 
 
 @pytest.mark.parametrize(
@@ -57,17 +57,17 @@ def test_named_columns_stay_even_if_they_do_not_fit():
     ],
 )
 def test_rounding_keeps_integers_whole_and_different_settings_apart(cells, expected):
-    assert rounded(cells.split()) == expected.split()
+    assert round_cells(cells.split()) == expected.split()
 
 
 @pytest.mark.parametrize(
     "form", ["/data/sets/of/a/long/name/{}.bin", "a" * 14 + "{}" + "z" * 40, "模型" * 9 + "{}"]
 )
 def test_long_and_wide_values_are_cut_but_stay_different_and_aligned(form):
-    values = Column("data", [form.format(n) for n in (1, 2)], Role.SETTING)
+    values = Column("data", [form.format(n) for n in (1, 2)], ColumnRole.SETTING)
     width = values.width + 10
 
-    table = fit([NODE, values, SWEEP[-1]], width, "look")
+    table = fit_table([NODE, values, SWEEP[-1]], width, "look")
 
     heading, first, second = table.lines
     assert "..." in first and first.split()[1] != second.split()[1]

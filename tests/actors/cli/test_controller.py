@@ -14,13 +14,13 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.controller import commands
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.controlled import (
-    Controlled,
-    controlled_runs,
-    is_kept_elsewhere,
+    RemoteRun,
+    is_managed_elsewhere,
+    runs_on_controllers,
 )
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.ssh_controller import link, outputs, package, requests
-from cluster_reconciler.actors.ssh_controller.project import project_of
+from cluster_reconciler.actors.ssh_controller.project import project_to_upload
 from tests.kits.ssh.hosts import lacks
 
 GROUP = '[groups.w]\nprovider = "process"\ncommand = "true"\n'
@@ -31,19 +31,21 @@ FAR = f'name = "train"\ncontroller = "lab1"\n{GROUP}'
 def file(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(commands, "connected", lambda *_: pytest.fail("it has connected"))
+    monkeypatch.setattr(
+        commands, "connect_to_controller", lambda *_: pytest.fail("it has connected")
+    )
     monkeypatch.chdir(tmp_path)
     return tmp_path / "cluster.toml"
 
 
 def started(file):
-    Controlled("lab1", file=str(file), names=("train",), run_ids=(7,), is_open=True).save()
+    RemoteRun("lab1", file=str(file), names=("train",), run_ids=(7,), is_open=True).save()
 
 
 @pytest.mark.parametrize(
     ("text", "words", "said"),
     [
-        (FAR, "up --watch", "--watch is not possible with a controller"),
+        (FAR, "up --watch", "--watch cannot be used with a controller"),
         (FAR, "up --service", "use -d"),
         (FAR, "up --trace t.jsonl", "absolute path"),
         (FAR, "run -H lab1 -- true", "--hosts"),
@@ -61,7 +63,7 @@ def test_options_unsupported_for_remotely_managed_runs_exit_2(file, capfd, text,
 
     assert main(words.split()) == 2
     assert said in capfd.readouterr().err
-    assert controlled_runs() == []
+    assert runs_on_controllers() == []
 
 
 @pytest.mark.parametrize("words", ["up", "up -d", "apply -y", "up copy/cluster.toml"])
@@ -91,12 +93,12 @@ def test_gc_command_with_the_forget_flag_removes_the_local_record_of_a_run_on_th
     file, capfd
 ):
     started(file)
-    assert is_kept_elsewhere(7)
+    assert is_managed_elsewhere(7)
 
     assert main(["gc", "--forget", "lab1"]) == 0
 
     assert "run train on lab1 is forgotten" in capfd.readouterr().err
-    assert controlled_runs() == [] and not is_kept_elsewhere(7)
+    assert runs_on_controllers() == [] and not is_managed_elsewhere(7)
 
 
 def test_the_python_api_refuses_a_run_that_is_managed_from_a_remote_controller_host(file):
@@ -114,7 +116,7 @@ def test_the_python_api_refuses_a_run_that_is_managed_from_a_remote_controller_h
 def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_or_outputs(
     file, tmp_path
 ):
-    Controlled(
+    RemoteRun(
         "lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}, is_open=True
     ).save()
     (tmp_path / "its.env").write_text("A=1")
@@ -129,12 +131,12 @@ def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_
         f"env.HERE = '{tmp_path}'\nenv.OUT = '{tmp_path}/outputs'"
     )
     loading = load(str(file))
-    project = project_of(loading.loaded, loading.files, Controlled("lab1", file=str(file)))
+    project = project_to_upload(loading.loaded, loading.files, RemoteRun("lab1", file=str(file)))
 
     scratch = tmp_path / "state/cluster-reconciler"
     files = {
         os.path.relpath(f"{os.path.dirname(top)}/{entry.path}")
-        for top, tree in project.trees(scratch)
+        for top, tree in project.listings_to_upload(scratch)
         for entry in tree.entries
         if entry.size
     }
@@ -146,24 +148,24 @@ def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_
 def test_a_run_cannot_be_started_on_two_controller_hosts_at_once(
     file,
 ):
-    run = Controlled("lab1", file=str(file), names=("train",))
+    run = RemoteRun("lab1", file=str(file), names=("train",))
 
-    with run.starting(""):
-        run.close_if(lambda _: True)
-        other = Controlled("lab2", file="/copy.toml", names=("train",))
-        with pytest.raises(RequestRefused, match="cannot move"), other.starting(""):
+    with run.record_start(""):
+        run.mark_finished_if(lambda _: True)
+        other = RemoteRun("lab2", file="/copy.toml", names=("train",))
+        with pytest.raises(RequestRefused, match="cannot move"), other.record_start(""):
             pass
-    assert [(one.host, one.is_open) for one in controlled_runs()] == [("lab1", True)]
+    assert [(one.host, one.is_open) for one in runs_on_controllers()] == [("lab1", True)]
 
-    run.close_if(lambda _: True)
-    assert [one.is_open for one in controlled_runs()] == [False]
+    run.mark_finished_if(lambda _: True)
+    assert [one.is_open for one in runs_on_controllers()] == [False]
 
 
 def test_a_remote_controller_cannot_make_the_cli_read_an_arbitrary_local_shape_file(file):
     file.write_text(FAR)
-    run = Controlled("lab1", file="/started.toml")
+    run = RemoteRun("lab1", file="/started.toml")
 
-    assert commands._applied_since(str(file), run, Options(verb="restart")) is None
+    assert commands._load_project_if_applied_here(str(file), run, Options(verb="restart")) is None
 
 
 def test_multiplexed_streams_flow_independently_until_their_shared_connection_breaks():
@@ -175,7 +177,7 @@ def test_multiplexed_streams_flow_independently_until_their_shared_connection_br
         )
         full, other = near.open(), near.open()
         full.write(bytes(link.WINDOW_BYTES))
-        writer = link.in_background(full.write, b"waits")
+        writer = link.run_on_daemon_thread(full.write, b"waits")
         other.write(b"passes")
 
         unread, read = far.accepted.get(), far.accepted.get()
@@ -189,8 +191,8 @@ def test_multiplexed_streams_flow_independently_until_their_shared_connection_br
 
 
 def test_a_download_that_breaks_leaves_the_other_streams_of_its_connection_open(monkeypatch):
-    found = requests.Found(True, [requests.OutputFolder("/outputs/t-0", "key", None)], 0)
-    monkeypatch.setattr(outputs, "look", lambda *_: found)
+    found = requests.RunOutputsReply(True, [requests.OutputFolder("/outputs/t-0", "key", None)], 0)
+    monkeypatch.setattr(outputs, "query_run_outputs", lambda *_: found)
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (
@@ -198,8 +200,8 @@ def test_a_download_that_breaks_leaves_the_other_streams_of_its_connection_open(
             for end in ends
         )
         attached, printing = near.open(), far.accepted.get()
-        link.in_background(lambda: far.accepted.get().__exit__())
-        run = Controlled("lab1", outputs=("/outputs",))
+        link.run_on_daemon_thread(lambda: far.accepted.get().__exit__())
+        run = RemoteRun("lab1", outputs=("/outputs",))
 
         with pytest.raises(link.Broken):
             outputs.download_outputs(near, run, print, again=False)
@@ -225,13 +227,15 @@ def test_a_controller_gets_what_it_needs_to_read_event_files_and_no_more(file, t
         lacks("the extra tensorboard")
     file.write_text(f"{FAR}restart = 'never'\nsummary = 'runs'")
     loading = load(str(file))
-    project = project_of(loading.loaded, loading.files, Controlled("lab1", file=str(file)))
+    project = project_to_upload(loading.loaded, loading.files, RemoteRun("lab1", file=str(file)))
 
-    tree = package.release_tree(project.run.extras, (), package.facts(), str(tmp_path), print)
+    tree = package.list_installation_files(
+        project.run.extras, (), package.platform_facts(), str(tmp_path), print
+    )
 
     for entry in (entry for entry in tree.entries if entry.key in tree.sources):
         (path := tmp_path / "release" / entry.path).parent.mkdir(parents=True, exist_ok=True)
         path.symlink_to(tree.sources[entry.key].path)
-    program = "from cluster_reconciler.actors.numbers import formats; formats._decoder()"
+    program = "from cluster_reconciler.actors.numbers import formats; formats._load_event_decoder()"
     subprocess.run([sys.executable, "-S", "-c", program], cwd=tmp_path / "release", check=True)
     assert not (tmp_path / "release/numpy").exists()

@@ -44,7 +44,7 @@ def test_init_command_writes_a_valid_file_that_runs_the_command_in_the_current_f
         ("bash -ec 'cat $sample' '$sample'", """bash -ec 'cat $sample' "$sample\""""),
         ("awk -v 's=$sample' '$NF' '$sample'", """awk -v s="$sample" '$NF' "$sample\""""),
         ("sed -e 1d -e '$d' '$sample'", """sed -e 1d -e '$d' "$sample\""""),
-        ("sed -n '$p' a", "sed -n '$p' a"),
+        ("sed -n '$p' '$sample'", """sed -n '$p' "$sample\""""),
         ("Rscript -e 'rows$sample'", "Rscript -e 'rows$sample'"),
     ],
 )

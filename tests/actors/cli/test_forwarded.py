@@ -6,19 +6,19 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import make_parser
-from cluster_reconciler.actors.cli.controller.forwarded import INTERRUPTED, forwarded_command
+from cluster_reconciler.actors.cli.controller.forwarded import INTERRUPTED, parse_forwarded_command
 from cluster_reconciler.actors.cli.controller.ps_listing import ControllerRuns
 from cluster_reconciler.actors.control.api.reports import RunInfo
 from cluster_reconciler.actors.control.errors import NoAnswer
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.controlled import RemoteRun
 
-OPEN = Controlled("lab1", file="/a/cluster.toml", names=("train",), is_open=True, saved_at=1.0)
+OPEN = RemoteRun("lab1", file="/a/cluster.toml", names=("train",), is_open=True, saved_at=1.0)
 ENDED = replace(OPEN, is_open=False)
 UNRECORDED = replace(ENDED, saved_at=0.0)
 
 
 def command_of(line, *runs):
-    return forwarded_command([*runs], make_parser().parse_args(line.split()))
+    return parse_forwarded_command([*runs], make_parser().parse_args(line.split()))
 
 
 def listed(name, ended_at=None):
@@ -42,7 +42,7 @@ def test_the_controller_is_told_a_name_that_was_given_or_is_the_only_one(
 ):
     command = command_of(line, *runs)
 
-    assert (command.name, command.request([]).options) == (name, overrides)
+    assert (command.name, command.build_request([]).options) == (name, overrides)
 
 
 def test_no_name_is_added_inside_the_project_of_the_run(tmp_path, monkeypatch):
@@ -63,7 +63,7 @@ def test_no_name_is_added_inside_the_project_of_the_run(tmp_path, monkeypatch):
     ],
 )
 def test_a_shape_file_is_loaded_only_if_the_reconciler_will_read_it(line, run, file):
-    assert command_of(line, run).file_to_load == file
+    assert command_of(line, run).shape_file_for_upload == file
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,10 @@ def test_a_download_follows_a_wait_or_a_change_to_an_ended_run(line, run, code, 
 def test_ps_lists_a_recorded_run_as_not_answering_if_its_controller_cannot_be_asked():
     found = ControllerRuns("lab1", [OPEN], NoAnswer("lab1 is off\ntry later"))
 
-    assert [(row.name, row.state) for row in found.own_rows()] == [("train", "not answering")]
-    assert found.notes() == ["lab1 is off", "try later"]
+    assert [(row.name, row.state) for row in found.ps_rows_started_here()] == [
+        ("train", "not answering")
+    ]
+    assert found.footer_messages() == ["lab1 is off", "try later"]
 
 
 def test_ps_advises_a_fetch_for_an_ended_run_and_tells_own_runs_from_others():
@@ -94,8 +96,10 @@ def test_ps_advises_a_fetch_for_an_ended_run_and_tells_own_runs_from_others():
 
     found = ControllerRuns("lab1", [OPEN], answer)
 
-    assert [row.name for row in found.all_rows()] == ["train", "other"]
-    assert [(row.name, row.other_host) for row in found.own_rows()] == [("train", "lab1")]
-    assert found.notes() == [
-        "run train has ended on lab1; `fetch -r train` brings its outputs home"
+    assert [row.name for row in found.all_ps_rows()] == ["train", "other"]
+    assert [(row.name, row.other_host) for row in found.ps_rows_started_here()] == [
+        ("train", "lab1")
+    ]
+    assert found.footer_messages() == [
+        "run train has ended on lab1; `fetch -r train` downloads its outputs"
     ]

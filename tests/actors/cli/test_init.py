@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.shapes.faults import without_advice
 from cluster_reconciler.actors.shapes.shape_file import load
 
 FILE = Path("cluster.toml")
@@ -57,6 +58,7 @@ def notices(key):
     return [one.text for one in load(str(FILE), starts=True).cautions if one.path.endswith(key)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "requirements", "install", "said"),
     [
@@ -72,10 +74,10 @@ def notices(key):
         ({"binder/environment.yml": CONDA}, "binder/environment.yml", None, ""),
         ({"reqs/atari.txt": "", "reqs/base.txt": ""}, "reqs/base.txt", None, "atari"),
         ({f"code/{TXT}": "", "code/setup.py": SCRIPT}, f"code/{TXT}", None, "packages in code"),
-        ({f"evaluation/{TXT}": "", **SETUP}, None, ".", "it has gpu"),
+        ({f"evaluation/{TXT}": "", **SETUP}, None, ".", "project has gpu"),
         ({TXT: "-e .[gpu]", **SETUP}, TXT, None, 'also installs ".[gpu]"'),
         ({"env.yml": f"{CONDA}- pip:\n  - -e .", **SETUP}, "env.yml", None, "also installs"),
-        ({TOML: "", **CFG}, None, ".", "it has viz"),
+        ({TOML: "", **CFG}, None, ".", "project has viz"),
         ({TOML: PROJECT, "src/lab.py": "", **FLAT}, None, ".", "install: this project"),
         ({TOML: PROJECT, "tests/a": "", ".gitignore": "configs/", **FLAT}, None, ".", ""),
         ({TOML: PROJECT, TXT: "", **FLAT}, TXT, None, f"{TOML} instead"),
@@ -85,7 +87,7 @@ def notices(key):
         ({TOML: HATCH, TXT: "", **LOCK, **FLAT}, TOML, ".", f"{TXT} instead"),
         ({TOML: HATCH, "corp/lab/__init__.py": ""}, None, ".", "install: this project"),
         ({TOML: POETRY, "poetry.lock": "", **FLAT}, None, ".", "poetry.lock is not read"),
-        ({TOML: POETRY, **FLAT}, None, ".", "it has plots"),
+        ({TOML: POETRY, **FLAT}, None, ".", "project has plots"),
         ({TOML: f"{POETRY}package-mode = false", TXT: "", **FLAT}, TXT, None, "; run `poetry ex"),
     ],
 )
@@ -149,7 +151,7 @@ def test_without_a_host_the_same_lines_are_comments(kind):
     init(kind)
 
     assert {*group()} <= {"command", "restart", "workdir", "count", "restart_on", "env"}
-    keys = r"\[providers|(hosts|provider|copy|requirements|install|outputs|require_outputs) ="
+    keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs|require_outputs) ="
     edited = re.sub(rf"(?m)^# (?={keys})|^workdir.*", "", FILE.read_text())
     assert tomllib.loads(edited.replace("count = 2", "count = 1")) == remote
 
@@ -167,10 +169,11 @@ def test_a_job_must_write_all_its_outputs(hosts):
     "line",
     [
         *(f"--host {host}" for host in ("''", "'a b'", "a:99999", "a:/work", "a --host a")),
+        *(f"--inputs {path}" for path in ("''", "absent", ".", "../a=/usr")),
         *(f"--outputs {path}" for path in ("''", "/model", "../model", "$HOME/model", "\udcff")),
     ],
 )
-def test_a_bad_host_or_output_is_refused_before_anything_is_written(capsys, line):
+def test_a_bad_host_or_path_is_refused_before_anything_is_written(capsys, line):
     assert init(line) == 2
 
     assert line.split()[0] in capsys.readouterr().err
@@ -223,12 +226,190 @@ def test_a_variable_that_the_command_sets_gets_no_notice(command):
 
 @pytest.mark.parametrize("files", [[], ["plots/old.png"], ["plots/.gitkeep", "earlier/log"]])
 def test_a_folder_that_the_outputs_leave_out_gets_the_line_that_makes_it(files):
+    init("--job --host gpu1 --outputs results -- train")
     Path("results/plots").mkdir(parents=True)
     write({f"results/{name}": "" for name in files})
-    init("--job --host gpu1 --outputs results -- train")
 
     [notice] = notices("outputs")
 
     assert "`mkdir -p results/plots &&`" in notice
     FILE.write_text(FILE.read_text().replace('"train"', '"mkdir -p results/plots && train"'))
     assert "mkdir" not in str(notices("outputs"))
+
+
+@pytest.mark.parametrize(
+    ("folder", "outputs", "command"),
+    [
+        ("images", "images", "mkdir -p images && train"),
+        ("my plots/a", "'./my plots/'", "mkdir -p 'my plots/a' && train"),
+        ("outputs", "outputs", "mkdir -p outputs && train"),
+        ("images", "'images/*.png'", "train"),
+        ("images", "model.pt", "train"),
+    ],
+)
+def test_the_command_makes_an_output_folder_that_the_project_has(folder, outputs, command):
+    write({f"{folder}/.gitkeep": "", "train.py": ""})
+
+    init(f"--job --host gpu1 --outputs {outputs} -- train")
+
+    assert group()["command"] == command
+    assert not notices("outputs")
+
+
+def test_tasks_that_write_their_outputs_in_the_project_take_turns():
+    init("--job --outputs model.pt -- train")
+
+    assert re.search(r"(?m)^parallel = 1 .*# .*\bcopy\b", FILE.read_text())
+    assert not notices("")
+
+
+@pytest.mark.parametrize(
+    ("outputs", "folders"),
+    [
+        ("figures/", "figures"),
+        ("'figures/*.pdf'", "figures"),
+        ("figures/old/loss.pdf", "figures/old"),
+        ("figures/new/loss.pdf", "figures"),
+        ("figures --outputs logs --outputs tables", "figures logs tables"),
+    ],
+)
+def test_the_command_makes_an_output_folder_that_git_ignores(outputs, folders):
+    write({".gitignore": "figures/", "figures/old/a": "", "logs/.gitkeep": "", "tables/a": ""})
+
+    init(f"--job --host gpu1 --outputs {outputs} -- train")
+
+    assert group()["command"] == f"mkdir -p {folders} && train"
+
+
+@pytest.mark.parametrize("kind", ["", "--job", "--job --host gpu1"])
+def test_inputs_are_written_with_the_names_that_the_command_expects(kind, tmp_path_factory):
+    write({"scans/a": "", "sets/é 1.csv": "", ".gitignore": "scans"})
+    far = str(tmp_path_factory.mktemp("far"))
+
+    init(f"{kind} --inputs ./scans/ --inputs 'sets/é 1.csv' --inputs more={far} -- t scans")
+
+    assert group()["inputs"] == {"scans": "scans", "sets/é 1.csv": "sets/é 1.csv", "more": far}
+    assert main(["validate", "--strict"]) == 0
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("files", [{TXT: ""}, {"env/model.yml": CONDA}, SETUP])
+def test_in_a_subfolder_init_prints_the_init_for_the_top(capsys, monkeypatch, files):
+    subprocess.run(["git", "init", "-q"], check=True)
+    write({**files, "demos/a b/scans/1": ""})
+    monkeypatch.chdir("demos/a b")
+    init("--job --host gpu1 --inputs scans --outputs model.pt -- train 'x y'")
+    said = capsys.readouterr().err
+    assert f"../../{next(iter(files))}" in said and "found no file" not in said
+
+    [(top, line)] = re.findall(r"cd (\S+) && cluster-reconciler init (.*)`", said)
+    monkeypatch.chdir(top)
+    init(line)
+
+    assert shlex.split(group()["command"]) == ["cd", "demos/a b", "&&", "train", "x y"]
+    assert group()["outputs"] == ["demos/a b/model.pt"]
+    assert group()["inputs"] == {"demos/a b/scans": "demos/a b/scans"}
+    assert group().keys() & {"requirements", "install"}
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("folder", "way_up"), [("src", ".."), ("src/a", "../..")])
+def test_outputs_above_a_subfolder_get_the_init_that_includes_them(
+    capsys, monkeypatch, folder, way_up
+):
+    subprocess.run(["git", "init", "-q"], check=True)
+    write({f"{folder}/train.py": ""})
+    monkeypatch.chdir(folder)
+    assert init(f"--job --host gpu1 --outputs {way_up}/../outside -- train") == 2
+    assert "give a relative path" in capsys.readouterr().err
+    assert init(f"--job --host gpu1 --outputs {way_up}/plots --outputs log -- train") == 2
+
+    [(top, line)] = re.findall(r"cd (\S+) && \S+ init (.*)`", capsys.readouterr().err)
+    monkeypatch.chdir(top)
+    init(line)
+
+    assert group()["command"] == f"cd {folder} && train"
+    assert group()["outputs"] == ["plots", f"{folder}/log"]
+
+
+@pytest.mark.process
+def test_the_file_of_a_sibling_or_from_outside_the_repository_is_not_offered(capsys, monkeypatch):
+    subprocess.run(["git", "init", "-q", "top"], check=True)
+    write({TXT: "", f"top/other/{TXT}": "", "top/mine/train.py": ""})
+    monkeypatch.chdir("top/mine")
+
+    init("--job --host gpu1")
+
+    assert "found no file" in capsys.readouterr().err
+
+
+FORK = {"third_party/fork/setup.py": "import setuptools\nN = 'Tiny'\nsetuptools.setup(name=N)"}
+
+
+@pytest.mark.parametrize(
+    ("files", "others"),
+    [
+        ({TXT: "tiny[a]>=1"}, []),
+        ({"environment.yml": f"{CONDA}- tiny=1"}, []),
+        ({TOML: HATCH, **FLAT}, ["."]),
+        ({TOML: POETRY, **FLAT}, ["."]),
+        ({"setup.py": SCRIPT.replace("packages", "install_requires=['tiny'], packages")}, ["."]),
+        ({TXT: "lab", f"vendor/a/{TOML}": PROJECT}, ["vendor/a"]),
+    ],
+)
+def test_a_fork_of_a_dependency_is_installed_or_else_noticed(files, others):
+    write(files | FORK)
+
+    init("--job --host gpu1 --outputs m")
+
+    assert group()["install"] == [*others, "third_party/fork"]
+    assert not notices("")
+    [line] = re.findall(r"(?m)^install = .*]", FILE.read_text())
+    FILE.write_text(FILE.read_text().replace(line, f"install = {others}" if others else ""))
+    [notice] = notices("")
+    assert "get tiny from a package index" in notice and notice.endswith(line)
+    FILE.write_text(FILE.read_text() + 'env.PYTHONPATH = "third_party/fork"')
+    assert not notices("")
+
+
+@pytest.mark.parametrize("line", ["tinyer", "tiny @ https://h/t.zip", "tiny\n-e third_party/fork"])
+def test_an_inner_package_that_no_index_replaces_is_left_alone(line):
+    write({TXT: line, **FORK})
+
+    init("--job --host gpu1 --outputs m")
+
+    assert "install" not in group()
+    assert not notices("")
+
+
+@pytest.mark.parametrize("files", [{}, SETUP, {TXT: "tiny>=1"}])
+@pytest.mark.parametrize(
+    ("lock", "export"),
+    [
+        ("poetry.lock", "poetry export"),
+        ("Pipfile.lock", "pipenv requirements"),
+        ("pdm.lock", "pdm export"),
+    ],
+)
+def test_an_unread_lock_is_noticed_until_it_is_exported(capsys, files, lock, export):
+    write({lock: "", **files})
+    init("--job --host gpu1 --outputs m")
+    assert capsys.readouterr().err.count(export) == 1
+    assert len(notices("")) == len(files)
+
+    write({TXT: "tiny==1"})
+    FILE.unlink()
+    init("--job --host gpu1 --outputs m")
+
+    assert lock not in capsys.readouterr().err
+
+
+def test_poetry_run_is_noticed_unless_the_setup_uses_poetry(capsys):
+    write({TOML: POETRY, "poetry.lock": "", **FLAT})
+
+    init("--job --host gpu1 --outputs m -- poetry run train")
+
+    assert "remove `poetry run`" in capsys.readouterr().err
+    assert "remove `poetry run`" in str(without_advice(load(str(FILE)).cautions))
+    FILE.write_text(FILE.read_text() + 'setup = "poetry install"')
+    assert not notices("")

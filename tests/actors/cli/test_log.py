@@ -9,7 +9,7 @@ import pytest
 from loguru import logger
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.runtime.event_log import LogFolding
+from cluster_reconciler.actors.runtime.event_log import RepeatedEventFilter
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages.uncoded import cause_in_event
@@ -59,9 +59,9 @@ LONG = "what the cloud says " * 100
     ids=["numbers", "exit codes", "restarts", "next try", "long"],
 )  # fmt: skip
 def test_the_log_merges_failures_that_differ_only_in_numbers(texts, written):
-    folding = LogFolding(timedelta(seconds=60))
+    folding = RepeatedEventFilter(timedelta(seconds=60))
     assert written == [
-        folding.line(
+        folding.text_to_log(
             ClusterEvent(at(second), EventKind.RETRY, "g-0", 1, text, cause=cause_in_event(text))
         )
         for second, text in enumerate(texts)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from loguru import logger
 
-from cluster_reconciler.actors.cli.log import configure_log, restore_log
+from cluster_reconciler.actors.cli.log import configure_log, reset_log_to_stderr
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.system.log import traceback_text
 from tests.kits.waiting import until
@@ -36,7 +36,7 @@ def test_a_log_file_that_reaches_the_file_size_limit_causes_a_single_error_messa
     try:
         for number in range(50):
             logger.info("line {}", number)
-        restore_log()  # It waits until the file is written.
+        reset_log_to_stderr()  # It waits until the file is written.
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert log.stat().st_size == 300
@@ -45,7 +45,7 @@ def test_a_log_file_that_reaches_the_file_size_limit_causes_a_single_error_messa
 
 def test_logging_after_a_redirected_stderr_is_closed_prints_no_error(capsys):
     with contextlib.redirect_stderr(io.StringIO()) as redirected:
-        restore_log()
+        reset_log_to_stderr()
     redirected.close()
     logger.warning("told elsewhere")
     assert capsys.readouterr().err == ""
@@ -77,7 +77,7 @@ def test_a_logged_traceback_is_shortened_to_one_line_on_stderr_but_kept_in_full_
     logger.critical("actor executor-w-0-1 dies\n{}", raised())
     logger.error("actor x: on_stop failed\n{}", caused())
     logger.error("swarm: {}", caused())
-    restore_log()
+    reset_log_to_stderr()
 
     told = [line[9:] for line in capsys.readouterr().err.splitlines()]
     if verbose < 2:
@@ -108,7 +108,7 @@ def test_logging_continues_at_the_original_path_after_rotation(tmp_path, way):
     if way.endswith("created"):
         log.touch(0o600)
     logger.info("after")
-    restore_log()
+    reset_log_to_stderr()
 
     assert [line.split()[-1] for line in log.read_text().splitlines()] == ["after"]
     assert log.stat().st_mode & 0o777 == 0o600
@@ -120,6 +120,6 @@ def test_logging_continues_in_the_same_file_after_the_log_folder_is_renamed(tmp_
 
     (tmp_path / "logs").rename(tmp_path / "old")
     logger.info("after")
-    restore_log()
+    reset_log_to_stderr()
 
     assert "after" in (tmp_path / "old/log").read_text()

@@ -14,13 +14,19 @@ def test_a_lock_cannot_be_checked_without_packaging(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "cluster_reconciler.actors.shapes.checks.uv_lock", False)
     monkeypatch.setitem(sys.modules, "packaging.markers", None)
 
-    with pytest.raises(ShapeFileError, match=r"lacks the module packaging.*install it again"):
+    with pytest.raises(
+        ShapeFileError, match=r"lacks the module packaging.*install cluster-reconciler again"
+    ):
         Group("w", command="true", requirements=tmp_path / "pyproject.toml")
 
 
 @pytest.mark.parametrize(
     ("module", "text"),
-    [("yaml", "install it again"), ("rich.table", "install it again"), ("typo", "internal error")],
+    [
+        ("yaml", "install cluster-reconciler again"),
+        ("rich.table", "install cluster-reconciler again"),
+        ("typo", "internal error"),
+    ],
 )
 def test_a_missing_dependency_is_no_internal_error(module, text, capsys):
     def subcommand(*_):

@@ -8,13 +8,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.origin_parts import ReadResult, ReadStep, SavedCode
+from cluster_reconciler.actors.cli.origin_parts import (
+    SavedCommitAndPatches,
+    UpstreamResult,
+    UpstreamStepResults,
+)
 from cluster_reconciler.actors.records import commits
-from cluster_reconciler.actors.records.earlier_results import results_read
+from cluster_reconciler.actors.records.earlier_results import results_given_to_job
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.executors.origins import Commit
-from cluster_reconciler.messages.records import EarlierStep, JobRecord, earlier_step
+from cluster_reconciler.messages.records import EarlierStep, JobRecord, hash_earlier_step
 from tests.kits.control.fixtures import user
 from tests.kits.file_trees import write
 from tests.kits.waiting import DEADLINE_S
@@ -65,7 +69,10 @@ def test_the_printed_commands_restore_code_that_runs_in_a_fresh_clone(user, monk
 
     # then
     assert sh("sh train.sh; cat out", "clone/my app") == "made\n"
-    assert "saved: my app/util.sh" in text and "(no source file): my app/rows.csv" in text
+    assert "saved: my app/util.sh" in text and "not saved: my app/rows.csv; `git add`" in text
+    assert ".untracked.patch" not in sh("git init -q; git add outputs; git ls-files", ".")
+    sh(text.partition("secrets and run `")[2].partition("`")[0], ".")
+    assert ".untracked.patch" in sh("git ls-files", ".")
     found = user.json("origin outputs/t-0")
     assert found["untracked"] == ["my app/util.sh", "my app/rows.csv"]
     assert "diff --git a/my app/util.sh" not in Path(found["patch"]).read_text()
@@ -74,15 +81,15 @@ def test_the_printed_commands_restore_code_that_runs_in_a_fresh_clone(user, monk
 
 def test_a_patch_with_only_notes_is_not_applied_and_what_is_unknown_is_said(tmp_path):
     (patch := tmp_path / "a.patch").write_text("# Left out (may hold a secret): key.py\n")
-    code = SavedCode(Commit("abc", is_dirty=True), str(patch))
+    code = SavedCommitAndPatches(Commit("abc", is_dirty=True), str(patch))
 
-    text = "\n".join(text for _, text in code.facts())
+    text = "\n".join(text for _, text in code.restore_instruction_lines())
 
-    assert code.commands() == ["git checkout abc"]
+    assert code.restore_commands() == ["git checkout abc"]
     assert "lacks the changes" in text and "not recorded" in text
-    assert code.fields()["untracked"] is None
+    assert code.json_fields()["untracked"] is None
     patch.unlink()
-    assert "is missing" in [*code.facts()][-1][1]
+    assert "is missing" in [*code.restore_instruction_lines()][-1][1]
 
 
 @pytest.mark.process
@@ -128,7 +135,7 @@ def success(name, node, minute):
 def read_by(job, step, *others):
     jobs = {each.id: each for each in (*others, job)}
     start = RecordedStart(StartRecord(id="s", run="a", began_at=NOW), "", jobs)
-    return results_read(job, "t", step, [start])
+    return results_given_to_job(job, "t", step, [start])
 
 
 def test_only_results_with_the_recorded_digest_are_named_as_read():
@@ -138,7 +145,7 @@ def test_only_results_with_the_recorded_digest_are_named_as_read():
     job = success("job", "e-0", 3)
 
     def step_of(result):
-        return earlier_step([result.task], {result.task: result})
+        return hash_earlier_step([result.task], {result.task: result})
 
     assert read_by(job, step_of(second), first, second, third) == [second]
     assert read_by(job, step_of(first), first, second, third) == [first]  # It was a retry.
@@ -147,10 +154,10 @@ def test_only_results_with_the_recorded_digest_are_named_as_read():
 
 
 def test_the_text_on_a_thousand_results_is_one_line():
-    results = [ReadResult(f"t-{n}", {}, "f", f"/outputs/t-{n}") for n in range(1000)]
+    results = [UpstreamResult(f"t-{n}", {}, "f", f"/outputs/t-{n}") for n in range(1000)]
     results[3] = replace(results[3], folder=None)
 
-    assert [*ReadStep("t", results).facts()] == [
+    assert [*UpstreamStepResults("t", results).labelled_lines()] == [
         ("read", "1000 results, t-0 to t-999, 1 gone; --json lists them")
     ]
-    assert "do not tell which" in next(ReadStep("t", None).facts())[1]
+    assert "do not tell which" in next(UpstreamStepResults("t", None).labelled_lines())[1]

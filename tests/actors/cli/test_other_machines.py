@@ -69,7 +69,7 @@ def test_a_terminal_that_cannot_be_polled_is_not_treated_as_closed(monkeypatch, 
     monkeypatch.setattr(select, "poll", lambda: watch)
     output = Output(colour=False)
 
-    output.look_for_reader()
+    output.check_stdout_closed()
 
     assert output.failure is None
 

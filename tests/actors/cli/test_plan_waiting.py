@@ -8,7 +8,7 @@ import pytest
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.actors.trace import reader
-from cluster_reconciler.actors.trace.format import ENDED
+from cluster_reconciler.actors.trace.format import CUT_OFF_MARKER
 from tests.kits.trace.replay_kit import replay, report, trace_world
 from tests.kits.trace.trace_kit import run_verb
 
@@ -47,23 +47,23 @@ def test_replay_command_with_the_state_flag_shows_which_lost_nodes_wait_to_be_re
 @pytest.mark.parametrize(
     ("words", "found"),
     [
-        ("new.yaml --trace log", "no --from"),
-        ("other.yaml --from other.yaml --trace log", "one of run 7"),
+        ("new.yaml --trace log", "--trace without --from"),
+        ("other.yaml --from other.yaml --trace log", "found a trace of run 7"),
         ("new.yaml --from old.yaml --trace absent", "No such file"),
-        ("new.yaml --from old.yaml --trace old.yaml", "found a file that is no trace"),
-        ("new.yaml --from old.yaml --trace /dev/zero", "found a file that is no trace"),
+        ("new.yaml --from old.yaml --trace old.yaml", "found a file that is not a trace"),
+        ("new.yaml --from old.yaml --trace /dev/zero", "found a file that is not a trace"),
         ("new.yaml --from old.yaml --trace ended", "the disk was too slow"),
         ("new.yaml --from old.yaml --trace torn", "breaks off in line"),
         ("new.yaml --from old.yaml --trace altered", "altered in line"),
-        ("new.yaml --from old.yaml --trace damaged", "found one whose line 2 cannot be read: "),
-        ("new.yaml --from new.yaml --trace log", "another shape, with g-2"),
+        ("new.yaml --from old.yaml --trace damaged", "found a trace whose line 2 cannot be read: "),
+        ("new.yaml --from new.yaml --trace log", "node g-2 is only in the trace"),
         ("new.yaml --from old.yaml --trace /dev/null", "expected a trace"),
     ],
 )
 def test_plan_command_exits_2_for_an_unusable_trace_file(words, found, monkeypatch):
     monkeypatch.setattr(reader, "LINE_BYTES_MAX", 2**20)
     whole = Path("log").read_bytes()
-    Path("ended").write_bytes(whole + ENDED)
+    Path("ended").write_bytes(whole + CUT_OFF_MARKER)
     Path("torn").write_bytes(whole[:-20])
     Path("altered").write_bytes(whole.replace(b"preempted", b"something"))
     Path("damaged").write_bytes(whole.replace(b"\n", b"\n?", 1))

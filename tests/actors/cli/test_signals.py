@@ -19,7 +19,7 @@ from tests.kits.waiting import DEADLINE_S
 )
 def test_signals_in_quick_succession_count_as_a_single_signal(monkeypatch, apart_s, expected):
     # given what `timeout` does: it signals the process and then its group
-    monkeypatch.setattr(signals_module, "SAME_S", apart_s)
+    monkeypatch.setattr(signals_module, "DEBOUNCE_S", apart_s)
     heard, before = SimpleQueue(), signal.getsignal(SIGTERM)
     with on_signals(lambda *call: heard.put(call)):
         for number in (SIGINT, SIGTERM):

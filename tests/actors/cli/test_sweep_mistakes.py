@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
+from cluster_reconciler.actors.cli.repeated_causes import RepeatedErrorTracker
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.executors.node.reasons import last_words_in
+from cluster_reconciler.executors.node.reasons import find_error_line
 from tests.kits.control.fixtures import user
 
 __all__ = ["user"]
@@ -78,37 +78,45 @@ def test_validate_finds_the_faults_of_a_grid_that_it_does_not_expand(user, keys,
 
 @pytest.mark.parametrize("details", [[], ["    full_key: x", "    object_type=dict"]])
 def test_the_cause_is_the_error_above_the_footer_of_hydra(details):
-    assert last_words_in([ERROR, *details, *FOOTER], "train") == ERROR
+    assert find_error_line([ERROR, *details, *FOOTER], "train") == ERROR
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["TypeError: bad shapes", "-" * 20, "Internal frames of this exception are hidden."],
+        ["[rank0]: RuntimeError: CUDA error: assert", "Kernel errors may be reported late."],
+        ["gym.error.NameNotFound: no Pong", "tracker: syncing", "tracker: done"],
+        ["AssertionError", "warnings.warn('2 leaked semaphores')"],
+    ],
+)
+def test_the_cause_is_the_exception_and_not_a_remark_after_it(lines):
+    assert find_error_line(["KeyError: 'earlier'", "train()", *lines], "train") == lines[0]
+
+
+@pytest.mark.parametrize(
+    "lines", [["sh: 1: plot: not found"], ["error: no data"], ["ValueError:", "lr is too high"]]
+)
+def test_a_failure_after_an_exception_is_the_cause(lines):
+    assert find_error_line(["KeyError: 'handled'", *lines], "train") == lines[-1]
 
 
 def test_a_repeated_cause_refers_to_its_first_line_and_another_cause_is_quoted():
-    causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
+    causes, failure = RepeatedErrorTracker(), f"exited with code 1: {ERROR}"
     texts = failure, f"{failure} again", f"{failure} (restart 1 in 2 s)"
 
-    lines = [causes.shortened(text, f"t-{number}") for number, text in enumerate(texts)]
+    lines = [causes.abbreviate_repeat(text, f"t-{number}") for number, text in enumerate(texts)]
 
     assert lines == [*texts[:2], "exited with code 1: same as t-0 (restart 1 in 2 s)"]
 
 
 def test_the_same_cause_on_another_host_is_not_quoted_again():
-    causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
-    causes.shortened(f"{failure} (on gpu1)", "t-0")
+    causes, failure = RepeatedErrorTracker(), f"exited with code 1: {ERROR}"
+    causes.abbreviate_repeat(f"{failure} (on gpu1)", "t-0")
 
-    line = causes.shortened(f"{failure} (on gpu2) (restart 1 in 2 s)", "t-1")
+    line = causes.abbreviate_repeat(f"{failure} (on gpu2) (restart 1 in 2 s)", "t-1")
 
     assert line == "exited with code 1: same as t-0 (on gpu2) (restart 1 in 2 s)"
-
-
-def test_a_cause_that_a_node_repeats_refers_to_its_earlier_try():
-    causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
-
-    lines = [causes.shortened(failure, node, " at noon") for node in ("t-0", "t-0", "t-1")]
-
-    assert lines == [
-        failure,
-        "exited with code 1: same as its try at noon",
-        "exited with code 1: same as t-0 at noon",
-    ]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ VERBS = list(make_parser().verbs)
 @pytest.mark.parametrize(
     ("words", "told", "verb", "nearest"),
     [
-        ("", "expected a verb: init, up, run, ps", None, None),
+        ("", "expected a subcommand: init, up, run, ps", None, None),
         ("pln", "invalid choice: 'pln'", None, "plan"),
         ("help pln", "invalid choice: 'pln'", None, "plan"),
         ("--vresion", "unrecognized arguments: --vresion", None, "--version"),
@@ -46,7 +46,7 @@ def test_a_usage_error_exits_2_with_a_single_line_and_a_json_error(
     meant = f" (did you mean {nearest}?)" if nearest else ""
     helped = f"cluster-reconciler {f'{verb} ' if verb else ''}--help"
     assert (told in errors, errors.count("\n")) == (True, 1)
-    assert errors.endswith(f"{meant}; `{helped}` tells more\n")
+    assert errors.endswith(f"{meant}; `{helped}` shows the usage\n")
     if verb:
         fault = msgspec.json.decode(out, type=UsageFault)
         assert (fault.verb, fault.nearest, fault.exit_code) == (verb, nearest, 2)

@@ -13,7 +13,7 @@ from tests.kits.waiting import DEADLINE_S
 pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
-NO_MORE = "stdout takes no more data: "
+NO_MORE = "cannot write to stdout: "
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_broken_stdout_pipe_exits_141_without_a_traceback(ended, words):
 def test_an_opened_file_does_not_reuse_the_descriptor_of_a_closed_standard_stream(ended):
     # given closed streams, whose numbers the next files to be opened would get
     program = (
-        "import os; from cluster_reconciler.actors.cli.output import prepare_streams; "
-        "prepare_streams(); print(os.open('shape.toml', os.O_RDONLY) > 2)"
+        "import os; from cluster_reconciler.actors.cli.output import open_missing_std_streams; "
+        "open_missing_std_streams(); print(os.open('shape.toml', os.O_RDONLY) > 2)"
     )
     assert ended("", "2>&- <&-", f'-c "{program}"') == (0, "True\n", "")

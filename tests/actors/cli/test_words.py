@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.formatting import event_line, node_lines
+from cluster_reconciler.actors.cli.formatting import event_line, node_table_lines
 from cluster_reconciler.actors.reports.events import (
     ClusterEvent,
     EventKind,
@@ -45,7 +45,7 @@ def test_the_cli_shows_the_expected_label_for_each_node_state(node, word):
 def test_the_node_table_lists_troubled_nodes_first_and_counts_rows_that_do_not_fit():
     torch = "exited with code 1: No module named 'torch'; its command: 'python -m w'; its last ..."
     nodes = [*(ready(f"w-{n}") for n in range(1000)), starting("x-0"), failing("x-1", error=torch)]
-    lines = [line for line, _ in node_lines(nodes, T0 + timedelta(seconds=9), height=8)]
+    lines = [line for line, _ in node_table_lines(nodes, T0 + timedelta(seconds=9), height=8)]
     assert lines == [
         "NODE  STATE     RESTARTS  AGE  WAITS FOR",
         "x-1   starting  0         9s   its checks, at most 9m51s",

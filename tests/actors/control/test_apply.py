@@ -45,9 +45,9 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
     monkeypatch.setenv("MODEL", "small")
     monkeypatch.setenv("TOKEN", "first-secret")
     user("up -d")
-    assert "another value" not in user("apply")
+    assert "different value" not in user("apply")
     monkeypatch.delenv("MODEL")
-    assert "another value" not in user("apply")
+    assert "different value" not in user("apply")
 
     monkeypatch.setenv("MODEL", "large")
     monkeypatch.setenv("TOKEN", "second-secret")
@@ -55,7 +55,7 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
     with logged("WARNING") as lines:
         connect().apply("cluster.toml")
 
-    notice = "the run has another value of $MODEL, $TOKEN than this shell"
+    notice = "the run has a different value of $MODEL, $TOKEN than this shell"
     assert notice in said and notice in "".join(lines)
     stored = b"".join(file.read_bytes() for file in user.folder.rglob("*") if file.is_file())
     assert not re.search("(first|second)-secret", said + stored.decode(errors="replace"))
@@ -65,4 +65,4 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
     user("restart -r job w")
 
     assert "up large" in user("logs w-0")
-    assert "another value" not in user("apply --dry-run")
+    assert "different value" not in user("apply --dry-run")

@@ -50,8 +50,8 @@ def test_a_slow_first_status_does_not_delay_the_first_heartbeat(user, monkeypatc
     beaten = Path("beaten").absolute()
     job = f"until test -e {beaten}; do sleep 0.05; done"
     Path("cluster.toml").write_text(f'[groups.w]\ncommand = "{job}"\nrestart = "never"\n')
-    monkeypatch.setattr(control_handler, "_pause_after", lambda _began: 2 * DEADLINE_S)
-    monkeypatch.setattr(RunFolder, "beat", lambda _folder: beaten.touch())
+    monkeypatch.setattr(control_handler, "_pause_seconds", lambda _began: 2 * DEADLINE_S)
+    monkeypatch.setattr(RunFolder, "record_heartbeat", lambda _folder: beaten.touch())
 
     assert main(["up", f"--timeout={DEADLINE_S}"]) == 0
 
@@ -62,17 +62,21 @@ def test_stopping_a_reconciler_that_runs_on_another_host_is_refused_without_sign
     monkeypatch.setattr(os, "kill", lambda *_: pytest.fail("a signal was sent"))
 
     with pytest.raises(RequestRefused, match="log in to login1"):
-        endings._stop_retrying(on_login1, on_login1.pid())
+        endings._stop_retrying_reconciler(on_login1, on_login1.pid())
 
 
 def test_a_run_lock_from_another_host_is_respected_until_it_is_stale(on_login1, tmp_path):
     (here := RunFolder(tmp_path / "runs" / "2-a")).path.mkdir()
     here.lock.write_bytes(on_login1.lock.read_bytes())
-    assert (here.pid(), here.other_host(), here.acquire()) == (os.getpid(), "login1", False)
+    assert (here.pid(), here.remote_reconciler_host(), here.acquire()) == (
+        os.getpid(),
+        "login1",
+        False,
+    )
 
-    os.utime(here.lock, (0, time.time() - folders.SILENT_S - 1))
+    os.utime(here.lock, (0, time.time() - folders.HEARTBEAT_TIMEOUT_S - 1))
 
-    assert here.pid() is None and here.acquire() and here.other_host() is None
+    assert here.pid() is None and here.acquire() and here.remote_reconciler_host() is None
     here.release()
 
 

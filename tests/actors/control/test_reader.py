@@ -5,19 +5,19 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import with_counts
+from cluster_reconciler.actors.control.api.jobs import with_job_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.reader import RunReader
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.staleness import UNCHECKED
-from cluster_reconciler.actors.web.runs import _Findings, _with_findings
+from cluster_reconciler.actors.web.runs import _merge_staleness_check, _StalenessCheck
 
 
 def status_with(result, **fields):
     nodes = (NodeView("t-0", "t", "local", result, 1, is_job=True, result=result, **fields),)
-    run = with_counts(RunInfo("sweep", "1-a", "", "ended", None), nodes)
+    run = with_job_counts(RunInfo("sweep", "1-a", "", "ended", None), nodes)
     return RunStatus(run, datetime.now(UTC), nodes=nodes)
 
 
@@ -25,7 +25,7 @@ def test_the_dashboard_shows_the_state_and_outputs_that_the_records_give():
     stored = status_with("failed", outputs="old/t-0")
     judged = status_with("cancelled", outputs="new/t-0")
 
-    shown = _with_findings(stored, _Findings(stored.nodes, judged))
+    shown = _merge_staleness_check(stored, _StalenessCheck(stored.nodes, judged))
 
     assert shown.nodes == judged.nodes
     assert (shown.run.failed, shown.run.cancelled) == (0, 1)
@@ -35,14 +35,16 @@ def test_the_dashboard_does_not_show_the_verdict_on_an_earlier_result_for_a_late
     earlier = status_with("succeeded", stale=())
     later = replace(earlier, nodes=(replace(earlier.nodes[0], attempt=2),))
 
-    [job] = _with_findings(later, _Findings(earlier.nodes, earlier)).nodes
+    [job] = _merge_staleness_check(later, _StalenessCheck(earlier.nodes, earlier)).nodes
 
     assert (job.attempt, job.stale, job.remarks) == (2, None, (UNCHECKED,))
 
 
 def test_following_the_logs_of_a_run_pauses_until_it_has_ended(tmp_path, monkeypatch):
     source = StoredSource(RunFolder(tmp_path / "runs" / "1-a"))
-    lines = RunReader(source).polled_logs(tail=None, previous=False, all=False, follow=True)
+    lines = RunReader(source).logs_without_blocking(
+        tail=None, previous=False, all=False, follow=True
+    )
     assert [next(lines), next(lines)] == [None, None]
 
     monkeypatch.setattr(source, "has_ended", lambda: True)

@@ -10,9 +10,9 @@ import pytest
 
 from cluster_reconciler import all_results, connect
 from cluster_reconciler.actors.control.run_dir import judging
-from cluster_reconciler.actors.control.run_dir.experiments import short_commands
+from cluster_reconciler.actors.control.run_dir.experiments import commands_without_common_args
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encode_record
 from tests.kits.web.web_kit import dashboard
 
 SHAPE = """name = "sweep"
@@ -141,9 +141,9 @@ def test_results_are_shown_with_a_warning_when_a_file_of_result_records_are_dama
 
     for table in connect().results(), all_results():
         assert sorted(column(table, "loss")) == [11, 12]
-        assert f"{file.name} is torn or edited" in table.warnings[0]
+        assert f"{file.name} is truncated or edited" in table.warnings[0]
     assert "not checked for changes" in user("results")
-    assert "is torn or edited" in user("status")
+    assert "is truncated or edited" in user("status")
 
 
 @pytest.mark.process
@@ -180,7 +180,7 @@ def test_a_reused_run_name_selects_the_latest_run_even_without_a_shape_file(user
     ],
 )
 def test_results_table_shortens_job_commands_to_the_arguments_that_differ(short):
-    assert short_commands(short) == short
+    assert commands_without_common_args(short) == short
 
 
 @pytest.mark.parametrize("project", [".", "t-0"])
@@ -200,7 +200,7 @@ def test_reading_results_never_loads_a_shape_file_from_the_outputs_folder(
         began_at=datetime.now(UTC),
         groups=(GroupRecord(name="t", tasks={"t-0": {}}),),
     )
-    Path("outputs/.results/a.jsonl").write_bytes(encoded(start))
+    Path("outputs/.results/a.jsonl").write_bytes(encode_record(start))
     monkeypatch.setattr(judging, "load", lambda file: pytest.fail(f"{file} was loaded"))
 
     assert column(connect("other").results(), "node") == ["t-0"]

@@ -14,21 +14,27 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, all_results, connect
 from cluster_reconciler.actors.cli.output import as_json
-from cluster_reconciler.actors.cli.running.result_table import as_csv, as_fitted, as_text
+from cluster_reconciler.actors.cli.results import result_lines
+from cluster_reconciler.actors.cli.running.result_table import (
+    as_csv,
+    as_plain_text,
+    as_terminal_text,
+)
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.client.tables import arranged, needed_for
+from cluster_reconciler.actors.control.client.tables import arrange_table, needed_columns
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.judged import Judged
-from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.control.run_dir.judged import StatusWithStaleness
+from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader, JobRow
 from cluster_reconciler.actors.numbers import files
-from cluster_reconciler.actors.records.live import Label, write_label
+from cluster_reconciler.actors.records.live import LiveCopyLabel, write_live_copy_label
 from cluster_reconciler.actors.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.shape import first_node
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
 from tests.kits.control.customer import shop
 from tests.kits.control.jobs import starts, write_jobs
 from tests.kits.waiting import until
@@ -60,7 +66,9 @@ def job(index, content=None, *, fetch="a", state="succeeded", **values):
 
 def table_of(*jobs, group=GROUP, reader=None, wanted=()):
     status = RunStatus(RunInfo("r", "r", "", "running", 1), NOW, groups=(group,), nodes=jobs)
-    return (reader or Summaries()).table(Judged(status), (), NO_FILES, wanted=wanted)
+    return (reader or JobMetricsReader()).table(
+        StatusWithStaleness(status), (), NO_FILES, wanted=wanted
+    )
 
 
 def column(table, name):
@@ -71,7 +79,7 @@ def test_results_table_has_a_column_for_each_matrix_variable_and_each_field_of_t
     first = job(0, '{"loss": 0.123456789, "val": {"ok": true}, "curve": [1, 2]}', lr="1e-3")
     second = replace(job(1, '{"loss": NaN}', state="failed", lr="1e-4"), cost=0.25)
 
-    assert as_text(table_of(first, second)).split("\n") == [
+    assert as_plain_text(table_of(first, second)).split("\n") == [
         "node  lr    state      duration  cost   loss         val.ok  curve        curve.last",
         "t-0   1e-3  succeeded  1.5s      -      0.123456789  true    [list of 2]  2",
         "t-1   1e-4  failed     1.5s      $0.25  NaN          -       -            -",
@@ -93,16 +101,19 @@ def test_results_command_renames_columns_whose_names_collide():
     ("content", "note"),
     [
         (None, "is missing"),
-        ("\n", "is empty"),
-        ('{"loss": 0.', "is no JSON: Expecting"),
-        (b'{"\xff": 1}', "is no JSON"),
-        ("0.25", "is no JSON object"),
-        ('{"a": 1}' + " " * 5 * 10**6, "is larger than 5 MB"),
-        ('{"a":' * 11 + "1" + "}" * 11, "has more than 10 levels"),
-        ('{"a":' + "[" * 200_000, "has more than 10 levels"),
-        (os.mkfifo, "is no regular file"),
-        (os.mkdir, "is no regular file"),
-        (lambda path: os.symlink("../t-1/m.json", path), "is a link that leads out"),
+        ("\n", "is ignored: the summary file is empty"),
+        ('{"loss": 0.', "is ignored: the summary file is not valid JSON: Expecting"),
+        (b'{"\xff": 1}', "is ignored: the summary file is not valid JSON"),
+        ("0.25", "is ignored: the summary file is not a JSON object"),
+        ('{"a": 1}' + " " * 5 * 10**6, "is ignored: the summary file exceeds the limit of 5 MB"),
+        ('{"a":' * 11 + "1" + "}" * 11, "is ignored: the summary file has more than 10 levels"),
+        ('{"a":' + "[" * 200_000, "is ignored: the summary file has more than 10 levels"),
+        (os.mkfifo, "is ignored: the summary file is not a regular file"),
+        (os.mkdir, "is ignored: the summary path is not a regular file"),
+        (
+            lambda path: os.symlink("../t-1/m.json", path),
+            "is ignored: the summary file is a link that leads out",
+        ),
         (lambda path: os.symlink("m.json", path), "cannot be read"),
     ],
     ids=lambda value: str(value)[:20] * (not callable(value)),
@@ -126,7 +137,7 @@ def test_results_table_shows_at_most_200_columns_from_job_summary_files_and_ment
     table = table_of(job(0, '{"loss": 1}'), job(1, many))
 
     assert len(table.numbers) == 200
-    assert column(table, "note") == [None, "numbers beyond the first 200 are shown only on request"]
+    assert column(table, "note") == [None, "metrics beyond the first 200 are shown only on request"]
 
 
 @pytest.mark.parametrize(
@@ -165,20 +176,20 @@ def live_status(content, *others, group=GROUP, **changes):
     """Return a run with the `others`, and a running job whose summary has this content so far."""
     (folder := Path("outputs/.live/t-9.abc")).mkdir(parents=True)
     (folder / "m.json").write_text(content)
-    write_label(str(folder), Label(1, 1, NOW, written_at=NOW))
+    write_live_copy_label(str(folder), LiveCopyLabel(1, 1, NOW, written_at=NOW))
     running = NodeView("t-9", "t", "process", "running", is_job=True, attempt=1, started_at=NOW)
     groups = (replace(group, outputs_to=os.path.abspath("outputs")),)
     run, nodes = (
         RunInfo("r", "r", "", "running", 1, run_id=1),
         (*others, replace(running, **changes)),
     )
-    return Judged(RunStatus(run, NOW, groups=groups, nodes=nodes))
+    return StatusWithStaleness(RunStatus(run, NOW, groups=groups, nodes=nodes))
 
 
 def test_a_running_jobs_json_object_fills_name_dot_last_and_leaves_the_final_column_empty():
     status = live_status('{"loss": 1}', job(0, '{"loss": 2}'))
 
-    table = Summaries().table(status, (), NO_FILES, wanted=["loss.last"])
+    table = JobMetricsReader().table(status, (), NO_FILES, wanted=["loss.last"])
 
     assert (column(table, "loss"), column(table, "loss.last")) == ([2, None], [2, 1])
 
@@ -186,16 +197,16 @@ def test_a_running_jobs_json_object_fills_name_dot_last_and_leaves_the_final_col
 def test_a_running_job_has_its_curve_and_a_large_step_but_no_value_that_may_be_a_secret():
     status = live_status('[{"step": 20000000, "loss": 1, "token": "abc", "pin": 12345678}]')
 
-    [curves] = Summaries().series(status, (), NO_FILES)
+    [curves] = JobMetricsReader().series(status, (), NO_FILES)
 
-    assert Summaries().table(status, (), NO_FILES).numbers == ("step", "loss")
+    assert JobMetricsReader().table(status, (), NO_FILES).numbers == ("step", "loss")
     assert {name: s.steps for name, s in curves.series.items()} == {"loss": (20_000_000,)}
 
 
 def test_a_job_whose_machine_was_lost_shows_the_numbers_that_were_copied_while_it_ran():
     status = live_status('{"loss": 1}', state="failed", result="failed")
 
-    [row] = Summaries().table(status, (), NO_FILES).rows
+    [row] = JobMetricsReader().table(status, (), NO_FILES).rows
 
     assert (row["loss"], row["note"]) == (1, NOT_FETCHED)
 
@@ -203,7 +214,7 @@ def test_a_job_whose_machine_was_lost_shows_the_numbers_that_were_copied_while_i
 def test_a_gang_member_needs_no_summary_if_a_running_member_has_one():
     status = live_status('[{"loss": 1}]', job(0), group=replace(GROUP, together=True))
 
-    assert column(Summaries().table(status, (), NO_FILES), "note") == [None, None]
+    assert column(JobMetricsReader().table(status, (), NO_FILES), "note") == [None, None]
 
 
 @pytest.mark.process
@@ -295,7 +306,7 @@ def test_results_command_averages_only_succeeded_jobs_and_propagates_nan():
 
 
 def ranked(table, sort=(), columns=(), mean_over=(), top=None):
-    return arranged(table, sort, columns, mean_over, descending=False, top=top)
+    return arrange_table(table, sort, columns, mean_over, descending=False, top=top)
 
 
 def test_a_named_deviation_follows_its_mean_and_needs_two_successes():
@@ -308,7 +319,7 @@ def test_a_named_deviation_follows_its_mean_and_needs_two_successes():
     assert column(means, "loss.std") == [0, pytest.approx(math.sqrt(2)), "NaN", None]
     assert "loss.std" not in ranked(table, mean_over="seed").columns
     assert column(ranked(table, columns="*.std", mean_over="seed"), "by.std") == [None] * 4
-    with pytest.raises(RequestRefused, match="a deviation needs --mean-over"):
+    with pytest.raises(RequestRefused, match="a standard deviation needs --mean-over"):
         ranked(table, sort="loss.std")
 
 
@@ -316,7 +327,7 @@ def test_a_summarys_own_deviation_wins_and_an_extreme_has_one_too():
     jobs = (job(n, json.dumps({"loss": n, "loss.std": 7 + n}), seed=str(n)) for n in (0, 1))
     names = ["loss.std", "loss.min.std"]
 
-    means = ranked(table_of(*jobs, wanted=needed_for(names)), columns=names, mean_over="seed")
+    means = ranked(table_of(*jobs, wanted=needed_columns(names)), columns=names, mean_over="seed")
 
     assert [means.rows[0][name] for name in names] == [7.5, pytest.approx(math.sqrt(0.5))]
 
@@ -342,19 +353,55 @@ def test_a_terminal_keeps_the_sorted_number_the_loss_and_a_stale_mark(width):
     first, second = (job(n, json.dumps(numbers), seed=str(n), **settings) for n in (0, 1))
     table = table_of(first, replace(second, stale=("the code of train.py has changed",)))
 
-    lines = as_fitted(table, width, ["number_8"]).split("\n")
+    lines = as_terminal_text(table, width, ["number_8"]).split("\n")
 
     assert {"node", "seed", "state", "number_8", "val_loss"} < {*lines[0].split()}
     assert (lines[2][-3:], lines[3]) == ("[1]", "[1] stale: the code of train.py has changed")
     assert lines[4].startswith("hidden: ") and max(map(len, lines)) <= width
-    assert "0.000316227766" in as_text(table)
-    assert "folder" not in as_fitted(table, 1000, [])
+    assert "0.000316227766" in as_plain_text(table)
+    assert "folder" not in as_terminal_text(table, 1000, [])
+
+
+def test_a_terminal_gives_groups_with_different_columns_their_own_tables():
+    trials = job(0, '{"val_acc": 0.9}', lr="1"), job(1, state="running", lr="2")
+    table = table_of(*trials, job(2, '{"rows": 7}', split="a"))
+    table.rows[2]["node"] = "prep-0"
+
+    first, second = (text.split("\n") for text in as_terminal_text(table, 80, []).split("\n\n"))
+
+    assert (first[0].split(), len(first)) == (["node", "lr", "state", "duration", "val_acc"], 3)
+    assert second[0].split() == ["node", "split", "state", "duration", "rows"]
+    assert as_terminal_text(table, 80, [], top=2).split("\n") == first
+    assert len(as_plain_text(table).split("\n")) == 4
+
+
+def test_the_final_report_in_a_terminal_has_a_table_for_each_set_of_columns():
+    jobs = job(0, lr="1"), replace(job(1), node="u-0", group="u")
+    status = RunStatus(RunInfo("r", "r", "", "ended", 1), NOW, nodes=jobs)
+    numbers = {
+        node: JobRow(node, {}, "succeeded", 1.5, None, {name: 1}, (), is_stale=False)
+        for node, name in [("t-0", "val_acc"), ("u-0", "rows")]
+    }
+
+    first, second = "\n".join(result_lines(status, numbers=numbers, width=80)).split("\n\n")
+
+    assert "val_acc" in first and "rows" not in first
+    assert "rows" in second and "lr" not in second
+    assert len([*result_lines(status, numbers=numbers)]) == 3
+
+
+@pytest.mark.parametrize("pruned", [None, Pruned("loss", 10, 0.5, 3, 4)])
+def test_a_cancelled_trial_has_a_note_on_missing_outputs_unless_it_was_pruned(pruned):
+    trial = replace(job(0, state="cancelled"), missing_outputs=("model",), pruned=pruned)
+    status = RunStatus(RunInfo("r", "r", "", "ended", 1), NOW, nodes=(trial,))
+
+    assert ("    missing outputs: model" in result_lines(status, width=80)) == (pruned is None)
 
 
 def test_a_terminal_shows_the_setting_that_the_top_rows_share_and_the_others_lack():
     table = grid(1, 2, 3, 4)
 
-    heading, *rows, hidden = as_fitted(table, 34, ["loss"], top=2).split("\n")
+    heading, *rows, hidden = as_terminal_text(table, 34, ["loss"], top=2).split("\n")
 
     assert heading.split() == ["node", "lr", "seed", "state", "loss"]
     assert [row.split()[0] for row in rows] == ["t-0", "t-1"]
@@ -369,7 +416,7 @@ def test_results_table_puts_user_selected_columns_between_the_state_column_and_t
         "t-0,0,0,succeeded,1,same,1.5,",
     ]
     assert table.numbers == ("val_a", "val_b")
-    assert as_text(table).split("\n")[0].split()[-1] == "duration"
+    assert as_plain_text(table).split("\n")[0].split()[-1] == "duration"
 
 
 @pytest.mark.process
@@ -380,7 +427,7 @@ def test_results_command_averages_and_sorts_the_rows_of_a_matrix_run(
     Path("code/t").write_text('echo "{\\"loss\\": $((seed - lr)), \\"n\\": 1}" > m')
     said = user("run --name s --copy code --matrix lr=1,2 --matrix seed=3,4 --summary m -- sh t")
 
-    results = said.partition("` shows their numbers")[0].rpartition("`")[2]
+    results = said.partition("` shows their metrics")[0].rpartition("`")[2]
     ranked = user(f"{results} --mean-over seed --sort n --sort loss --columns loss --csv")
 
     assert f"`{results}` shows" in user("wait s")
@@ -400,7 +447,7 @@ def test_results_command_averages_and_sorts_the_rows_of_a_matrix_run(
         assert "no job has the setting 'x'; the settings are: lr" in user(f"results {runs} x=1", 2)
     means = connect("s").results("seed=3", "job", mean_over="lr", columns=["loss", "loss.std"])
     assert (column(means, "loss"), column(means, "loss.std")) == ([1.5], [pytest.approx(0.5**0.5)])
-    assert "no job has lr=7; its values are: 1, 2" in user("results s lr=7", 2)
+    assert "no job has lr=7; available values: 1, 2" in user("results s lr=7", 2)
 
 
 def test_results_command_escapes_formulas_and_control_characters_per_output_format():
@@ -412,23 +459,23 @@ def test_results_command_escapes_formulas_and_control_characters_per_output_form
         "cost": "", "'=a": "' =1+1", "b": r"\x1b[2J\n\ud800", "c": "-0.5", "d": "-Infinity",
         "note": "", "folder": os.path.abspath("outputs/t-0"),
     }  # fmt: skip
-    assert r"\x1b[2J\n" in as_text(table)
+    assert r"\x1b[2J\n" in as_plain_text(table)
     [row] = json.loads(as_json(table.without_nan()), parse_constant=pytest.fail)["rows"]
     assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
 
 
 def test_folder_follows_a_result_to_earlier_and_never_names_the_folder_of_another_run():
     jobs = job(0, '{"loss": 1}', seed="1"), job(1, '{"loss": 2}', seed="2")
-    assert "outputs" not in as_text(table_of(*jobs))
+    assert "outputs" not in as_plain_text(table_of(*jobs))
 
     os.renames("outputs/t-0", moved := "outputs/earlier/t-0-20260101-000000")
     job(0, '{"loss": 3}', fetch="b")
     table = table_of(*jobs)
     assert table.columns[-2:] == ("note", "folder")
     assert column(table, "folder") == [os.path.abspath(moved), jobs[1].outputs]
-    for text in as_text(table), as_text(table.narrowed("loss")):
+    for text in as_plain_text(table), as_plain_text(table.narrowed("loss")):
         assert f"moved to {moved}" in text and "outputs/t-1" not in text
-    assert "outputs/t-1" in as_text(table.narrowed("folder"))
+    assert "outputs/t-1" in as_plain_text(table.narrowed("folder"))
 
     shutil.rmtree(moved)
     table = table_of(*jobs)
@@ -441,21 +488,28 @@ def test_a_setting_or_number_called_folder_keeps_its_name():
         table = table_of(one)
 
         assert (table.rows[0]["folder"], table.rows[0]["node.folder"]) == ("mine", one.outputs)
-        assert table.folder == "node.folder" and "mine" in as_text(table)
+        assert table.folder == "node.folder" and "mine" in as_plain_text(table)
 
 
 def test_folder_is_empty_for_a_job_that_runs_again_and_on_a_controller(monkeypatch):
     assert column(table_of(job(0, "{}", state="running")), "folder") == [None]
 
-    monkeypatch.setattr(f"{Summaries.__module__}.is_controller", lambda: True)
+    monkeypatch.setattr(f"{JobMetricsReader.__module__}.is_controller", lambda: True)
     assert column(table_of(job(1, "{}")), "folder") == [None]
 
 
 def test_results_table_never_shows_another_runs_summary_file_after_the_outputs_folder_is_replaced(
     monkeypatch,
 ):
-    reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], files.read_document
-    monkeypatch.setattr(files, "read_document", lambda *args: reads.append(args) or read(*args))
+    reader, ours, reads, read = (
+        JobMetricsReader(),
+        job(0, '{"loss": 1}'),
+        [],
+        files.parse_json_summary,
+    )
+    monkeypatch.setattr(
+        files, "parse_json_summary", lambda *args: reads.append(args) or read(*args)
+    )
     assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
     assert len(reads) == 1
 
@@ -490,8 +544,8 @@ def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_t
     before, after = Group("w", **keys), Group("w", summary=Path("m.json"), **keys)
 
     assert after.boot.lifecycle.outputs == ("model", "m.json")
-    assert change_between(first_node(before), first_node(after)) is SpecChange.IN_PLACE
-    assert version_of(Stored(ClusterShape(0, 1, (after,)))) == 2
+    assert classify_spec_change(first_node(before), first_node(after)) is SpecChange.IN_PLACE
+    assert required_format_version(Stored(ClusterShape(0, 1, (after,)))) == 2
 
 
 @pytest.mark.parametrize(
@@ -502,7 +556,7 @@ def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_t
         ('restart = "never"\nsummary = "."', "name one file"),
         ('restart = "never"\nsummary = ["m.json"]', "summary"),
         ('restart = "never"\nsummary = "m.json"\ncount = 2\nworkdir = "."', "use copy"),
-        ('summary = "m.json"', "is no job"),
+        ('summary = "m.json"', "is not a job"),
         (
             (
                 'restart = "never"\nsummary = "**/m.csv"\nafter = "a"\n'

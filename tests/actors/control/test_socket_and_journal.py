@@ -116,7 +116,7 @@ def test_the_files_that_store_a_runs_events_and_node_output_are_limited_in_numbe
         node = f"../w-{attempt % 5}"
         kept.add(RunEvent(datetime.now(UTC), "restarted", node, attempt, "restarting"))
         printed(kept, range(1, 50), node, attempt)
-    kept.prune({"../w-0"})
+    kept.delete_removed_node_logs({"../w-0"})
     sizes = [path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()]
     assert len(sizes) == 2 + 2 * journal.ATTEMPTS_MAX * 2
     lines = (x for path in tmp_path.glob("events/*") for x in path.read_bytes().splitlines())
@@ -139,27 +139,27 @@ def test_the_reconcilers_own_log_passes_on_only_the_warnings_of_providers(tmp_pa
     noted = []
     name = "cluster_reconciler.executors.providers.process.leases"
     provider = log.logger.patch(lambda record: record.update(name=name))
-    log.keep_log(tmp_path / "log", Options(verbose=0), noted.append)
+    log.add_rotating_log(tmp_path / "log", Options(verbose=0), noted.append)
     try:
         provider.info("a detail")
         provider.warning("files are kept")
         log.logger.warning("of another part")
     finally:
-        log.restore_log()
+        log.reset_log_to_stderr()
 
     assert noted == ["files are kept"]
     assert len(_all_text(tmp_path).splitlines()) == 3
 
 
 def test_the_reconcilers_own_log_is_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(log, "KEPT_MAX", 1000)
-    log.keep_log(tmp_path / "log", Options(verbose=0), lambda _warning: None)
+    monkeypatch.setattr(log, "LOG_BYTES_MAX", 1000)
+    log.add_rotating_log(tmp_path / "log", Options(verbose=0), lambda _warning: None)
     try:
         for number in range(60):
             log.logger.warning("line {}.", number)
             until(lambda: f"line {number}." in _all_text(tmp_path))
     finally:
-        log.restore_log()
+        log.reset_log_to_stderr()
 
     assert len(_all_text(tmp_path)) < 2300 and "line 0." not in _all_text(tmp_path)
 

@@ -82,7 +82,7 @@ def test_apply_command_refuses_a_plan_made_before_the_run_was_scaled(user):
 
     run.scale({"w": 1})
 
-    with pytest.raises(RequestRefused, match="has changed since"):
+    with pytest.raises(RequestRefused, match="was modified after"):
         run.apply(plan)
 
 

@@ -113,7 +113,7 @@ def test_a_refused_cluster_update_emits_an_event_with_the_reason():
     c.tell(m.UpdateDesired(shape(generation=2)))
     c.drive()
     [refused] = texts(c, EventKind.REFUSED)
-    assert "generation 2, generation 3 is accepted already" in refused
+    assert "generation 2 is older than the current generation 3" in refused
 
 
 SPEC = shape().expand()["g-0"]
@@ -160,7 +160,7 @@ def test_the_driver_replies_to_each_type_of_request_with_its_result_or_an_error(
     assert ask(c, StatusQuery()).status() == c.status()
     assert (ask(c, UpdateRetry(d.RetryPolicy())), c._driver._retry) == (None, d.RetryPolicy())
     assert ask(c, m.UpdateDesired(shape(generation=2))) is None
-    with pytest.raises(TypeError, match="no answer to int"):
+    with pytest.raises(TypeError, match="no handler for the request int"):
         ask(c, 5)
     c.tell(m.Drain())
     c.drive()
@@ -209,8 +209,10 @@ def test_the_driver_can_be_configured_to_verify_every_plan_and_to_reject_unknown
         driver.handle(m.RunPass(), T0)
         compared.append((driver.state.nodes["g-0"].attempt, driver.planning.compared))
     assert compared == [(1, 0), (1, 1)]
-    with pytest.raises(m.ShapeError, match="asks for provider 'cloud', this cluster has memory"):
-        driver.offer(shape(replace(group(), provider="cloud"), generation=2), T0)
+    with pytest.raises(
+        m.ShapeError, match="asks for provider 'cloud', but this cluster's providers are: memory"
+    ):
+        driver.set_desired_shape(shape(replace(group(), provider="cloud"), generation=2), T0)
 
 
 def test_the_driver_recovers_by_itself_from_a_lost_request_to_reconcile():

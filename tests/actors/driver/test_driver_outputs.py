@@ -1,11 +1,11 @@
-"""What the driver returns for a message, as a list, and how `carry_out` goes through it."""
+"""What the driver returns for a message, as a list, and how `execute_driver_outputs` goes through it."""
 
 from concurrent.futures import Future
 
 import pytest
 
 import cluster_reconciler.messages as m
-from cluster_reconciler.actors.driver.carry_out import carry_out
+from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
 from cluster_reconciler.actors.driver.outputs import (
@@ -29,7 +29,7 @@ NOBODY = shape(group(count=0), generation=2)
 
 
 def event(kind, text, seconds=0, **fields):
-    return ClusterEvent(at(seconds), kind, "g-0", 1, text, **fields)
+    return ClusterEvent(at(seconds), kind, "g-0", 1, text, provider="memory", **fields)
 
 
 def creating():
@@ -137,5 +137,5 @@ def test_one_failing_side_effect_of_a_planning_cycle_does_not_cancel_the_others(
     driver, host = Driver(shape(), NO_JITTER), Host()
     driver.handle(m.RunPass(), T0)
     with pytest.raises(OSError, match="disk is full"):
-        carry_out(driver.handle(m.RunPass(), T0), driver, T0, host)
+        execute_driver_outputs(driver.handle(m.RunPass(), T0), driver, T0, host)
     assert host.done == [CREATE, at(120), (1, False)]

@@ -13,7 +13,7 @@ def test_a_cycle_makes_the_same_plan_whichever_message_has_caused_it(cause):
     world = World()
     world.script.create("g-0").refuse("sold out")
     world.settle()
-    assert world.cluster.lose_wake()
+    assert world.cluster.drop_wake_timer()
     world.cluster.sleep(1)
     assert world.cluster.drive() == []
 

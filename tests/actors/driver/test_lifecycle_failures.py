@@ -135,7 +135,7 @@ def test_status_shows_that_a_nodes_possibly_missing_machine_is_being_looked_for(
         [node] = c.status().nodes
         return node.ready, node.waits_for.partition(", op(")[0]
 
-    looks = "a direct look at its machine, which may be gone"
+    looks = "a direct check of its machine, which may be gone"
     assert said() == (True, looks)
     c.refuse(look, "the credential has expired")
     assert said() == (True, f"the next try of {looks}")
@@ -148,7 +148,7 @@ def test_status_shows_that_a_nodes_possibly_missing_machine_is_being_looked_for(
     assert c.status().nodes[0].waits_for is None
     assert c.converged
     assert texts(c, EventKind.WARNING) == [
-        "not listed; the node goes on while the machine is looked for directly",
+        "not listed; the node is kept while its machine is checked directly",
         "its machine is there",
     ]
 

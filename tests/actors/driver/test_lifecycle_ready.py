@@ -8,7 +8,7 @@ import cluster_reconciler.decider as d
 import cluster_reconciler.messages as m
 from cluster_reconciler.actors.testing.cluster import Reentered
 from cluster_reconciler.actors.testing.words import G0, JOINED, SESSION, T0, at, group, op, shape
-from cluster_reconciler.decider.transitions import refusal
+from cluster_reconciler.decider.transitions import why_action_is_stale
 from tests.kits.driver.driver_kit import Stepped, Submitting, brief, lease, version
 from tests.kits.driver.planning_kit import plan_by
 
@@ -35,11 +35,11 @@ TWICE = group(), group()
             m.ContentChanged,
             "count the generation up",
         ),
-        (shape(generation=2), m.GenerationRegressed, "generation 3 is accepted already"),
-        (shape(group(run=8), generation=4, run=8), m.RunMismatch, "this is run 7"),
+        (shape(generation=2), m.GenerationRegressed, "than the current generation 3"),
+        (shape(group(run=8), generation=4, run=8), m.RunMismatch, "this cluster is run 7"),
         # with several faults, the first in this order is reported
-        (shape(*TWICE, generation=2, run=8), m.RunMismatch, "this is run 7"),
-        (shape(*TWICE, generation=2), m.GenerationRegressed, "generation 3 is accepted already"),
+        (shape(*TWICE, generation=2, run=8), m.RunMismatch, "this cluster is run 7"),
+        (shape(*TWICE, generation=2), m.GenerationRegressed, "than the current generation 3"),
         (shape(*TWICE, generation=3), m.ShapeError, "used twice"),
     ],
 )
@@ -149,7 +149,7 @@ def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_anothe
     c.answer(destroy, m.LeaseDestroyed())
     [create] = c.advance(1)
     before = c.state
-    assert (create.operation, refusal(before, stale) is None) == (op(2, 1), False)
+    assert (create.operation, why_action_is_stale(before, stale) is None) == (op(2, 1), False)
     plan_by(monkeypatch, lambda *_: d.ReconcilePlan((stale,), observed_generation=1))
     monkeypatch.setattr("cluster_reconciler.decider.invariants.check_plan", lambda *_: None)
     c.trigger()

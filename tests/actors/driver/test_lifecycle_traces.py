@@ -2,8 +2,8 @@
 
 To run one seed, or more of them:
 
-    TRACE_SEED=17 .venv/bin/pytest tests/actors/driver/test_lifecycle_traces.py
-    TRACE_SEEDS=5000 .venv/bin/pytest tests/actors/driver/test_lifecycle_traces.py
+    TRACE_SEED=17 .venv/bin/pytest -m slow tests/actors/driver/test_lifecycle_traces.py
+    TRACE_SEEDS=5000 .venv/bin/pytest -m slow tests/actors/driver/test_lifecycle_traces.py
 """
 
 import os
@@ -12,12 +12,13 @@ import pytest
 
 from tests.kits.driver.random_life import Life, told
 
-pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
+pytestmark = pytest.mark.usefixtures("quiet_log")
 
 ONE, COUNT = os.environ.get("TRACE_SEED"), int(os.environ.get("TRACE_SEEDS", "60"))
 SEEDS = range(COUNT) if ONE is None else [int(ONE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_simulated_cluster_recovers_from_random_faults_without_leaking_machines(seed):
     life = Life(seed)
@@ -37,9 +38,10 @@ def test_a_simulated_cluster_recovers_from_random_faults_without_leaking_machine
         wanted = len(world.wanted.nodes)
         assert cluster.state.next_attempt_id - before <= 2 * max(known, wanted) + 2
         assert world.live == {world.identity(node) for node in world.ready}
-        assert world.executors.attempts == wanted
+        assert world.executors.attempt_count == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:8])
 def test_two_cluster_simulations_with_the_same_random_seed_behave_identically(seed):
     ends = []
@@ -64,6 +66,7 @@ def after_some_rounds(seed, order):
     return life.world.cluster.state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_cluster_reaches_the_same_state_when_queued_provider_calls_run_in_reverse_order(seed):
     assert after_some_rounds(seed, "fifo") == after_some_rounds(seed, "lifo")

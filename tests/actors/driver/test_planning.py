@@ -9,11 +9,11 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.actors.driver.guard import InvariantBroken
-from cluster_reconciler.actors.driver.planning import BUSY_TICKS, SHOWN_MAX
+from cluster_reconciler.actors.driver.planning import BUSY_TICKS, QUOTED_CHARS_MAX
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.trace.checksums import plan_mark
+from cluster_reconciler.actors.trace.checksums import plan_checksum
 from cluster_reconciler.decider import IncrementalReconciler
-from cluster_reconciler.decider.limits import Gate, Limit
+from cluster_reconciler.decider.limits import ConcurrencyLimitKey, ConcurrencyLimitKind
 from cluster_reconciler.messages import DeadlineDue, SafetyTick
 from tests.kits.decider.decider_words import LEASED, MEMORY, T0, group, shape
 from tests.kits.driver.driver_kit import Stepped, brief, texts
@@ -131,7 +131,7 @@ def test_the_periodic_check_warns_once_of_an_outdated_incremental_plan_and_uses_
     [told] = warnings(cluster)
     assert told.startswith(f"{DIFFERS}after 0 equal actions it is ReconcilePlan(actions=(), ")
     assert "; of all nodes it is ReconcilePlan(actions=(Dispatch(" in told
-    assert len(told) < 2 * SHOWN_MAX + 200
+    assert len(told) < 2 * QUOTED_CHARS_MAX + 200
 
     # from then on every cycle looks at all nodes, and nothing is compared
     cluster.advance(10 * TICK)
@@ -164,7 +164,7 @@ def test_incremental_and_full_plans_both_list_the_nodes_blocked_by_the_providers
 
     # and the trace counts them
     planning = cluster._driver.planning
-    assert plan_mark(planning.latest, [], None, planning.waiting).held_back == 2
+    assert plan_checksum(planning.latest, [], None, planning.waiting).held_back == 2
     cluster.answer(create, LEASED)
     assert planning.waiting == {"g-0", "g-2"}
 
@@ -232,7 +232,7 @@ def test_the_periodic_scan_of_all_nodes_detects_wrongly_reported_convergence(mon
 def test_the_periodic_scan_of_all_nodes_detects_a_wrong_count_of_pending_provider_calls():
     cluster = production()
     until_its_create_waits(cluster)
-    gate = Gate(Limit.CALLS, MEMORY)
+    gate = ConcurrencyLimitKey(ConcurrencyLimitKind.CALLS, MEMORY)
     cluster._driver.planning._in_flight[gate] = 2
     cluster.advance(TICK)
     found = f"in flight are { {gate: 2} }; of all nodes it is { {gate: 1} }"

@@ -1,9 +1,9 @@
-"""What `Planning` answers and reports if the incremental reconciler is wrong, without a driver."""
+"""What `SelfCheckingPlanner` answers and reports if the incremental reconciler is wrong, without a driver."""
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.planning import SHOWN_MAX, Planning
+from cluster_reconciler.actors.driver.planning import QUOTED_CHARS_MAX, SelfCheckingPlanner
 from cluster_reconciler.decider import IncrementalReconciler, expand_shape, reconcile
 from tests.kits.decider.decider_words import (
     G0,
@@ -21,7 +21,7 @@ from tests.kits.decider.incremental_life import many
 DIFFERS = "a defect: the plan of what changed is not that of all: "
 
 
-class Asked(Planning):
+class Asked(SelfCheckingPlanner):
     """A planning for some nodes, and what it has reported."""
 
     def __init__(self, *nodes, count=None, **options):
@@ -39,7 +39,7 @@ def answer(patch, what, value):
 
 
 def test_the_planner_reports_no_plan_before_the_first_planning_cycle():
-    assert Asked(creating()).named() is None
+    assert Asked(creating()).plan_with_held_back() is None
 
 
 def test_a_warning_shows_where_the_incremental_and_full_plans_first_differ(
@@ -50,15 +50,15 @@ def test_a_warning_shows_where_the_incremental_and_full_plans_first_differ(
     full = reconcile(asked.state, asked.desired, T0)
     first, second, third, last = full.actions
     answer(monkeypatch, "reconcile", replace(full, actions=(first, last, third)))
-    asked.compare_next()
+    asked.schedule_full_plan_check()
     assert (asked.plan(), asked.latest) == (full, full)
 
     # then the first 600 characters of each are shown
     said, meant = (
-        str(replace(full, actions=rest))[:SHOWN_MAX]
+        str(replace(full, actions=rest))[:QUOTED_CHARS_MAX]
         for rest in ((last, third), (second, third, last))
     )
-    assert len(meant) == SHOWN_MAX
+    assert len(meant) == QUOTED_CHARS_MAX
     assert asked.told == [
         f"{DIFFERS}after 1 equal actions it is {said}; of all nodes it is {meant}"
     ]
@@ -69,7 +69,7 @@ def test_the_incremental_planner_discards_its_cache_when_a_full_scan_gives_a_dif
     asked = Asked(creating())
     asked.plan()
     asked.state.nodes[G0] = new()
-    asked.compare_next()
+    asked.schedule_full_plan_check()
     first = asked.plan()
     assert (len(first.actions), asked.plan()) == (1, first)
     assert (asked.compared, asked.differences, len(asked.told)) == (1, 1, 1)

@@ -17,7 +17,7 @@ from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
-COPIES = "nodes", "last_seen", "restarts", "totals", "gatherings"
+COPIES = "nodes", "nodes_removed_by_shutdown", "restarts", "event_counts_by_group", "waiting_gangs"
 
 
 def view_of(world):
@@ -38,7 +38,7 @@ def test_the_view_follows_the_driver():
     assert view.node("g-0") is world.node("g-0")
     assert view.state() == world.cluster.state
     assert (view.restarts_of("g-0"), view.restarts()) == (1, {"g-0": 1})
-    assert view.totals()["g", EventKind.RESTARTED] == 1
+    assert view.event_counts_by_group()["g", EventKind.RESTARTED] == 1
     assert view.final_status() == world.cluster.status()
 
 
@@ -55,11 +55,11 @@ def test_what_was_read_stays_as_it_was_while_the_driver_goes_on():
     view = view_of(world)
     read = view.state(), view.desired, tables_of(view)
     expected = deepcopy(read)
-    assert view.gatherings()
+    assert view.waiting_gangs()
 
     world.change(job("other"))
 
-    assert (view.gatherings(), [*view.desired.nodes]) == ({}, ["other-0"])
+    assert (view.waiting_gangs(), [*view.desired.nodes]) == ({}, ["other-0"])
     assert read == expected
 
 

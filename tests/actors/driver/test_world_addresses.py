@@ -6,7 +6,7 @@ from cluster_reconciler import messages as m
 from cluster_reconciler.actors.reports.events import EventKind, state_word
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.executors.providers.common.node_spec import JOIN_AFTER, node_spec
+from cluster_reconciler.executors.providers.common.node_spec import JOIN_AFTER, build_keeper_spec
 from tests.kits.decider.broken.addresses import group
 from tests.kits.driver.addresses import Hosts
 from tests.kits.driver.driver_kit import texts
@@ -102,4 +102,4 @@ def test_a_node_address_that_looks_like_a_secret_reference_is_passed_to_other_no
 
     session, context = world.provider.starts["w-0"]
     assert session.boot.env == context.env == {"TOKEN_SERVER": "env:HOME"}
-    assert node_spec(session, context, run_name="", join_after=JOIN_AFTER)["secrets"] == []
+    assert build_keeper_spec(session, context, run_name="", join_after=JOIN_AFTER)["secrets"] == []

@@ -4,6 +4,8 @@ import ast
 import gc
 import weakref
 
+import pytest
+
 from tests.kits.driver.driver_kit import World
 
 MADE_ONCE = {"Row", "Column"}
@@ -21,6 +23,7 @@ def test_a_simulated_cluster_is_garbage_collected_after_it_is_closed():
     assert [part() for part in parts] == [None] * 3
 
 
+@pytest.mark.scan
 def test_no_struct_that_can_hold_arbitrary_objects_opts_out_of_garbage_collection(repository):
     hidden = [
         f"{path.relative_to(repository)}: {node.name}"

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.runtime.monitors.leases import LeaseCheck
+from cluster_reconciler.actors.runtime.monitors.leases import MachineListMonitor
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.executors.providers.memory import CallKind
 from cluster_reconciler.messages import NodeIntent
@@ -119,7 +119,7 @@ def test_a_node_whose_machine_is_no_longer_listed_is_replaced_unless_the_node_is
 ):
     world, warnings = World(4), {}
     world.settle()
-    check = LeaseCheck(
+    check = MachineListMonitor(
         world.provider,
         world.cluster.desired.run_id,
         timedelta(seconds=30),
@@ -157,7 +157,7 @@ def test_scaling_to_zero_removes_both_ready_nodes_and_nodes_that_are_still_start
     world.run(40)
     assert (world.live, world.cluster.converged) == (frozenset(), True)
     assert world.cluster.state.nodes == {}
-    assert (world.executors.attempts, world.executors.recorded) == (0, 0)
+    assert (world.executors.attempt_count, world.executors.operation_count) == (0, 0)
 
 
 @pytest.mark.parametrize("late_reply", [False, True])

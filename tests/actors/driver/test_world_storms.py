@@ -102,7 +102,9 @@ def test_a_single_warning_is_given_when_more_nodes_are_lost_than_may_be_replaced
     world.run(60)
 
     told = [event.text for event in world.cluster.events if event.kind == "warning"]
-    assert told == ["many nodes of g were lost: some restart later, by its repair_share"]
+    assert told == [
+        "many nodes of g were lost: some restart later, as limited by the group's repair_share"
+    ]
     assert len(world.ready) == 6
 
 

@@ -18,7 +18,7 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler.actors.functions import call_files, errors
-from cluster_reconciler.actors.functions.calls import Packer, group_keys
+from cluster_reconciler.actors.functions.calls import CallPacker, call_group_settings
 from cluster_reconciler.actors.functions.outcomes import FAILED, read_outcome
 from cluster_reconciler.executors.node import call as program
 from tests.kits.waiting import until
@@ -30,7 +30,7 @@ class Ran:
     """One call, after a Python without any installed package has run it."""
 
     def __init__(self, folder, function, *args, env=None):
-        self.folder, self.call = folder, Packer().pack(function, args, {})
+        self.folder, self.call = folder, CallPacker().pack(function, args, {})
         self.call.save(folder / "file")
         command = [sys.executable, "-E", "-S", "file"]
         ended = subprocess.run(
@@ -133,14 +133,14 @@ def test_a_call_never_gets_the_outcome_of_another(tmp_path):
     with pytest.raises(errors.CallLost, match="another call"):
         first.read()
 
-    with pytest.raises(errors.CallLost, match="no outcome"):
+    with pytest.raises(errors.CallLost, match="cannot read the call's return value"):
         Ran(tmp_path, os._exit, 0).read()
 
 
 SCRIPT = """
 import abc, collections, dataclasses, enum, functools, logging, pathlib, pickle, re, sys, typing
 import project.model
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 
 log, T = logging.getLogger(__name__), typing.TypeVar("T")
@@ -166,12 +166,12 @@ def train(config, *others):
     return pickle.loads(pickle.dumps(config)), fib(9) + config.one, project.model.WORDS, late.N
 
 others = {Config(), Config(mode=Mode.SLOW), "a", Pair(1)}, re.compile("a"), collections.Counter("ab")
-call = Packer().pack(train, (Config(), *others), {})
+call = CallPacker().pack(train, (Config(), *others), {})
 if sys.argv[1] == "save":
     call.save("node/file")
 else:
     assert read_outcome("node", call.key, call.classes, trust=True) == (Config(), 35, "data", 7)
-assert Packer().pack(train, (Config(), *others), {}).key == call.key, call.why_no_key
+assert CallPacker().pack(train, (Config(), *others), {}).key == call.key, call.why_no_key
 """
 
 
@@ -193,7 +193,10 @@ def test_a_script_with_its_own_modules_gets_its_value_after_a_restart_with_moved
 
     # Any other file would be reported as a lost result.
     left = {p.name for p in (tmp_path / "node").rglob("*") if p.is_file() and p.suffix != ".pyc"}
-    assert left == {"file", *group_keys("calls", "python", {"summary": "own.json"})["outputs"]}
+    assert left == {
+        "file",
+        *call_group_settings("calls", "python", {"summary": "own.json"})["outputs"],
+    }
 
 
 def test_an_idle_thread_does_not_hold_back_the_value(tmp_path):
@@ -230,8 +233,8 @@ def test_children_and_grandchildren_of_a_call_find_the_scripts_functions(tmp_pat
 
 @pytest.mark.parametrize(("function", "code"), [(abs, 0), (os._exit, 1), (sys.exit, FAILED)])
 def test_the_job_succeeds_only_if_the_function_has_returned(tmp_path, function, code):
-    Packer().pack(function, [0], {}).save(tmp_path / program.FILE)
-    command = group_keys("calls", shlex.quote(sys.executable), {})["command"]
+    CallPacker().pack(function, [0], {}).save(tmp_path / program.FILE)
+    command = call_group_settings("calls", shlex.quote(sys.executable), {})["command"]
 
     assert subprocess.run(["sh", "-c", command], cwd=tmp_path, check=False).returncode == code
 
@@ -247,7 +250,7 @@ def test_a_value_comes_with_a_warning_if_its_node_had_another_setting(tmp_path, 
 
     ran = Ran(tmp_path, module.f, env={"PATH": os.environ["PATH"], "N": "there"})
 
-    with pytest.warns(UserWarning, match=r"another value of with_settings\.N than"):
+    with pytest.warns(UserWarning, match=r"different value of with_settings\.N than"):
         assert ran.read(trust=False) == "there"
 
 
@@ -284,7 +287,7 @@ def test_a_stopped_function_unwinds_once_and_what_it_returns_then_is_no_success(
 
     assert (tmp_path / "last.pt").read_text() == "saved"
     assert ran.code == -signal.SIGTERM
-    with pytest.raises(errors.CallLost, match="no outcome"):
+    with pytest.raises(errors.CallLost, match="cannot read the call's return value"):
         ran.read()
 
 
@@ -328,7 +331,7 @@ def bytes_in(folder):
 @pytest.mark.parametrize("way", ["argument", "item", "attribute", "closure"])
 def test_a_large_argument_is_stored_once_until_its_last_call_is_removed(tmp_path, kind, way):
     data = os.urandom(4 * 2**20) if kind == "buffer" else [os.urandom(999) for _ in range(4200)]
-    packer, calls = Packer(), tmp_path / "calls"
+    packer, calls = CallPacker(), tmp_path / "calls"
 
     for label in ("a", "b" * 999, "c" * 70_000):
         function, args = {

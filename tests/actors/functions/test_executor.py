@@ -32,9 +32,9 @@ from cluster_reconciler.actors.control.api.reports import (
     SpendView,
 )
 from cluster_reconciler.actors.functions import call_run, executor, follower, outcomes
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.errors import UntrustedValue
-from cluster_reconciler.actors.functions.reuse import Reuse
+from cluster_reconciler.actors.functions.reuse import ReuseSummary
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
 from tests.kits.waiting import DEADLINE_S, until
@@ -60,7 +60,7 @@ class Memory:
         self.monotonic = lambda: self.now
         self.pid, self.news = lambda: self.info.pid, lambda: self
         self.rerun_failed = self.restart = self.start
-        self.why_again = lambda _: "env has changed"
+        self.rerun_reason = lambda _: "env has changed"
 
     def pause(self):
         self.steps += 1
@@ -80,7 +80,7 @@ class Memory:
         self.events.append(RunEvent(AT, "result" if result else "ready", node, 1, ""))
 
     def earlier(self, number, state, **fields):
-        [node] = self.add_rows("t", [{"call": Packer().pack(abs, [number], {}).key}])
+        [node] = self.add_rows("t", [{"call": CallPacker().pack(abs, [number], {}).key}])
         self.set(node, state, **{"values": {"function": "abs"}} | fields)
 
     def states(self):
@@ -135,11 +135,11 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(call_run, "CallRun", lambda _: memory)
     monkeypatch.setattr(executor, "read_outcome", lambda *_, **__: "value")
     monkeypatch.setattr(follower, "time", memory)
-    monkeypatch.setattr(follower.CallFollower, "_pause", memory.pause)
+    monkeypatch.setattr(follower.CallFollower, "_wait_for_next_poll", memory.pause)
     monkeypatch.setattr(follower, "logger", log)
     yield memory
     memory.end()
-    executor._end_all()
+    executor._shut_down_executors_at_exit()
 
 
 def taken(pool, *numbers):
@@ -444,7 +444,7 @@ def test_a_foreign_earlier_outcome_needs_trust(run, monkeypatch, owner, mode):
     if owner != -1 and os.geteuid() != 0:
         pytest.skip("only root can give files away")
     monkeypatch.setattr(executor, "read_outcome", outcomes.read_outcome)
-    head = {"key": Packer().pack(abs, [1], {}).key, "kind": "returned"}
+    head = {"key": CallPacker().pack(abs, [1], {}).key, "kind": "returned"}
     (run.path / "call.outcome").write_bytes(f"{json.dumps(head)}\n".encode() + pickle.dumps(1))
     (run.path / "call.outcome").chmod(mode)
     os.chown(run.path / "call.outcome", owner, -1)
@@ -478,8 +478,10 @@ def test_a_resumed_start_says_in_one_line_what_it_keeps_and_why_calls_run(run):
 @pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
 def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(run, mode):
     run.mode = mode
-    run.surroundings = Mock(scope=lambda *_: None, lacks_of=lambda _: ())
-    run.surroundings.verdict_on.return_value = Stale((InputChanged("a.csv"),))
+    run.surroundings = Mock(
+        settings_for_tracking_reads=lambda *_: None, missing_input_warnings=lambda _: ()
+    )
+    run.surroundings.assess_staleness.return_value = Stale((InputChanged("a.csv"),))
     run.earlier(1, "running")
     [future] = taken(ClusterExecutor("t", resume=True), 1)
 
@@ -494,7 +496,7 @@ def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(
 
 
 def test_an_earlier_scripts_running_call_keeps_the_file_from_which_it_reads(run):
-    key = Packer().pack(abs, [1], {}).key
+    key = CallPacker().pack(abs, [1], {}).key
     run.earlier(1, "running", values={"function": "abs", "call": key})
     (run.path / key).write_text("of an earlier version")
 
@@ -504,7 +506,7 @@ def test_an_earlier_scripts_running_call_keeps_the_file_from_which_it_reads(run)
 
 
 def test_the_line_on_reuse_names_the_module_variables_that_may_have_made_a_call_new():
-    reuse = Reuse()
+    reuse = ReuseSummary()
     reuse.new, reuse.new_state = 2, {"conf.CACHE"}
 
     assert str(reuse) == "kept 0 results; 2 with new code, arguments or values of conf.CACHE"

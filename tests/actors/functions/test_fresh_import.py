@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 
 pytestmark = pytest.mark.process
 
@@ -36,7 +36,7 @@ def pack(tmp_path, monkeypatch):
         conf = __import__("conf")
         conf.RATE = 5
         before = sorted(tmp_path.rglob("*"))
-        call = Packer().pack(conf.f, (), {})
+        call = CallPacker().pack(conf.f, (), {})
         assert sorted(tmp_path.rglob("*")) == before
         return call
 
@@ -68,7 +68,7 @@ def test_a_module_can_use_what_it_creates_and_only_the_scripts_setting_is_sent(p
 def test_an_import_that_is_refused_or_killed_leaves_nothing(pack, end):
     call = pack(f"shutil.copytree(HERE / 'data', NEW)\nif os.getpid() != {os.getpid()}: {end}")
 
-    assert "because a fresh import" in call.warnings[0]
+    assert "because the check for changed module variables" in call.warnings[0]
 
 
 @pytest.mark.parametrize("names", ["os.listdir(NEW.parent)", "glob.glob(f'{NEW.parent}/*')"])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.functions import errors
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 
 
@@ -17,9 +17,10 @@ def packed(source, packer=None):
     """Run `source` as a notebook's cell, and pack a call of its `f`."""
     scope = {"__name__": "__main__"}
     exec(source, scope)
-    return (packer or Packer()).pack(scope["f"], (), {})
+    return (packer or CallPacker()).pack(scope["f"], (), {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [
@@ -71,7 +72,7 @@ def test_arguments_that_a_function_can_tell_apart_have_different_keys():
     values = [1, 1.0, True, "1", b"1", Path("1"), 0.0, -0.0, None, [1], (1,), {1}, frozenset({1})]
     values += [{"a": 1, "b": 2}, {"b": 2, "a": 1}, ("ab", "c"), ("a", "bc"), [[], []], [shared] * 2]
 
-    calls = [Packer().pack(repr, [value], {}) for value in values]
+    calls = [CallPacker().pack(repr, [value], {}) for value in values]
 
     assert not any(call.why_no_key for call in calls)
     assert len({call.key for call in calls}) == len(values)
@@ -107,7 +108,7 @@ def project(tmp_path, monkeypatch):
 )
 @pytest.mark.process
 def test_an_edit_of_a_reached_module_changes_the_key_and_a_comment_does_not(project, source):
-    packer, keys = Packer(), []
+    packer, keys = CallPacker(), []
 
     for text in ("N = 1", "# note\nN = 1", "N = 2"):
         (project / "deep.py").write_text(text)
@@ -158,7 +159,7 @@ def test_a_call_has_no_key_if_a_module_extends_sys_path_only_on_the_node(
 
 def test_a_running_script_keeps_its_modules_until_it_reloads_them(project, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "script.py", raising=False)
-    packer, source = Packer(), "from mine.model import train as f"
+    packer, source = CallPacker(), "from mine.model import train as f"
     before = packed(source, packer).key
 
     (project / "model.py").write_text("def train(): pass")
@@ -179,7 +180,7 @@ def test_a_call_that_loads_unknown_code_has_no_key_and_says_why():
 
 def test_an_unpicklable_argument_is_named():
     with pytest.raises(errors.NotPicklable, match="the argument guard of print cannot be pickled"):
-        Packer().pack(print, [1], {"guard": threading.Lock()})
+        CallPacker().pack(print, [1], {"guard": threading.Lock()})
 
 
 @pytest.mark.parametrize(

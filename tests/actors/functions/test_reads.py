@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.functions.calls import Packer
-from cluster_reconciler.actors.functions.outcomes import read_outcome, reads_of
+from cluster_reconciler.actors.functions.calls import CallPacker
+from cluster_reconciler.actors.functions.outcomes import read_outcome, recorded_reads
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
-from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.actors.reports.staleness import stale_reasons_text
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.verdicts import Done
@@ -46,7 +46,7 @@ class Project:
         scope |= {module.__name__: module for module in MODULES}
         exec(source, scope)
         surroundings = self.surroundings or ScriptSurroundings({}, is_local=self.is_local)
-        call = Packer("", surroundings).pack(scope["f"], args, {})
+        call = CallPacker("", surroundings).pack(scope["f"], args, {})
         call.save(self.node / "file")
         env = {name: os.environ[name] for name in ("PATH", *self.inherited)} | self.of_node
         env["PYTHONPATH"] = str(self.site)
@@ -54,15 +54,19 @@ class Project:
         return read_outcome(self.node, call.key, call.classes, trust=True)
 
     def verdict(self):
-        return ScriptSurroundings({}, is_local=self.is_local).verdict_on(reads_of(self.node))
+        return ScriptSurroundings({}, is_local=self.is_local).assess_staleness(
+            recorded_reads(self.node)
+        )
 
     def why_stale(self):
         verdict = self.verdict()
-        return "" if verdict == Done() else reasons_text(verdict.reasons)
+        return "" if verdict == Done() else stale_reasons_text(verdict.reasons)
 
     def lacks(self):
         return "\n".join(
-            ScriptSurroundings({}, is_local=self.is_local).lacks_of(reads_of(self.node))
+            ScriptSurroundings({}, is_local=self.is_local).missing_input_warnings(
+                recorded_reads(self.node)
+            )
         )
 
     def install(self, name, version, package):
@@ -415,7 +419,7 @@ def test_a_file_beside_a_module_that_another_machine_lacks_is_named_with_copy(pr
 
 def fetched(project, name):
     """Put the last call's outcome where a run keeps it, and return what the call has read."""
-    return reads_of(shutil.copytree(project.node, project.folder / "outputs" / name))
+    return recorded_reads(shutil.copytree(project.node, project.folder / "outputs" / name))
 
 
 @pytest.mark.parametrize(
@@ -438,11 +442,11 @@ def test_what_other_calls_have_made_is_no_change_and_a_file_of_the_user_is(proje
     for n, name in enumerate(["f-0", "earlier/f-1-20260101-120000", "f-1"]):
         project.call(f"RUNS = HERE / 'runs'\ndef f(n): file = RUNS / f'{{n}}.pt'; {body}", n)
         reads.append(fetched(project, name))
-        assert {type(surroundings.verdict_on(each)) for each in reads} == {Done}
+        assert {type(surroundings.assess_staleness(each)) for each in reads} == {Done}
 
     Path("runs", added).touch()
 
-    assert not isinstance(surroundings.verdict_on(reads[0]), Done)
+    assert not isinstance(surroundings.assess_staleness(reads[0]), Done)
 
 
 def test_a_call_that_only_reads_a_folder_is_stale_once_another_call_adds_to_it(project):
@@ -452,8 +456,8 @@ def test_a_call_that_only_reads_a_folder_is_stale_once_another_call_adds_to_it(p
     project.call("def f(): (HERE / 'data/c.csv').touch()")
     fetched(project, "f-1")
 
-    verdict = ScriptSurroundings({}, is_local=True).verdict_on(reads)
-    assert reasons_text(verdict.reasons) == "data/*.csv has changed"
+    verdict = ScriptSurroundings({}, is_local=True).assess_staleness(reads)
+    assert stale_reasons_text(verdict.reasons) == "data/*.csv has changed"
 
 
 def test_a_call_is_stale_once_its_own_file_in_a_listed_folder_is_removed(project):
@@ -474,8 +478,14 @@ def test_the_hash_seed_is_neither_missed_nor_a_change(project, monkeypatch):
 
     project.call("def f(): os.getenv('PYTHONHASHSEED')")
 
-    for reads in reads_of(project.node), of_older_release:
-        assert (surroundings.verdict_on(reads), [*surroundings.lacks_of(reads)]) == (Done(), [])
+    for reads in recorded_reads(project.node), of_older_release:
+        assert (
+            surroundings.assess_staleness(reads),
+            [*surroundings.missing_input_warnings(reads)],
+        ) == (
+            Done(),
+            [],
+        )
 
 
 def test_the_numbered_folder_of_a_killed_call_is_no_change(project):
@@ -485,4 +495,4 @@ def test_the_numbered_folder_of_a_killed_call_is_no_change(project):
 
     Path("runs/version_1").mkdir()
 
-    assert isinstance(ScriptSurroundings({}, is_local=True).verdict_on(reads), Done)
+    assert isinstance(ScriptSurroundings({}, is_local=True).assess_staleness(reads), Done)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 from cluster_reconciler.actors.functions.state import changes, reach
 
@@ -23,7 +23,7 @@ class Script:
         self.node = node
         self.scope = {"__name__": "__main__"}
         self.cells = itertools.count()
-        self.packer = Packer()
+        self.packer = CallPacker()
 
     def begin(self, module):
         Path("conf.py").write_text(module)
@@ -242,7 +242,7 @@ def test_a_notebook_does_not_undo_an_edit_of_a_module_with_the_old_value(script)
 
 
 def test_a_module_of_definitions_and_constants_is_not_imported_again(script, monkeypatch):
-    monkeypatch.setattr(changes, "fresh_fingerprints", None)
+    monkeypatch.setattr(changes, "fingerprint_fresh_import", None)
     script.begin("""
 import logging, os.path as paths
 from math import sqrt
@@ -504,7 +504,7 @@ def f(): return ROWS[0]["tags"][0]()
 """)
     script.call()
     with monkeypatch.context() as patch:
-        patch.setattr(reach, "_walk", None)
+        patch.setattr(reach, "_scan_container", None)
         script.call()
 
     script.run("conf.ROWS[0]['tags'][0] = conf.size; conf.N = 5")

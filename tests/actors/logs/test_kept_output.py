@@ -376,7 +376,7 @@ def test_a_listener_for_node_output_also_receives_lines_published_before_it_was_
     for one in events[:-1]:
         subscriptions.publish(one)
 
-    subscriptions.tap_output(tapped.append)
+    subscriptions.add_output_listener(tapped.append)
     subscriptions.publish(events[-1])
 
     assert tapped == events
@@ -388,8 +388,8 @@ def test_a_stdout_flood_does_not_evict_stderr_from_a_nodes_recent_output_buffer(
     for _ in range(1000):
         recent.add("stdout", "y\n" * 4095 + "y")
 
-    assert recent.next_piece(0).text == "error"
-    assert 2 * (1 + 1000 * 4096 - recent.next_piece(1).begin) == DOCUMENTED
+    assert recent.next_chunk(0).text == "error"
+    assert 2 * (1 + 1000 * 4096 - recent.next_chunk(1).begin) == DOCUMENTED
 
 
 @given(st.lists(st.sampled_from(["stdout", "stderr"])), st.integers(0, 9))
@@ -401,7 +401,7 @@ def test_a_nodes_recent_output_buffer_can_be_read_from_any_position(streams, beg
     for stream, _, text in lines:
         recent.add(stream, text)
 
-    while piece := recent.next_piece(position):
+    while piece := recent.next_chunk(position):
         found += [(piece.stream, *one) for one in enumerate(piece.text.split("\n"), piece.number)]
         position = piece.end
 

@@ -9,13 +9,13 @@ import pytest
 
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.logs import journal
-from cluster_reconciler.actors.logs.journal import UNREAD, Journal, output_folder
-from cluster_reconciler.actors.logs.scalars import Printed, read_printed
-from cluster_reconciler.actors.numbers.printed import RICH_NOTE, Scanner
-from cluster_reconciler.actors.records.format import decoded, encoded
+from cluster_reconciler.actors.logs.journal import UNREAD, Journal, node_log_folder
+from cluster_reconciler.actors.logs.scalars import PrintedMetrics, read_printed_metrics
+from cluster_reconciler.actors.numbers.printed import RICH_NOTE, MetricScanner
+from cluster_reconciler.actors.records.format import decode_record, encode_record
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, RENUMBERED
-from cluster_reconciler.executors.node.keeper.streams import LineSplitter, Mask
+from cluster_reconciler.executors.node.keeper.streams import LineSplitter, SecretMask
 from cluster_reconciler.messages.records import JobRecord
 
 PATTERNS = {"step": "step {}", "loss": "loss {}"}
@@ -28,9 +28,9 @@ class Log:
 
     def __init__(self, folder):
         self.journal = Journal(folder, is_job=lambda _: True)
-        self.folder = output_folder(folder, "t-0")
+        self.folder = node_log_folder(folder, "t-0")
         self.at, self.attempt, self.numbers = datetime(2026, 1, 1, tzinfo=UTC), 1, Counter()
-        self.lines = LineSplitter(Mask([]))
+        self.lines = LineSplitter(SecretMask([]))
         self.lines.whole.append(self._store)
 
     def _store(self, text):
@@ -56,7 +56,7 @@ class Log:
 
     def read(self, patterns=PATTERNS):
         self.journal.flush()
-        return read_printed(self.folder, patterns, self.attempt, is_over=True, saves=True)
+        return read_printed_metrics(self.folder, patterns, self.attempt, is_over=True, saves=True)
 
     def last_min_and_notes(self):
         printed = self.read()
@@ -104,9 +104,9 @@ def log(tmp_path):
     ],
 )
 def test_a_pattern_finds_the_whole_number_or_none(pattern, line, number):
-    scanner = Scanner({"x": pattern})
+    scanner = MetricScanner({"x": pattern})
 
-    scanner.take(line)
+    scanner.scan_line(line)
 
     assert [series.last for series in scanner.series().values()] == [number] * (number is not None)
 
@@ -155,11 +155,11 @@ def test_a_pattern_that_matches_numbers_of_several_kinds_names_the_mix(log, line
 
 
 def test_a_job_that_uses_rich_is_told_why_it_has_no_numbers_yet():
-    scanner = Scanner({"loss": "loss: {}"})
+    scanner = MetricScanner({"loss": "loss: {}"})
 
-    scanner.take("┃   ┃ Name ┃ Type   ┃ Params ┃")
+    scanner.scan_line("┃   ┃ Name ┃ Type   ┃ Params ┃")
 
-    assert scanner.doubts() == [RICH_NOTE]
+    assert scanner.accuracy_notes() == [RICH_NOTE]
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_a_last_number_without_a_newline_counts_unless_a_full_buffer_ends_there(
 ):
     log.prints("loss 25\nloss 2".rjust(size))
 
-    log.lines.end()
+    log.lines.flush_last_line()
 
     assert log.last_min_and_notes() == expected
 
@@ -216,7 +216,7 @@ def test_an_earlier_try_counts_only_if_the_steps_continue(log, same_machine, lin
 @pytest.mark.parametrize("line", ["loss 5\n", "step 80 loss 5\n"])
 def test_a_rerun_after_a_success_inherits_no_number_and_gets_no_note(log, line):
     log.prints("step 10 loss 1\nstep 90 loss 2\n")
-    read_printed(log.folder, PATTERNS, 1, is_over=True, saves=True, has_succeeded=True)
+    read_printed_metrics(log.folder, PATTERNS, 1, is_over=True, saves=True, has_succeeded=True)
 
     log.restarts(same_machine=False)
     log.prints(line)
@@ -242,7 +242,7 @@ def test_the_last_lines_arrive_once_a_full_disk_has_room_again(log, monkeypatch)
 
     log.prints("step 1 loss 3\n")
     with monkeypatch.context() as patch:
-        patch.setattr(journal, "append_to_part", refuse)
+        patch.setattr(journal, "append_to_rotated_log", refuse)
         log.prints("step 2 loss 1\n", "step 3 loss 2\n")
 
     assert log.last_min_and_notes() == (2, 2, GAP)
@@ -254,7 +254,7 @@ def test_a_loss_that_becomes_nan_stays_nan_in_the_record(log):
     job = JobRecord(
         id="1", group="t", node="t-0", outcome="failed", printed=log.read().for_record()
     )
-    loss = Printed.from_record(decoded(encoded(job))).series["loss"]
+    loss = PrintedMetrics.from_record(decode_record(encode_record(job))).series["loss"]
 
     assert isnan(loss.last)
     assert loss.min == 2

@@ -152,7 +152,7 @@ def test_a_call_duration_is_counted_in_the_smallest_histogram_bucket_that_fits()
     counts = CallCounts(clock=iter([0.0, 1.0, 0.0, 1.5, 0.0, 5000.0]).__next__)
 
     for _ in range(3):
-        counts.counted("create_lease", lambda: None)
+        counts.call_and_count("create_lease", lambda: None)
 
     calls = counts.read()["create_lease"]
     filled = {bound for bound, n in zip((*BOUNDS_S, None), calls.ended, strict=True) if n}
@@ -268,7 +268,7 @@ def test_the_metrics_collector_refuses_duplicates_and_objects_that_are_not_clust
     with started() as cluster:
         registry.register(collector := MetricsCollector(cluster))
 
-        with pytest.raises(ValueError, match="has a run '7' already"):
+        with pytest.raises(ValueError, match="already has a run named '7'"):
             collector.add(cluster)
         with pytest.raises(ValueError, match="Duplicate"):
             registry.register(MetricsCollector())

@@ -30,7 +30,7 @@ def no_client_timeout(monkeypatch):
 def test_the_metrics_address_defaults_to_loopback_and_warns_when_public(text, url, is_open):
     address = MetricsAddress.parse(text)
 
-    assert (address.url, address.caution is not None) == (url, is_open)
+    assert (address.url, address.exposure_warning is not None) == (url, is_open)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, active_run_folders
 from tests.kits.cli import selling_plug_in
 from tests.kits.cli.process_kit import command  # noqa: F401
 from tests.kits.metrics_kit import is_closed, promtool, scraped
@@ -106,7 +106,7 @@ def test_a_busy_metrics_port_exits_2_before_anything_is_rented(project, taken, c
     assert code == 2
     assert f"at 127.0.0.1:{taken}: the port is in use" in capfd.readouterr().err
     assert "create" not in selling_plug_in.calls
-    assert run_folders() == []
+    assert active_run_folders() == []
 
 
 @pytest.mark.parametrize("mode", [[], ["-d"]])
@@ -126,7 +126,7 @@ def test_the_metrics_flag_exits_2_if_its_address_is_invalid_or_prometheus_client
 
 def test_up_command_in_detached_mode_refuses_port_0_for_the_metrics_server(project, capfd):
     assert main(["up", "-d", "--metrics", "0"]) == 2
-    assert "expected a port other than 0" in capfd.readouterr().err
+    assert "needs a fixed port other than 0" in capfd.readouterr().err
 
 
 @pytest.mark.process

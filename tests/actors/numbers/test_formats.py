@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.numbers.rows import Numbers
+from cluster_reconciler.actors.numbers.rows import FileMetrics
 from cluster_reconciler.actors.records import summary as summary_file
 from cluster_reconciler.actors.records.summary import SummaryReader, read_summary
-from cluster_reconciler.messages.lifecycle import filled_summary
+from cluster_reconciler.messages.lifecycle import summary_path_with_row_values
 from tests.kits.ssh.hosts import lacks
 
 LIGHTNING = "epoch,step,train,val\r\n0,1,0.5,\r\n0,3,0.25,\r\n0,3,,0.75\r\n1,5,0.375,\r\n"
@@ -135,9 +135,9 @@ def test_steps_that_begin_anew_in_each_epoch_make_one_curve():
         ("m.csv", "step,loss\n", None, "has no numbers"),
         ("m.csv", "1,0.5\n2,0.25\n", None, "has no header"),
         ("m.csv", "step,loss\n1,0.1,7\n2,3\n", 3, "has invalid lines, the first at byte 10"),
-        ("m.csv", "l\0o\0s\0s\0\n", None, "is no text in UTF-8"),
+        ("m.csv", "l\0o\0s\0s\0\n", None, "is not UTF-8 text"),
         ("m.csv", 'text,loss\n"torn\nb,3\n', 3, "has invalid lines, the first at byte 10"),
-        ("m.csv", "x" * 10**6, None, "has a line of more than 1 MB"),
+        ("m.csv", "x" * 10**6, None, "a line in the summary file exceeds the limit of 1 MB"),
         ("m.jsonl", '{"loss": 3}\n{"loss": 0.', 3, "has invalid lines"),
         ("m.jsonl", 'starting\non a CPU\n{"loss": 3}\n', 3, "has invalid lines"),
     ],
@@ -152,8 +152,8 @@ def test_a_damaged_summary_file_gets_a_note_and_its_valid_rows_still_count(name,
 
 
 def test_a_growing_file_has_each_row_parsed_once_and_never_shows_half_a_number(monkeypatch):
-    reader, seen, rows, add = SummaryReader(), set(), [], Numbers.add_row
-    monkeypatch.setattr(Numbers, "add_row", lambda *args: rows.append(args) or add(*args))
+    reader, seen, rows, add = SummaryReader(), set(), [], FileMetrics.add_row
+    monkeypatch.setattr(FileMetrics, "add_row", lambda *args: rows.append(args) or add(*args))
 
     for character in LIGHTNING:
         write("m.csv", character, "a")
@@ -271,7 +271,9 @@ def test_a_matrix_value_in_the_path_is_no_wildcard(pattern):
     write("[8]-1.csv", "loss\n1\n")
     write("8-1.csv", "loss\n2\n")
 
-    assert read_summary(".", filled_summary(pattern, {"h": "[8]"})).numbers == {"loss": 1}
+    assert read_summary(".", summary_path_with_row_values(pattern, {"h": "[8]"})).numbers == {
+        "loss": 1
+    }
 
 
 def test_secrets_are_masked_in_names_and_cells_and_have_no_series():
@@ -364,3 +366,21 @@ def test_of_a_huge_event_file_only_the_end_is_read(write_events, monkeypatch):
 
     assert 10_950 < summary.series["loss"].min < summary.numbers["loss"] == 10_999
     assert "is large, so only its last" in summary.fault
+
+
+@pytest.mark.parametrize(
+    ("rows", "line"),
+    [
+        ("0,5;999\n0,4;3.000", 3),
+        ('1;"3.000"\n\n0,4;3', 2),
+        ("0.5;3.000", None),
+        ("0,5;3,000", None),
+    ],
+)
+def test_a_dot_that_may_separate_thousands_among_decimal_commas_gets_a_note(rows, line):
+    write("m.csv", f"loss;images\n{rows}\n")
+
+    summary = read_summary(".", "m.csv")
+
+    assert summary.numbers["images"] == 3
+    assert f"a dot in line {line} " in summary.fault if line else not summary.fault

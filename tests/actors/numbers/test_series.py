@@ -5,11 +5,11 @@ from math import inf, isnan, nan
 
 import pytest
 
-from cluster_reconciler.actors.numbers.series import NAMES_MAX, POINTS_MAX, Collector, Series
+from cluster_reconciler.actors.numbers.series import NAMES_MAX, POINTS_MAX, Series, SeriesCollector
 
 
 def collected(points):
-    collector = Collector()
+    collector = SeriesCollector()
     for step, value in points:
         collector.add("loss", step, value)
     return collector.series()["loss"]
@@ -45,7 +45,7 @@ def test_a_long_series_is_thinned_evenly_and_keeps_its_ends_and_extremes(count):
 
 
 def test_names_beyond_the_limit_are_ignored():
-    collector = Collector()
+    collector = SeriesCollector()
 
     for number in range(NAMES_MAX + 1):
         collector.add(str(number), 0, 0)

@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records import contents
-from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
-from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.records.start_files import StartFiles
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encode_record
+from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.records.start_files import RunRecordWriter
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.row_files import RowFiles
@@ -39,9 +39,9 @@ def home(tmp_path):
 
 
 def stored(home, *lines):
-    content = b"".join(line if isinstance(line, bytes) else encoded(line) for line in lines)
+    content = b"".join(line if isinstance(line, bytes) else encode_record(line) for line in lines)
     (home / ".results/s.jsonl").write_bytes(content)
-    return read([str(home)])
+    return read_records([str(home)])
 
 
 def jobs_in(records):
@@ -92,9 +92,14 @@ def test_a_job_record_can_be_saved_with_nan_infinity_and_non_utf8_paths(home):
     assert repr(found.numbers) == repr(numbers)
 
 
-SHORT = encoded(START) + encoded(job(0, outcome="failed"))
-LONG = SHORT + encoded(job(0)) + encoded(job(1)) + encoded(replace(START, ended_at=NOW))
-UNDONE = encoded(job(1, outcome="stopped"))
+SHORT = encode_record(START) + encode_record(job(0, outcome="failed"))
+LONG = (
+    SHORT
+    + encode_record(job(0))
+    + encode_record(job(1))
+    + encode_record(replace(START, ended_at=NOW))
+)
+UNDONE = encode_record(job(1, outcome="stopped"))
 CONFLICT = b"<<<<<<< HEAD\n%b=======\n%b>>>>>>> theirs\n"
 SHARED = {
     "CRLF and BOM": {"s": b"\xef\xbb\xbf" + LONG.replace(b"\n", b"\r\n")},
@@ -102,7 +107,9 @@ SHARED = {
     "theirs is older": {"s": CONFLICT % (LONG.replace(b"\n", b"\r\n"), SHORT)},
     "ours is older": {"s": CONFLICT % (SHORT, LONG)},
     "conflict with its base": {"s": CONFLICT % (LONG + b"||||||| base\n" + SHORT, SHORT)},
-    "theirs repeats a line": {"s": CONFLICT % (LONG + UNDONE, LONG + UNDONE + encoded(job(1)))},
+    "theirs repeats a line": {
+        "s": CONFLICT % (LONG + UNDONE, LONG + UNDONE + encode_record(job(1)))
+    },
     "older copy": {"s": LONG, "s.sync-conflict-20260302-101010-ABCDEFG": SHORT},
     "newer copy": {"s": SHORT, "s (conflicted copy 2026-03-02)": LONG},
 }
@@ -113,19 +120,19 @@ def test_records_that_went_through_git_or_a_sync_tool_give_the_latest_results(ho
     for name, content in files.items():
         (home / f".results/{name}.jsonl").write_bytes(content)
 
-    for records in read([str(home)]), read([str(home)], only="s"):
+    for records in read_records([str(home)]), read_records([str(home)], only="s"):
         assert (jobs_in(records), records.faults) == ([job(0), job(1)], [])
         assert records.starts[0].record.ended_at == NOW
 
 
 BAD_LINES = {
-    "torn": (encoded(job(9))[:70], "torn or edited"),
-    "edited": (encoded(job(9)).replace(b"succeeded", b"failed"), "torn or edited"),
-    "newer": (b'{"version":4,"checksum":"other"}\n', "newer release"),
-    "nested": (b'{"job":' + b"[" * 100_000 + b"\n", "torn or edited"),
-    "outputs above": (job(9, outputs="../x"), "torn or edited"),
-    "absolute checkpoint": (job(9, checkpoint="/x"), "torn or edited"),
-    "logs above": (job(9, start="../x"), "torn or edited"),
+    "torn": (encode_record(job(9))[:70], "truncated or edited"),
+    "edited": (encode_record(job(9)).replace(b"succeeded", b"failed"), "truncated or edited"),
+    "newer": (b'{"version":5,"checksum":"other"}\n', "newer release"),
+    "nested": (b'{"job":' + b"[" * 100_000 + b"\n", "truncated or edited"),
+    "outputs above": (job(9, outputs="../x"), "truncated or edited"),
+    "absolute checkpoint": (job(9, checkpoint="/x"), "truncated or edited"),
+    "logs above": (job(9, start="../x"), "truncated or edited"),
 }
 
 
@@ -153,10 +160,11 @@ def test_an_emptied_file_of_records_is_named(home):
     assert "s.jsonl is empty" in fault
 
 
+@pytest.mark.slow
 def test_corruption_in_a_file_of_result_records_loses_only_the_damaged_lines(home):
     chance, jobs = random.Random(SEED), [job(n, numbers={"loss": n / 7}) for n in range(6)]
     for _ in range(500):
-        lines = [*map(encoded, (START, *jobs))]
+        lines = [*map(encode_record, (START, *jobs))]
         hit = chance.sample(range(len(lines)), chance.randint(1, 3))
         for index in hit:
             line, at = lines[index], chance.randrange(1, len(lines[index]))
@@ -171,6 +179,7 @@ def test_corruption_in_a_file_of_result_records_loses_only_the_damaged_lines(hom
         assert found == jobs or records.faults, lines
 
 
+@pytest.mark.slow
 def test_fuzzed_job_records_never_crash_the_reader_or_escape_the_outputs_folder(home):
     chance = random.Random(SEED)
     (home / "t-0").mkdir()
@@ -180,17 +189,21 @@ def test_fuzzed_job_records_never_crash_the_reader_or_escape_the_outputs_folder(
     values = *texts, *times, None, True, -1, 10**30, 1e308, [], [[]], {}, {"a": "b"}
     for _ in range(1000):
         kind, record = chance.choice([("start", START), ("job", job(0)), ("job", job(0))])
-        fields = json.loads(encoded(record))[kind]
+        fields = json.loads(encode_record(record))[kind]
         fields[chance.choice(record.__struct_fields__)] = chance.choice(values)
         body = json.dumps(fields)
         line = f'{{"version":1,"checksum":{crc32(body.encode())},"{kind}":{body}}}\n'
 
         records = stored(home, line.encode(), job(1))
 
-        assert job(1) in records.starts[0].latest().values(), line
-        records.holding_in(str(home / "t-0"))
+        assert job(1) in records.starts[0].latest_job_records().values(), line
+        records.find_job_of_folder(str(home / "t-0"))
         for found in jobs_in(records):
-            paths = records.outputs_of(found), records.checkpoint_of(found), records.logs_of(found)
+            paths = (
+                records.outputs_folder_of(found),
+                records.checkpoint_folder_of(found),
+                records.logs_of(found),
+            )
             assert all(home in Path(path).resolve().parents for path in paths if path), line
 
 
@@ -198,7 +211,7 @@ def fetched(home, folder, text, day):
     (home / folder).mkdir(parents=True)
     (home / folder / "model").write_text(text)
     record = job(0, id=text, fetch=text, fetched_at=NOW + timedelta(day))
-    return contents.with_contents(record, str(home / folder))
+    return contents.with_file_listing(record, str(home / folder))
 
 
 @pytest.mark.parametrize("bytes_max", [0, contents.BYTES_MAX])
@@ -211,8 +224,11 @@ def test_copied_output_folders_are_told_apart_by_their_content(home, monkeypatch
 
     records = stored(home, START, *jobs)
 
-    assert [*map(records.outputs_of, jobs)] == [None, *(f"{home}/{name}" for name in folders[1:])]
-    assert [records.holding_in(f"{home}/{name}").job for name in folders[1:]] == jobs[1:]
+    assert [*map(records.outputs_folder_of, jobs)] == [
+        None,
+        *(f"{home}/{name}" for name in folders[1:]),
+    ]
+    assert [records.find_job_of_folder(f"{home}/{name}").job for name in folders[1:]] == jobs[1:]
 
 
 def test_old_outputs_moved_into_a_newer_jobs_folder_still_belong_to_the_old_job(home):
@@ -220,7 +236,7 @@ def test_old_outputs_moved_into_a_newer_jobs_folder_still_belong_to_the_old_job(
 
     records = stored(home, START, old, new)
 
-    assert [records.outputs_of(old), records.outputs_of(new)] == [f"{home}/t-0", None]
+    assert [records.outputs_folder_of(old), records.outputs_folder_of(new)] == [f"{home}/t-0", None]
 
 
 @pytest.mark.parametrize(
@@ -238,14 +254,14 @@ def test_a_tidied_folder_belongs_to_an_old_job_only_if_all_that_is_left_is_from_
     for day, (text, other) in enumerate([("old", "log"), ("new", "plot")]):
         record = fetched(home, text, text, day)
         (home / text / other).write_text(text)
-        jobs.append(contents.with_contents(record, str(home / text)))
+        jobs.append(contents.with_file_listing(record, str(home / text)))
     (home / "t-0").mkdir()
     for name, text in left.items():
         (home / "t-0" / name).write_text(text)
 
     records = stored(home, START, *jobs)
 
-    assert [*map(records.condition_of, jobs)] == conditions
+    assert [*map(records.outputs_condition_of, jobs)] == conditions
 
 
 def test_a_symlink_leaving_the_outputs_folder_is_trusted_only_if_the_contents_match(home):
@@ -253,8 +269,8 @@ def test_a_symlink_leaving_the_outputs_folder_is_trusted_only_if_the_contents_ma
     (home / "t-0").symlink_to("../scratch")
     other = fetched(home.parent, "elsewhere", "other", 0)
 
-    assert stored(home, moved).outputs_of(moved) == f"{home}/t-0"
-    assert stored(home, other).outputs_of(other) is None
+    assert stored(home, moved).outputs_folder_of(moved) == f"{home}/t-0"
+    assert stored(home, other).outputs_folder_of(other) is None
 
 
 def test_a_file_of_result_records_deleted_during_the_run_is_rewritten_in_full(home):
@@ -264,7 +280,7 @@ def test_a_file_of_result_records_deleted_during_the_run_is_rewritten_in_full(ho
 
     append(file, job(1))
 
-    assert jobs_in(read([str(home)])) == [job(0), job(1)]
+    assert jobs_in(read_records([str(home)])) == [job(0), job(1)]
 
 
 def test_a_job_record_is_saved_intact_once_a_full_disk_has_space_again(home, monkeypatch):
@@ -281,7 +297,7 @@ def test_a_job_record_is_saved_intact_once_a_full_disk_has_space_again(home, mon
             append(file, job(1))
     file.sync()
 
-    records = read([str(home)])
+    records = read_records([str(home)])
     assert (jobs_in(records), records.faults) == ([job(0), job(1)], [])
 
 
@@ -294,10 +310,10 @@ def test_large_outputs_are_not_mixed_up_when_their_partial_hashes_collide(home, 
     assert old.files == new.files
 
     records = stored(home, START, old, new)
-    assert [records.outputs_of(old), records.outputs_of(new)] == [None, f"{home}/t-0"]
+    assert [records.outputs_folder_of(old), records.outputs_folder_of(new)] == [None, f"{home}/t-0"]
 
     shutil.rmtree(home / "t-0")
-    assert stored(home, START, old, new).outputs_of(new) is None
+    assert stored(home, START, old, new).outputs_folder_of(new) is None
 
 
 def test_an_updated_job_record_stays_in_place_after_the_outputs_folder_setting_changes(
@@ -307,19 +323,21 @@ def test_an_updated_job_record_stays_in_place_after_the_outputs_folder_setting_c
         groups = (GroupRecord(name="t", outputs_to=outputs_to),)
         return replace(START, project=str(tmp_path), groups=groups)
 
-    files = StartFiles(tmp_path / "store.json", start("outputs"))
+    files = RunRecordWriter(tmp_path / "store.json", start("outputs"))
     files.add(job(0), str(home))
-    files.describe(start("other"))
+    files.update_start_record(start("other"))
 
     files.add(job(0, cost=1.0))
     files.write(syncs=True)
 
-    assert jobs_in(read([str(home)])) == [job(0, cost=1.0)]
+    assert jobs_in(read_records([str(home)])) == [job(0, cost=1.0)]
 
 
 def test_a_patch_reaches_the_outputs_folder_even_if_the_first_copy_fails(tmp_path):
     groups, home = (GroupRecord(name="t", outputs_to="new", workdir="."),), tmp_path / "new"
-    files = StartFiles(tmp_path / "store", replace(START, project=str(tmp_path), groups=groups))
+    files = RunRecordWriter(
+        tmp_path / "store", replace(START, project=str(tmp_path), groups=groups)
+    )
     write(Path(files.results_folder(str(home))), {"patches/a.patch": "diff"})
     home.write_text("in the way")
     files.add(job(0), str(home))
@@ -331,7 +349,7 @@ def test_a_patch_reaches_the_outputs_folder_even_if_the_first_copy_fails(tmp_pat
 
 
 def test_records_that_an_editor_saved_with_a_bom_and_crlf_are_intact(home):
-    lines = (encoded(record).replace(b"\n", b"\r\n") for record in (START, job(0)))
+    lines = (encode_record(record).replace(b"\n", b"\r\n") for record in (START, job(0)))
 
     records = stored(home, b"\xef\xbb\xbf", *lines)
 
@@ -343,11 +361,11 @@ def test_a_copied_result_does_not_claim_the_outputs_of_a_start_whose_records_are
     for folder, text in ((own, "old"), (home / "t-0", "new")):
         folder.mkdir(parents=True)
         (folder / "model").write_text(text)
-    old = contents.with_contents(job(0), str(own))
+    old = contents.with_file_listing(job(0), str(own))
 
     records = stored(home, START, old)
 
-    assert records.outputs_of(old) == str(own)
+    assert records.outputs_folder_of(old) == str(own)
 
 
 def grid(*numbers, known):
@@ -357,7 +375,7 @@ def grid(*numbers, known):
 
 
 def groups_in(home):
-    return read([str(home)]).starts[0].record.groups
+    return read_records([str(home)]).starts[0].record.groups
 
 
 def test_the_file_of_a_growing_grid_grows_only_by_the_new_tasks(home):

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records import contents
-from cluster_reconciler.actors.records.details import origin_of
+from cluster_reconciler.actors.records.details import rebuild_outputs_origin
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.executors import origins
@@ -30,8 +30,8 @@ def fetched(folder, name, more=()):
     write(Path(folder), {"model": name, "config": "same", **dict(more)})
     os.utime(f"{folder}/model", ns=(1, 1))
     job = JobRecord(id=name, fetch=name, group="t", node="t-0", outputs="t-0", outcome="succeeded")
-    origins.write(folder, origin_of(job, RecordedStart(START, "", {})))
-    return contents.with_contents(job, folder)
+    origins.write(folder, rebuild_outputs_origin(job, RecordedStart(START, "", {})))
+    return contents.with_file_listing(job, folder)
 
 
 @pytest.mark.process
@@ -56,57 +56,63 @@ def fetched(folder, name, more=()):
 def test_the_files_in_a_folder_decide_whose_outputs_it_holds(act, holder, condition):
     old, new = fetched("earlier/t-0-1", "old"), fetched("t-0", "new")
     records = Records([], [], {})
-    records.add(START, [(old, os.getcwd()), (new, os.getcwd())])
+    records.add_run(START, [(old, os.getcwd()), (new, os.getcwd())])
 
     subprocess.run(["sh", "-ec", act], check=True)
 
-    assert (records.holding_in("t-0").job.id, records.condition_of(new)) == (holder, condition)
+    assert (records.find_job_of_folder("t-0").job.id, records.outputs_condition_of(new)) == (
+        holder,
+        condition,
+    )
 
 
 def test_an_untouched_folder_is_found_without_its_label(monkeypatch):
     job, records = fetched("t-0", "new"), Records([], [], {})
-    records.add(START, [(job, os.getcwd())])
+    records.add_run(START, [(job, os.getcwd())])
 
-    monkeypatch.delattr(origins, "fetches_of")
+    monkeypatch.delattr(origins, "fetch_ids_of")
 
-    assert (records.outputs_of(job), records.condition_of(job)) == (f"{os.getcwd()}/t-0", "intact")
+    assert (records.outputs_folder_of(job), records.outputs_condition_of(job)) == (
+        f"{os.getcwd()}/t-0",
+        "intact",
+    )
 
 
 def test_hard_links_in_a_later_jobs_folder_do_not_make_it_that_of_the_earlier_job():
     old, records = fetched("earlier/t-0-1", "old"), Records([], [], {})
     shutil.copytree("earlier/t-0-1", "t-0", copy_function=os.link)
-    records.add(START, [(old, os.getcwd())])
+    records.add_run(START, [(old, os.getcwd())])
     origins.write("t-0", replace(origins.read("t-0"), ids=("other",)))
 
-    assert records.outputs_of(old) == f"{os.getcwd()}/earlier/t-0-1"
+    assert records.outputs_folder_of(old) == f"{os.getcwd()}/earlier/t-0-1"
 
 
 def test_a_removed_file_is_noticed_among_too_many_to_list():
     job = fetched("t-0", "new", {f"shards/{n}": "x" for n in range(100)})
-    assert contents.ContentChecker().condition("t-0", job) == "intact"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "intact"
 
     os.remove("t-0/shards/99")
 
-    assert contents.ContentChecker().condition("t-0", job) == "partial"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "partial"
 
 
 def test_a_large_file_with_a_new_time_is_read_only_once(monkeypatch):
     monkeypatch.setattr(contents, "SETTLED_S", -1)
     job = fetched("t-0", "new", {"model": "x" * contents.CACHED_BYTES_MIN})
     os.utime("t-0/model")
-    assert contents.ContentChecker().condition("t-0", job) == "intact"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "intact"
 
-    monkeypatch.delattr(contents, "_hash")
+    monkeypatch.delattr(contents, "_hash_file")
 
-    assert contents.ContentChecker().condition("t-0", job) == "intact"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "intact"
 
 
 def test_files_stay_unchecked_once_the_time_for_reading_is_used_up(monkeypatch):
     monkeypatch.setattr(contents, "READING_S", 0)
     job = fetched("t-0", "new")
-    assert contents.ContentChecker().condition("t-0", job) == "intact"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "intact"
 
     os.utime("t-0/model")
 
-    assert contents.ContentChecker().condition("t-0", job) == "unchecked"
-    assert contents.ContentChecker(waits=True).condition("t-0", job) == "intact"
+    assert contents.OutputFilesChecker().check_output_files("t-0", job) == "unchecked"
+    assert contents.OutputFilesChecker(waits=True).check_output_files("t-0", job) == "intact"

@@ -32,7 +32,7 @@ class Recorded:
         assert self.record.outcome == "succeeded"
 
     def observe(self, *nodes, is_over=False):
-        self.records.observe(nodes, self.driver.desired, self.world.now, is_over=is_over)
+        self.records.update_from_nodes(nodes, self.driver.desired, self.world.now, is_over=is_over)
 
     @property
     def record(self):
@@ -46,7 +46,9 @@ def done():
 
 
 def test_a_success_is_not_worked_out_again_for_its_machine_or_at_the_end_of_the_run(done):
-    with patch.object(job_records, "_with_paths", wraps=job_records._with_paths) as work:
+    with patch.object(
+        job_records, "_with_output_paths", wraps=job_records._with_output_paths
+    ) as work:
         done.observe((replace(done.node), None))
         done.observe(is_over=True)
 
@@ -71,8 +73,8 @@ def test_records_share_what_they_were_made_from_only_if_it_is_equal(done):
     first = done.record
     same, other = replace(first.made_from), replace(first.made_from, code="other")
 
-    done.records.put(replace(first, id="b", node="g-1", made_from=same))
-    done.records.put(replace(first, id="c", node="g-2", made_from=other))
+    done.records.set_latest_record(replace(first, id="b", node="g-1", made_from=same))
+    done.records.set_latest_record(replace(first, id="c", node="g-2", made_from=other))
 
     _, second, third = done.records.latest.values()
     assert second.made_from is first.made_from and third.made_from == other
@@ -96,8 +98,12 @@ class Sweep:
         nodes = dict(self.driver.state.nodes)
         changed = [(node, None) for name, node in nodes.items() if self._seen.get(name) != node]
         self._seen = nodes
-        with patch.object(job_records, "accounts_of", wraps=job_records.accounts_of) as judge:
-            self.records.observe(changed, self.driver.desired, self.world.now, is_over=is_over)
+        with patch.object(
+            job_records, "job_accounts_at_shutdown", wraps=job_records.job_accounts_at_shutdown
+        ) as judge:
+            self.records.update_from_nodes(
+                changed, self.driver.desired, self.world.now, is_over=is_over
+            )
         return {node.record.logical_node_id for node in judge.call_args.args[0]}
 
     def run(self, *values, code=0):

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.client.cancellations import _append
-from cluster_reconciler.actors.records.commits import commit_in
-from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
-from cluster_reconciler.actors.records.homes import state_home
-from cluster_reconciler.actors.records.logs import copy_to_project
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.control.client.cancellations import _append_job_records
+from cluster_reconciler.actors.records.commits import current_commit
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encode_record
+from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
+from cluster_reconciler.actors.records.logs import copy_records_to_project
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.messages.records import JobRecord
 
 NOW = datetime(2026, 3, 2, tzinfo=UTC)
@@ -26,7 +26,7 @@ def job(node, outcome):
 def append(file, *records):
     file.parent.mkdir(parents=True, exist_ok=True)
     with file.open("ab") as opened:
-        opened.writelines(map(encoded, records))
+        opened.writelines(map(encode_record, records))
 
 
 class Sweep:
@@ -35,20 +35,20 @@ class Sweep:
     def __init__(self, project):
         groups = (GroupRecord(name="t", scalars={"loss": "{}"}),)
         self.start = StartRecord(id="s", run="r", project=project, began_at=NOW, groups=groups)
-        self.homes = state_home(project), f"{project}/.cluster-results"
+        self.homes = record_folder_in_state_dir(project), f"{project}/.cluster-results"
         self.original, self.copy = (Path(home, ".results/s.jsonl") for home in self.homes)
         self.record(self.start, job("a", "failed"))
 
     def record(self, *records):
         append(self.original, *records)
-        copy_to_project(self.start, self.start.project)
+        copy_records_to_project(self.start, self.start.project)
 
     def cancel(self, node):
-        records = read(self.homes)
-        _append(records, records.starts[0], [job(node, "cancelled")], pytest.fail)
+        records = read_records(self.homes)
+        _append_job_records(records, records.starts[0], [job(node, "cancelled")], pytest.fail)
 
     def outcomes(self):
-        return {each.node: each.outcome for each in read(self.homes).jobs_of("r")}
+        return {each.node: each.outcome for each in read_records(self.homes).jobs_of("r")}
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_the_log_and_listing_of_a_job_are_copied_before_its_run_ends(sweep):
     for name in names:
         append(sweep.original.parent / name, done)
 
-    copy_to_project(sweep.start, sweep.start.project, [done])
+    copy_records_to_project(sweep.start, sweep.start.project, [done])
 
     assert all((sweep.copy.parent / name).exists() for name in names)
 
@@ -110,7 +110,7 @@ def test_a_committed_copy_that_grows_does_not_make_the_code_dirty(sweep, tmp_pat
 
     sweep.record(job("b", "succeeded"))
 
-    assert not commit_in(str(tmp_path)).is_dirty
+    assert not current_commit(str(tmp_path)).is_dirty
 
 
 @pytest.mark.process
@@ -140,7 +140,7 @@ def test_a_copy_that_git_can_see_stays_visible(sweep):
 def test_a_project_that_is_gone_is_reported_and_not_created_again(sweep, tmp_path):
     gone = Sweep(str(tmp_path / "gone"))
 
-    warning = copy_to_project(gone.start, gone.start.project)
+    warning = copy_records_to_project(gone.start, gone.start.project)
 
     assert all(home in warning for home in gone.homes)
     assert not (tmp_path / "gone").exists()

@@ -1,12 +1,16 @@
 """What the status and the events say about tasks that fail over, and about their entries."""
 
-from cluster_reconciler.actors.cli.formatting import node_lines
+import pytest
+
+from cluster_reconciler.actors.cli.formatting import node_table_lines
 from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.decider.state import Availability
 from cluster_reconciler.messages import Room
 from tests.kits.decider.several_providers import Several, entry, sweep
+
+pytestmark = pytest.mark.slow
 
 
 def begun(count, *entries, desk=1, lab=1, **keys):
@@ -25,7 +29,7 @@ def task_of(world, index=0):
 
 
 def line_of(world, index):
-    return entry_text(world.cluster.status().entries[index])
+    return listed_provider_text(world.cluster.status().entries[index])
 
 
 def said(world, kind):
@@ -44,9 +48,12 @@ def test_a_task_that_fails_over_says_where_it_has_failed_and_what_it_waits_for()
         ("desk",),
         ("lab",),
     )
-    assert task.waits_for.startswith("room on lab (opens in 9m")
+    assert task.waits_for.startswith("capacity on lab (opens in 9m")
     assert task.until == world.backlog.stalls_at is not None
-    assert "`hosts resume desk` lets it go back" in node_lines(status.nodes, status.at)[-1][0]
+    assert (
+        "`hosts resume desk` lets the task return"
+        in node_table_lines(status.nodes, status.at)[-1][0]
+    )
 
 
 def test_nothing_of_the_failure_outlives_the_success():
@@ -69,7 +76,7 @@ def test_a_failure_without_the_key_names_it():
 
     use_up_tries(world, "g-0")
 
-    advice = "`failover = true` in the entry lab would let it run there"
+    advice = "`failover = true` for lab in the provider list would let it run there"
     assert failover_text(task_of(world).failover) == f"has failed on desk; {advice}"
     [text] = said(world, EventKind.GIVEN_UP)
     assert text.startswith(f"failed, and is not tried again ({advice}): ")
@@ -104,7 +111,7 @@ def test_the_entries_say_why_a_queue_is_not_left_after_only_failures():
     world.exit(*world.on("desk"), code=1)
 
     world.run(60)
-    assert line_of(world, 0).endswith("only failed here; `hosts resume desk` forgets that")
+    assert line_of(world, 0).endswith("only failed here; `hosts resume desk` allows moves again")
     world.run(60)
 
     assert line_of(world, 2).endswith("only failed; `failover = true` lets it rent")
@@ -113,7 +120,7 @@ def test_the_entries_say_why_a_queue_is_not_left_after_only_failures():
 def test_an_entry_says_that_it_shows_no_room_or_was_visited_in_vain():
     world = begun(1, entry("batch", 1), "lab", lab=0)
     world.run(120)
-    assert line_of(world, 1).endswith("queue for it until it is seen to have room")
+    assert line_of(world, 1).endswith("queue until a check finds capacity here")
 
     world.at["lab"].room_for = lambda *_: Room.FREE
     world.run(1200)
@@ -125,11 +132,13 @@ def test_a_failing_entry_says_when_it_gets_one_more_task_and_is_announced_once()
     world = begun(9, "desk", entry("lab", 1))
     for _ in range(3):
         use_up_tries(world, *world.on("desk"))
-    assert "and it gets one more in" in line_of(world, 0)
+    assert "and it gets one more task in" in line_of(world, 0)
 
     world.run(120)
 
-    assert line_of(world, 0).startswith("set aside: tasks have failed on it, so it gets one at a")
+    assert line_of(world, 0).startswith(
+        "set aside: tasks have failed on it, so it gets one task at"
+    )
     [text] = (text for text in said(world, EventKind.WARNING) if "hosts resume" in text)
     assert text.startswith("desk pauses, and then gets a single task of g")
 
@@ -142,7 +151,9 @@ def test_an_entry_that_has_closed_again_names_the_machines_that_boot():
 
     spot = world.cluster.status().entries[1]
     assert (spot.state, spot.billing) == (Availability.CLOSED, ("g-1", "g-2"))
-    assert entry_text(spot).startswith("still pays for the machines of g-1, g-2; opens once")
+    assert listed_provider_text(spot).startswith(
+        "still pays for the machines of g-1, g-2; opens once"
+    )
 
 
 def test_an_entry_that_is_open_for_lack_of_an_alternative_is_not_announced_again():

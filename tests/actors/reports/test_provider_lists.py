@@ -9,9 +9,9 @@ from cluster_reconciler import ClusterShape, Group
 from cluster_reconciler.actors.cli.up.live_table import table_lines
 from cluster_reconciler.actors.control.api.costs import cost_line
 from cluster_reconciler.actors.control.api.reports import SpendView
-from cluster_reconciler.actors.control.run_dir.summaries import JobRow, table_of
+from cluster_reconciler.actors.control.run_dir.summaries import JobRow, build_result_table
 from cluster_reconciler.actors.reports.events import EventKind, state_word
-from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
@@ -33,7 +33,7 @@ def world_of(count, wait=600, services=(), **keys):
 
 
 def texts(status):
-    return [entry_text(entry) for entry in status.entries]
+    return [listed_provider_text(entry) for entry in status.entries]
 
 
 def test_a_queued_task_has_no_provider_and_waits_for_the_entries_that_may_take_it():
@@ -45,7 +45,7 @@ def test_a_queued_task_has_no_provider_and_waits_for_the_entries_that_may_take_i
     running, queued = status.nodes
     assert (running.provider, queued.provider) == ("lab", "")
     assert queued.wait_kind is WaitKind.PROVIDER
-    assert queued.waits_for == "room on lab, or later on cloud"
+    assert queued.waits_for == "capacity on lab, or later on cloud"
     assert texts(status) == [
         "works; raise its parallel = 1 for more",
         "opens in 9m if tasks still wait; a lower wait opens it sooner",
@@ -90,7 +90,7 @@ def test_a_full_entry_gives_its_providers_error_or_else_the_wait_that_it_reports
     status = world.cluster.status()
     assert status.entries[0].state == "full"
     assert texts(status)[0].endswith("last error: sold out")
-    assert texts(notices.added_to(status))[0] == "full: t-0 waits for a free GPU"
+    assert texts(notices.with_wait_reasons(status))[0] == "full: t-0 waits for a free GPU"
 
 
 def test_an_entry_whose_machines_do_not_answer_is_not_said_to_work():
@@ -100,7 +100,7 @@ def test_an_entry_whose_machines_do_not_answer_is_not_said_to_work():
 
     notices.waits(world.identity("t-0"), Wait("its host to answer", unreachable=True))
 
-    status = notices.added_to(world.cluster.status())
+    status = notices.with_wait_reasons(world.cluster.status())
     assert texts(status)[0] == "holds t-0, which waits for its host to answer"
 
 
@@ -137,7 +137,7 @@ def test_an_entry_that_is_set_aside_has_its_error_and_no_task_waits_for_it():
     assert status.entries[0].state == "failing"
     assert "`hosts resume lab`" in texts(status)[0]
     assert "127" in texts(status)[0]
-    assert status.nodes[-1].waits_for == "room on cloud"
+    assert status.nodes[-1].waits_for == "capacity on cloud"
 
 
 def test_the_live_table_has_each_tasks_provider():
@@ -154,7 +154,9 @@ def test_the_live_table_has_each_tasks_provider():
 def test_the_users_own_column_called_provider_keeps_its_name(source):
     job = JobRow("t-0", {}, "succeeded", 1.0, None, {}, (), False, provider="lab")
 
-    table = table_of("run", [replace(job, **{source: {"provider": "own"}})], with_provider=True)
+    table = build_result_table(
+        "run", [replace(job, **{source: {"provider": "own"}})], with_provider=True
+    )
 
     assert table.provider == "node.provider"
     assert (table.rows[0]["provider"], table.rows[0][table.provider]) == ("own", "lab")

@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 import cluster_reconciler.messages as m
 from cluster_reconciler.actors.embedding.cluster import Cluster
-from cluster_reconciler.actors.reports.details import UNANSWERED_MAX, described
-from cluster_reconciler.actors.reports.events import EventKind, cause_of
+from cluster_reconciler.actors.reports.details import UNANSWERED_MAX, nodes_with_details
+from cluster_reconciler.actors.reports.events import EventKind, short_failure_cause
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.driver.driver_kit import World
 from tests.kits.driver.random_life import Life, told
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
+pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 class Witness:
@@ -63,7 +63,7 @@ class Witness:
 
 
 def _cause(reason):
-    return reason and cause_of(reason)
+    return reason and short_failure_cause(reason)
 
 
 def complaints(status, wanted, witness, *, at_rest):
@@ -95,12 +95,13 @@ def complaints(status, wanted, witness, *, at_rest):
     return [what for what, is_wrong in wrong.items() if is_wrong]
 
 
+@pytest.mark.slow
 def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_a_random_run():
     stages = set()
     for seed in range(3, 15):
         life, witness, found = Life(seed), Witness(), []
 
-        def look(message, cluster=life.world.cluster, witness=witness, found=found):
+        def check_status(message, cluster=life.world.cluster, witness=witness, found=found):
             witness.hear(message)
             witness.follow(cluster.events)
             cluster.forget_events()
@@ -109,7 +110,7 @@ def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_
             at_rest = cluster.depth == 0 and not cluster.queued
             found.extend(complaints(status, cluster.desired, witness, at_rest=at_rest))
 
-        life.world.cluster.after_message = look
+        life.world.cluster.after_message = check_status
         with told(life):
             life.live(60)
             assert found == []
@@ -164,13 +165,15 @@ def test_an_unresponsive_provider_does_not_block_the_cluster_status():
         cluster.internals.calls.wait_converged(1, DEADLINE_S)
         quick = cluster.status(details=False)
         spans = [timedelta(milliseconds=100)] + [timedelta(milliseconds=10)] * 10
-        told = [[node.details for node in described(quick, providers, span)] for span in spans]
+        told = [
+            [node.details for node in nodes_with_details(quick, providers, span)] for span in spans
+        ]
         stuck = [t for t in threading.enumerate() if t.name == "describe-7-silent"]
         never.set()
 
     # then its details are missing, and few threads wait for it
     name = {"name": "run 7, node t-0, attempt 2"}
     assert [node.details for node in quick.nodes] == [{}, {}]
-    assert told[0] == [{"details": "not told within 0.1 s"}, name]
+    assert told[0] == [{"details": "the provider did not answer within 0.1 s"}, name]
     assert told[-1] == [{"details": "not asked: 4 earlier questions are unanswered"}, name]
     assert len(stuck) == UNANSWERED_MAX

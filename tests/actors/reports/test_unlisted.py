@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
 from cluster_reconciler.actors.reports import unlisted
 from cluster_reconciler.actors.reports.events import state_word
-from cluster_reconciler.actors.service.status_view import summary
+from cluster_reconciler.actors.service.status_view import describe_node_counts
 from cluster_reconciler.messages import OrderNodes
 from tests.kits.decider.lives_kit import World, job
 
@@ -50,6 +50,7 @@ def asked(world, query):
     return calls_of(world.cluster.step)[0], reply.result(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", [StatusQuery(), StatusQuery(("g-0", "next-9"))])
 def test_the_drivers_calls_for_a_query_do_not_grow_with_the_sweep(query):
     few, many = (asked(sweep(count, done), query)[0] for count, done in [(20, 5), (60, 12)])
@@ -69,10 +70,11 @@ def test_a_query_before_the_first_cycle_of_a_new_shape_leaves_the_counting_to_th
     assert calls <= usual and reply.result(0).status() == world.status()
 
 
+@pytest.mark.slow
 def test_a_short_status_calls_nothing_for_a_task_that_it_does_not_list():
     def calls(count, done):
         _, moment = asked(sweep(count, done), StatusQuery())
-        return calls_of(lambda: moment.status(moment.unlisted(2)))[0]
+        return calls_of(lambda: moment.status(moment.choose_tasks_to_omit(2)))[0]
 
     assert calls(60, 12) <= calls(20, 5) + 5
 
@@ -87,6 +89,7 @@ def test_a_moment_stays_as_it_was_while_the_sweep_goes_on():
     assert moment.status() == before != world.status()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"reuse": True, "setup": "install"}])
 @pytest.mark.parametrize("code", [0, 1])
 def test_a_short_status_differs_from_the_whole_only_by_tasks_like_a_listed_one(code, keys):
@@ -96,12 +99,12 @@ def test_a_short_status_differs_from_the_whole_only_by_tasks_like_a_listed_one(c
     world.order("stop", "g-1", "g-18")
     whole, (_, moment) = world.status(), asked(world, StatusQuery())
 
-    tasks = moment.unlisted(2)
+    tasks = moment.choose_tasks_to_omit(2)
     short = moment.status(tasks)
 
     like = {name: example for example, names in tasks.items() for name in names}
     assert short == replace(whole, nodes=tuple(n for n in whole.nodes if n.node not in like))
-    assert summary(short, tasks) == summary(whole)
+    assert describe_node_counts(short, tasks) == describe_node_counts(whole)
     seen = {n.node: (state_word(n), n.waits_for, n.verdict) for n in whole.nodes}
     assert all(seen[name] == seen[example] for name, example in like.items())
     assert {seen[name][0] for name in like} == {"succeeded", "queued", *["skipped"] * code}

@@ -1,5 +1,6 @@
 """`up --rerun`, which repeats chosen jobs and the steps after them, on real local nodes."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -70,8 +71,7 @@ def test_an_edited_evaluation_runs_again_without_the_trainings_and_is_marked(use
 
     assert "--rerun eval runs 2 of 4 jobs" in said
     assert ran(user) == ["eval", "report"]
-    assert "2 stale (eval.sh has changed): train-0, train-1" in said
-    assert "1 stale (after train, which is stale): eval-0" in said
+    assert "4 stale (eval.sh has changed): eval-0, report-0, train-0, train-1;" in said
     assert Path("outputs/eval-0/out").read_text() == "new\n"
     assert [old.read_text() for old in Path("outputs/earlier").rglob("eval-0*/out")] == ["old\n"]
     assert "runs 0 of 4 jobs" in user("up --resume")
@@ -84,8 +84,8 @@ def test_words_are_read_as_for_cancel_and_a_wrong_one_starts_nothing(user):
 
     assert planned(user, "--rerun train-1") == ["train-1", "eval-0", "report-0"]
     assert "there is no job 'train-0'" in user("up --rerun train-0", code=2)
-    assert "its values are: 0.2" in user("up -d --rerun lr=0.1", code=2)
-    assert "each setting narrows" in user("plan --rerun eval --rerun lr=0.2", code=2)
+    assert "available values: 0.2" in user("up -d --rerun lr=0.1", code=2)
+    assert "pass it in a separate command" in user("plan --rerun eval --rerun lr=0.2", code=2)
     assert "--rerun with --failed" in user("up --failed --rerun eval", code=2)
     assert "--rerun with --service" in user("up --service --rerun eval", code=2)
     assert ran(user) == []
@@ -144,7 +144,7 @@ def test_a_job_gets_no_checkpoint_back_and_a_cancelled_one_stays_out(user):
     (user.folder / "fixed").touch()
     ran(user)
 
-    assert "are cancelled; `start` undoes that" in user("up --rerun report", code=2)
+    assert "are cancelled; use `start JOB` to undo" in user("up --rerun report", code=2)
     with Cluster.from_file("cluster.toml", rerun="eval") as cluster:
         cluster.wait_finished(60)
 
@@ -162,3 +162,27 @@ def test_a_program_whose_start_is_refused_can_listen_on_the_same_port_again(user
         cluster.wait_finished(60)
 
     assert ran(user) == ["eval", "report", "train0.1", "train0.2"]
+
+
+def test_a_task_that_fails_on_its_restored_output_is_told_how_to_start_without_it(user):
+    def write(rows):
+        Path("cluster.toml").write_text(
+            f"[groups.t]\nmatrix = {{ n = {rows} }}\nrestart = 'never'\noutputs = ['saved']\n"
+            f"command = 'test ! -e saved && echo > saved && test -e {user.folder}/ok$n'"
+        )
+
+    # given two tasks that have saved their output and then failed
+    write([0, 1, 2])
+    (user.folder / "ok0").touch()
+    assert "earlier try" not in user("up", code=5)
+
+    # when the user fixes one task, removes the other rows, and resumes
+    (user.folder / "ok1").touch()
+    write([1])
+    reports = user("up --resume", code=5), user("wait", code=5)
+
+    # then the reports leave out the removed rows, and give a command that works
+    for said in reports:
+        assert not re.search(r"(?m)\bt-[02]\b.*(no longer|stopped$)", said)
+        assert "t-1 began with files from an earlier try" in said and "`up --rerun t-1`" in said
+    user("up --rerun t-1")

@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.reader import RecordedStart
-from cluster_reconciler.actors.records.spend import spent_in
+from cluster_reconciler.actors.records.spend import recorded_spend
 from cluster_reconciler.actors.resume.history import (
-    numbered,
-    standing_in,
+    reusable_jobs,
     tasks_of,
+    with_stable_row_numbers,
 )
-from cluster_reconciler.actors.resume.progress import still_counting
+from cluster_reconciler.actors.resume.progress import trusted_records
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.messages.freshness import Assessment
+from cluster_reconciler.messages.freshness import FreshnessAssessment
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.verdicts import CodeChanged, Done, OutputsGone, Stale
 
@@ -59,13 +59,13 @@ FINISHED = start("ab", a=DONE, b=DONE)
     ],
 )
 def test_a_tasks_success_is_remembered_across_runs_until_a_rerun_supersedes_it(later, kept):
-    assert successes(standing_in([FINISHED, *later]).records) == kept
+    assert successes(reusable_jobs([FINISHED, *later]).records) == kept
 
 
 def test_starting_all_jobs_anew_discards_earlier_successes_if_there_is_no_matrix():
     starts = [start("ab", has_matrix=False, a=DONE), start("ab", has_matrix=False)]
 
-    assert standing_in(starts).records == {}
+    assert reusable_jobs(starts).records == {}
 
 
 @pytest.mark.parametrize(
@@ -78,10 +78,10 @@ def test_starting_all_jobs_anew_discards_earlier_successes_if_there_is_no_matrix
     ],
 )
 def test_an_interrupted_rerun_keeps_a_tasks_earlier_success_only_if_still_up_to_date(verdict, kept):
-    standing = standing_in([FINISHED, start("ac")])
-    assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
+    standing = reusable_jobs([FINISHED, start("ac")])
+    assessment = FreshnessAssessment({}, dict.fromkeys(standing.records, verdict))
 
-    assert successes(still_counting(standing, assessment)) == kept
+    assert successes(trusted_records(standing, assessment)) == kept
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,9 @@ def test_a_matrix_task_keeps_its_index_across_runs_unless_another_task_took_that
     file.write_text(f"[groups.t]\ncommand = 'go'\nrestart = 'never'\nmatrix.x = {list(values)}")
     starts, wanted = [FINISHED, *later], tasks_of(start(values))
 
-    shape = numbered(load(str(file)).loaded.shape, starts, standing_in(starts).records, wanted)
+    shape = with_stable_row_numbers(
+        load(str(file)).loaded.shape, starts, reusable_jobs(starts).records, wanted
+    )
 
     assert "".join(row["x"] for row in shape.rows["t"]) == rows
 
@@ -111,7 +113,7 @@ def test_the_jobs_of_a_killed_run_count_against_the_budget(resumed, total):
     ended.record = replace(ended.record, ended_at=datetime.now(UTC), spent=10)
     kept, own = DONE | {"start": "earlier", "cost": 5}, DONE | {"start": "s", "cost": 2}
 
-    assert spent_in([ended, start("ab", resumed=resumed, a=kept, b=own)]) == total
+    assert recorded_spend([ended, start("ab", resumed=resumed, a=kept, b=own)]) == total
 
 
 @pytest.mark.parametrize(("noted", "total"), [(1, 2), (3, 3)])
@@ -119,10 +121,11 @@ def test_a_killed_run_counts_the_higher_of_its_noted_spend_and_its_jobs_costs(no
     killed = start("a", a=DONE | {"start": "s", "cost": 2})
     killed.record = replace(killed.record, spent=noted)
 
-    assert spent_in([killed]) == total
+    assert recorded_spend([killed]) == total
 
 
 NEVER_RAN = FAILED | {"never_ran": True}
+AT_ONCE = FAILED | {"earlier_success": "kept"}
 
 
 @pytest.mark.parametrize(
@@ -134,13 +137,39 @@ NEVER_RAN = FAILED | {"never_ran": True}
         (NEVER_RAN | {"outputs": "t-0"}, Done(), "failed"),
         (NEVER_RAN | {"outcome": "cancelled"}, Done(), "cancelled"),
         (FAILED, Done(), "failed"),
+        (NEVER_RAN | {"replaces": "a"}, Done(), "succeeded"),
+        (NEVER_RAN | {"earlier_success": "withdrawn"}, Done(), "failed"),
+        (STOPPED | {"replaces": "a"}, Done(), "stopped"),
+        (AT_ONCE, Done(), "succeeded"),
+        (AT_ONCE, Stale((OutputsGone(),)), "failed"),
+        (AT_ONCE | {"checkpoint": "c"}, Done(), "failed"),
+        (FAILED | {"earlier_success": "awaits_fetch"}, Done(), "failed"),
     ],
 )
-def test_a_failure_before_the_command_gives_way_only_to_a_current_success(end, verdict, outcome):
+def test_a_false_start_gives_way_only_to_a_current_success(end, verdict, outcome):
     again = start("a", resumed=True, a=end)
-    standing = standing_in([FINISHED, again, again], past_false_starts=True)
-    assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
+    standing = reusable_jobs([FINISHED, again, again], past_false_starts=True)
+    assessment = FreshnessAssessment({}, dict.fromkeys(standing.records, verdict))
 
-    records = still_counting(standing, assessment)
+    records = trusted_records(standing, assessment)
 
     assert {job.id: job.outcome for job in records.values()} == {"a": outcome, "b": "succeeded"}
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        pytest.param(start("a", resumed=True, a=FAILED), id="a real failure"),
+        pytest.param(start("ac", a=AT_ONCE), id="a plain up of a grown sweep"),
+        pytest.param(start("a"), id="an interrupted plain up"),
+        pytest.param(
+            start("a", resumed=True, a=STOPPED | {"earlier_success": "at_risk"}),
+            id="an interrupted try",
+        ),
+    ],
+)
+def test_one_other_try_among_false_starts_withdraws_the_success(other):
+    false_start = start("a", resumed=True, a=AT_ONCE)
+
+    for later in [other, false_start], [false_start, other]:
+        assert successes(reusable_jobs([FINISHED, *later], past_false_starts=True).records) == "b"

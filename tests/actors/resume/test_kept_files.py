@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.reader import Records
-from cluster_reconciler.actors.resume.keeping import OfferedJob
-from cluster_reconciler.actors.resume.kept_files import KeptFiles, bring_along
+from cluster_reconciler.actors.resume.keeping import ReuseCandidate
+from cluster_reconciler.actors.resume.kept_files import ReusedFilesInstaller, copy_to_moved_project
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.lives import Move
@@ -30,7 +30,9 @@ def fetched(folder, fetch, year):
 
 def versions(folder):
     """Return the fetches in a folder and in `earlier/`, whose labels must match their files."""
-    found = {path: origins.read(path).ids[0] for path in origins.versions_of(str(folder))}
+    found = {
+        path: origins.read(path).ids[0] for path in origins.output_folder_versions(str(folder))
+    }
     assert all((folder / path / "out").read_text() == fetch for path, fetch in found.items())
     return [*found.values()]
 
@@ -38,15 +40,15 @@ def versions(folder):
 def place(home, *offers):
     loaded = SimpleNamespace(file="", shape=SimpleNamespace(run_id=1))
     homes = {offer.job.id: str(home) for offer in offers}
-    return KeptFiles(loaded, Records([], [], homes)).place(offers)
+    return ReusedFilesInstaller(loaded, Records([], [], homes)).install_job_files(offers)
 
 
 def take_over(job, old, new):
-    bring_along(Life(fetched_to=f"{old}/t-0"), Move(str(old), str(new)))
+    copy_to_moved_project(Life(fetched_to=f"{old}/t-0"), Move(str(old), str(new)))
 
 
 def resume(job, old, new):
-    assert place(old, OfferedJob(job, str(new), job)) == []
+    assert place(old, ReuseCandidate(job, str(new), job)) == []
 
 
 @pytest.mark.parametrize("start", [take_over, resume])
@@ -67,7 +69,7 @@ def test_unfinished_work_stays_where_it_is_if_a_newer_result_has_its_place(tmp_p
     job = replace(job, outcome="failed", checkpoint="t-0")
     fetched(tmp_path / "new/t-0", "other", 2003)
 
-    [stuck] = place(tmp_path / "old", OfferedJob(job, str(tmp_path / "new"), job))
+    [stuck] = place(tmp_path / "old", ReuseCandidate(job, str(tmp_path / "new"), job))
 
     assert stuck.home == str(tmp_path / "old")
     assert versions(tmp_path / "new/t-0")[0] == "other"
@@ -79,7 +81,7 @@ def test_a_renumbered_job_keeps_its_own_files_if_another_takes_its_old_place(tmp
         "t-2": fetched(tmp_path / "t-1", "b", 2001),
     }
     offers = [
-        OfferedJob(replace(job, node=node, outputs=node), str(tmp_path), job)
+        ReuseCandidate(replace(job, node=node, outputs=node), str(tmp_path), job)
         for node, job in jobs.items()
     ]
 

@@ -146,7 +146,7 @@ def test_remaking_removed_outputs_repeats_the_later_steps_only_if_the_files_diff
     said = user("up --stale")
 
     # then no step runs twice, and no result is stale
-    assert "other files than before, it repeats 1 later job: train-0" in said
+    assert "different outputs, this start also repeats 1 later job: train-0" in said
     assert ran(user) == repeated
     assert out("new") == [split]
     user("plan --stale --exit-code")

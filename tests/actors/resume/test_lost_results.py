@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
-from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.records.spend import spent_in
-from cluster_reconciler.actors.records.writer import note_start, noted_start
+from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.records.spend import recorded_spend
+from cluster_reconciler.actors.records.writer import read_start_record, save_start_record
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
@@ -82,12 +82,12 @@ def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(
 
 def test_down_with_a_damaged_state_file_keeps_the_recorded_spend(user):
     folder, _ = killed_sweep(user)
-    note_start(folder.store, replace(noted_start(folder.store), spent=3.0))
+    save_start_record(folder.store, replace(read_start_record(folder.store), spent=3.0))
     folder.store.write_text("torn")
 
     user("down")
 
-    assert spent_in(read([f"{user.folder}/outputs"]).starts) == 3
+    assert recorded_spend(read_records([f"{user.folder}/outputs"]).starts) == 3
 
 
 def test_status_command_shows_the_latest_job_results_when_a_dead_reconciler_left_a_stale_status_file(

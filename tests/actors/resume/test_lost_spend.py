@@ -9,7 +9,11 @@ from msgspec.structs import replace
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ClusterShape, Group, StartFailed
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.spend import with_recorded_spend
-from cluster_reconciler.actors.records.writer import RecordFile, note_start, noted_start
+from cluster_reconciler.actors.records.writer import (
+    RecordFile,
+    read_start_record,
+    save_start_record,
+)
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.decider.renting import RentingProvider
@@ -58,7 +62,7 @@ def test_a_run_that_was_cut_off_after_the_budgets_stop_rents_nothing():
     provider.remove(*provider.world.live)
     (note,) = Path().rglob("*.start")
     beside = note.with_suffix("")
-    note_start(beside, replace(noted_start(beside), spent=90.0, is_spent=True))
+    save_start_record(beside, replace(read_start_record(beside), spent=90.0, is_spent=True))
     STORE.write_text("torn")
 
     with start(provider, 100, resume=True) as cluster, pytest.raises(BudgetSpent):
@@ -73,7 +77,7 @@ def test_a_spent_budget_rents_again_only_with_a_higher_total():
         cluster.wait_finished(DEADLINE_S)
     STORE.write_text("torn")
 
-    with pytest.raises(StartFailed, match="goes on counting"):
+    with pytest.raises(StartFailed, match="continues counting"):
         start(provider, 0.002, resume=True)
 
     assert (len(provider.ledger), Path("run.json.refused-1").read_text()) == (1, "torn")

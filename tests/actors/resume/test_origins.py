@@ -216,7 +216,7 @@ def test_fetching_from_a_resumed_ssh_job_transfers_only_its_new_output_files(use
     sent, receive = [], Receiver.receive
 
     def receiving(receiver, blocks):
-        sent.append(receiver.needs)
+        sent.append(receiver.remaining_bytes)
         receive(receiver, blocks)
 
     monkeypatch.setattr(Receiver, "receive", receiving)
@@ -271,12 +271,11 @@ def test_status_says_which_jobs_succeeded_before_their_code_or_command_was_edite
     assert "stale (" not in user("up")
 
     write_sweep(2, "true # edited")
-    assert "1 stale (task has changed): t-0" in user("up --failed")
+    assert "1 stale (task has changed, among other causes): t-0" in user("up --failed")
 
     write_sweep(3, "true # edited", value=2)
     for said in user("up --failed"), user("status"):
-        assert "1 stale (task has changed): t-0\n" in said
-        assert "2 stale (the command or env has changed): t-0" in said
+        assert "2 stale (the command or env has changed, among other causes): t-0, t-1;" in said
     assert older(user) == [(True, True), (False, True), (False, False)]
 
 

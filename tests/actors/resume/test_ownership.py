@@ -21,9 +21,13 @@ from cluster_reconciler import (
     load_shape,
 )
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.archiving import archive
+from cluster_reconciler.actors.control.run_dir.archiving import archive_run_folder
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
-from cluster_reconciler.actors.control.run_dir.projects import changes_hands, full_name, inode_of
+from cluster_reconciler.actors.control.run_dir.projects import (
+    canonical_path,
+    changes_project,
+    inode_of,
+)
 from cluster_reconciler.actors.service.run_identity import is_of_another_project
 from cluster_reconciler.messages import RunMismatch, ShapeError
 
@@ -45,7 +49,7 @@ def write(*files, name="job"):
 def stored(file, name="job", started_in=".", *, released=False):
     """A run without a reconciler or nodes."""
     write(file, name=name)
-    folder, path = RunFolder(runs_dir() / f"7-{name}"), full_name(file)
+    folder, path = RunFolder(runs_dir() / f"7-{name}"), canonical_path(file)
     folder.path.mkdir(parents=True)
     new = os.path.abspath(started_in), path, os.path.abspath(file), inode_of(Path(path).parent)
     old = 1, name, 7, path, path, True, 60.0, datetime.now(UTC), (), {}, {}, {}, 1.0, (), None
@@ -101,13 +105,13 @@ def test_commands_do_not_default_to_another_projects_older_run_after_this_projec
     own,
 ):
     stored("a/cluster.toml", "earlier", started_in="b")
-    archive(stored(own, "own", started_in="b"))
+    archive_run_folder(stored(own, "own", started_in="b"))
     assert chosen_in("b") is None
 
     later = stored("c/cluster.toml", "later", started_in="b")
     assert chosen_in("b") == "later"
 
-    archive(later)
+    archive_run_folder(later)
     os.chdir("b")
     assert find_run(None, ended=True).origin().name == "later"
 
@@ -116,7 +120,7 @@ def test_commands_outside_a_project_default_to_the_run_started_in_that_folder_on
     stored("a/cluster.toml", "unrelated", started_in="a")
     started = stored("b/cluster.toml", "started", started_in="plain")
     assert chosen_in("plain") == "started"
-    archive(started)
+    archive_run_folder(started)
     assert chosen_in("plain") is None
 
 
@@ -144,7 +148,7 @@ def test_down_command_says_how_to_end_a_one_off_job_that_was_started_in_the_same
 
 
 def test_commands_in_a_folder_whose_run_has_ended_do_not_default_to_an_unrelated_live_run():
-    archive(stored("c/train.toml", "ended"))
+    archive_run_folder(stored("c/train.toml", "ended"))
     stored("d/train.toml")
     assert (chosen_in("c"), chosen_in("plain")) == (None, "job")
 
@@ -184,7 +188,7 @@ def test_up_and_apply_accept_only_files_from_the_project_that_owns_the_run(
     assert is_of_another_project(file, folder) is not up
     assert is_of_another_project(file, folder, applies=True) is not apply
     if apply:
-        assert not changes_hands(Path(folder.origin().own_file), Path(full_name(file)))
+        assert not changes_project(Path(folder.origin().own_file), Path(canonical_path(file)))
 
 
 @pytest.mark.parametrize("released", [False, True])

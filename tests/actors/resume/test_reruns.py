@@ -30,11 +30,11 @@ def test_a_job_resumes_from_fetched_outputs_only_when_the_up_command_has_the_fai
     Path("fixed").touch()
 
     # when it is continued, then it finds its checkpoint
-    assert "anew" not in user("up --failed")
+    assert "all jobs again" not in user("up --failed")
     assert Path("outputs/task-0/saved").read_text() == "step\nstep\n"
 
     # but a new run starts over, and has no unfinished work to speak of
-    assert "anew" not in user("up")
+    assert "all jobs again" not in user("up")
     assert Path("outputs/task-0/saved").read_text() == "step\n"
 
 
@@ -49,7 +49,7 @@ def test_down_and_up_commands_suggest_the_resume_flag_to_resume_from_fetched_out
     # when the run is ended and started again, then both say how to continue
     way = "`up -d --resume` gives the jobs of the last run their fetched outputs back"
     assert way in user("down")
-    assert user("up -d").count(f"this start runs all jobs anew; {way}") == 1
+    assert user("up -d").count(f"this start runs all jobs again; {way}") == 1
 
 
 @pytest.mark.process
@@ -177,7 +177,8 @@ def test_restarting_failed_jobs_is_refused_while_their_settings_have_edits_that_
 
     said = user("restart --failed", code=2)
 
-    assert "have changed, and t would run without that change; use `apply" in said
+    assert "cannot restart t: " in said
+    assert "has unapplied changes; run `apply" in said
     user("apply --yes")
     user("wait")
     write_project(script, batch=16)

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.variants import proofs
@@ -135,7 +135,7 @@ def test_plan_and_up_give_the_same_reason_for_repeating_a_job_that_is_done(user)
     job = user.json("plan --stale")["jobs"][-1]
     planned, said = user("plan --stale"), user("up --stale")
 
-    line = "it repeats 1 done job (after trial, which runs): best-0"
+    line = "this start repeats 1 done job (after trial, which runs): best-0"
     assert line in planned and line in said
     assert (job["runs"], job["reasons"]) == (True, ["after trial, which runs"])
     assert ran(user) == ["a", "best"]
@@ -214,7 +214,7 @@ def test_up_without_resume_says_what_it_repeats_and_which_folders_are_left_over(
     said = user("up")
 
     assert "repeats 2 tasks" in said
-    assert "from an earlier start, and not of this one: outputs/trial-2" in said
+    assert "old output folders that no job will replace: outputs/trial-2" in said
 
     # and the rows that had the same numbers in both starts can be put together
     ran(user)
@@ -239,6 +239,23 @@ def test_a_killed_run_continues_after_its_project_folder_is_renamed(user):
     assert [name for name in ran(user) if name != "b"] == ["a", "best", "prepare"]
     assert {*best()} == {"a-old", "b-old"}
     assert not (user.folder / "project").exists()
+
+
+def test_results_finds_the_outputs_of_a_killed_run_in_its_renamed_folder(user):
+    Path("cluster.toml").write_text(
+        "name = 'job'\n[groups.t]\nrestart = 'never'\nsummary = 'm.json'\n"
+        "command = 'cp given.json m.json'\ninputs.'given.json' = 'given.json'\n"
+    )
+    Path("given.json").write_text('{"loss": 0.25}')
+    user("up -d --keep")
+    user("wait")
+    user.kill()
+
+    renamed = (user.folder / "project").rename(user.folder / "renamed")
+
+    for command in "results", "results -r job", "results --all":
+        [row] = user.json(command)["rows"]
+        assert (row["loss"], row["note"], row["folder"]) == (0.25, None, f"{renamed}/outputs/t-0")
 
 
 def test_a_run_that_was_ended_in_its_renamed_folder_shows_there_how_it_has_ended(user):
@@ -349,7 +366,7 @@ def test_resuming_a_finished_sweep_shows_its_results_and_records_no_further_star
     for line in "up --resume", "up -d --resume":
         said = user(line)
         assert "3 of 3 jobs succeeded" in said and "`results` shows" in said
-        assert "1 stale (train.csv has changed): trial-0" in said
+        assert "2 stale (train.csv has changed): best-0, trial-0" in said
         assert said.count("train.csv has changed") == 1 and "--stale would run 2" in said
 
     assert len(user.json("up --resume")["results"]) == 3
@@ -424,7 +441,7 @@ def test_unfinished_work_survives_an_interrupted_resume_with_an_edited_outputs_f
     write("old", "echo first > out; false")
     user("up", code=5)
     if key == "checkpoints":  # Local nodes make no copies, so the outputs are turned into one.
-        (job,) = read(["old"]).starts[0].jobs.values()
+        (job,) = read_records(["old"]).starts[0].jobs.values()
         copy = "checkpoints/t-0/20260314T091502Z-b4ff17cf"
         os.renames("old/t-0", f"old/{copy}")
         file = RecordFile("old", job.start)

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.run_identity import run_folder_of_file
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.waiting import until
@@ -85,9 +85,9 @@ def test_a_new_reconciler_accepts_a_changed_token_for_a_plug_in_provider_but_ref
         table = f'[providers.c]\nkind = "a:B"\ntoken = "{token}"\nregion = "{region}"'
         user.write(more=f'provider = "c"\n{table}')
         loaded = load("cluster.toml", starts=True).loaded
-        run = StoredRun(folder_of(loaded))
+        run = StoredRun(run_folder_of_file(loaded))
         try:
-            run.to_start(loaded, None, print, background=False)
+            run.prepare_start(loaded, None, print, background=False)
         finally:
             run.end(None, None)
 

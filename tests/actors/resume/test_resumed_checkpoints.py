@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.actors.resume.gathering import _with_usable_checkpoint
 from tests.kits.docker.engines import IMAGE, own_engine
@@ -142,7 +142,7 @@ def test_a_docker_job_that_cannot_load_a_half_written_checkpoint_gets_its_older_
 
 def record_checkpoint(folder, **fields):
     """Make the record of the first start's job name `folder` as the copy to continue from."""
-    (job,) = read(["outputs"]).starts[0].jobs.values()
+    (job,) = read_records(["outputs"]).starts[0].jobs.values()
     file = RecordFile("outputs", job.start)
     file.add(replace(job, checkpoint=folder, **fields))
     file.write()
@@ -162,10 +162,10 @@ def test_a_task_does_not_continue_from_a_folder_that_another_matrix_row_has_fill
     record_checkpoint("t-0")
     write(script, f"{keys}['b']")
     user("up", code=5)
-    found = read(["outputs"])
+    found = read_records(["outputs"])
     (job,) = found.starts[0].jobs.values()
 
-    assert found.checkpoint_of(job)
+    assert found.checkpoint_folder_of(job)
     assert _with_usable_checkpoint(job, found, print).checkpoint == ""
 
 
@@ -222,7 +222,7 @@ def test_a_job_killed_with_its_reconciler_is_not_recorded_as_running_until_the_r
     write("true")
     user("up --resume")
 
-    (job,) = read(["outputs"]).starts[0].jobs.values()
+    (job,) = read_records(["outputs"]).starts[0].jobs.values()
     assert job.duration <= (dead_at - job.began_at).total_seconds()
 
 

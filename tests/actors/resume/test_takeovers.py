@@ -60,7 +60,7 @@ def test_resuming_keeps_an_uncollected_success_whose_command_was_edited(user):
 
     user("up -d --resume")
 
-    assert "1 stale (the command or env has changed): t-0" in user("wait")
+    assert "2 stale (the command or env has changed): best-0, t-0" in user("wait")
     assert (ran(user), best()) == (["a"], ["a-old"])
 
 

@@ -49,6 +49,7 @@ def wanted(generation, kind, **counts):
     return shape(*groups, generation=generation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(CallKind))
 def test_a_blocked_provider_call_does_not_delay_nodes_of_other_providers(kind):
     slow, picky, _ = providers = [MemoryProvider(name) for name in ("slow", "picky", "good")]

@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ReadyCheck
 from cluster_reconciler.executors.conformance import Subject, check
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import ShapeError
@@ -41,7 +41,7 @@ def test_starting_a_cluster_fails_if_a_group_uses_a_setting_that_its_provider_do
 def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_for_it():
     plug_in = Plain()
     plug_in.boot_options = ["stop_signal"]
-    providers = [proxy_of(plug_in, "memory", [])]
+    providers = [wrap_plug_in(plug_in, "memory", [])]
 
     with (
         Cluster.start(shape(**OPTIONS["stop_signal"]), providers=providers) as cluster,
@@ -53,6 +53,11 @@ def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_f
 def test_the_provider_test_suite_skips_http_readiness_for_providers_that_lack_it():
     with pytest.raises(SkipTest, match="boot_options"):
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))
+
+
+def test_a_provider_that_copies_a_services_folder_itself_is_refused_for_copy_exclude(tmp_path):
+    with pytest.raises(ShapeError, match="does not implement copy_exclude"):
+        Cluster.start(shape(copy=tmp_path, copy_exclude=["notes"]), providers=[Plain()])
 
 
 def test_a_provider_that_cannot_watch_for_silence_is_refused_for_it():

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime import wall_clock
 from cluster_reconciler.actors.runtime.monitors import leases as lease_check
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.first_state import Listing, first_state
+from cluster_reconciler.actors.store.first_state import ProviderListing, build_takeover_state
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.decider.lives_kit import job
@@ -78,7 +78,9 @@ def test_a_new_reconciler_does_not_count_a_vanished_or_stopped_machine_at_its_fu
     leases = provider.list_leases(two.run_id) if is_listed else None
     stored = store.read()
     old = tuple(replace(one, started_at=one.started_at - HOUR) for one in stored.attempts)
-    first = first_state(replace(stored, attempts=old), {"memory": Listing(leases, HOUR)}, two)
+    first = build_takeover_state(
+        replace(stored, attempts=old), {"memory": ProviderListing(leases, HOUR)}, two
+    )
 
     driver = Driver(two, NO_JITTER)
     driver.inherit(first.inherited, datetime.now(UTC))
@@ -149,10 +151,10 @@ def test_a_cluster_with_a_budget_is_refused_if_its_provider_reports_no_prices():
     provider.machine_prices = None
     limited = replace(plain, generation=2, budget=Budget(per_hour=1, margin=timedelta(seconds=1)))
 
-    with pytest.raises(ShapeRefused, match="does not tell what its machines cost"):
+    with pytest.raises(ShapeRefused, match="does not report what its machines cost"):
         Cluster.start(limited, providers=[provider])
     with Cluster.start(plain, providers=[provider]) as cluster:  # noqa: SIM117
-        with pytest.raises(ShapeRefused, match="does not tell what its machines cost"):
+        with pytest.raises(ShapeRefused, match="does not report what its machines cost"):
             cluster.update_desired(limited)
 
 

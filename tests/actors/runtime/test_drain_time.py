@@ -7,7 +7,7 @@ from loguru import logger
 from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, ProviderLimits
-from cluster_reconciler.actors.cli.formatting import drain_waits
+from cluster_reconciler.actors.cli.formatting import describe_drain_waits
 from cluster_reconciler.actors.testing.words import cluster, group, ready, shape
 from cluster_reconciler.messages import Drain
 from tests.kits.runtime.cluster_kit import started
@@ -70,6 +70,6 @@ def test_shutdown_progress_counts_down_to_the_nodes_stop_timeout_or_the_overall_
     stepped.drive()
     stepped.advance(2)
 
-    line = drain_waits(stepped.status(), timedelta(seconds=left_s))
+    line = describe_drain_waits(stepped.status(), timedelta(seconds=left_s))
 
     assert line == f"waiting for g-0: the end of its command, at most {shown}"

@@ -31,7 +31,7 @@ from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started
 from tests.kits.trace.replay_kit import proved
 from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 class LockedMemory(MemoryProvider):
@@ -99,7 +99,7 @@ def test_an_error_in_one_step_of_closing_a_cluster_is_logged_and_the_remaining_s
         started(provider, swarm=Swarm()).close()
     assert (provider.locked, provider.closed) == (False, True)
     assert log == [
-        "ERROR closing: a step failed, the others go on: OSError('the network is away')",
+        "ERROR a cleanup step failed while closing the cluster; the remaining steps continue: OSError('the network is away')",
         "WARNING provider memory could not close: SystemExit: 3",
     ]
 
@@ -140,14 +140,14 @@ def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
     began, caplog, monkeypatch
 ):
     # Given a driver that hangs in one call, with another call in its mailbox or not
-    reached, release, status = threading.Event(), threading.Event(), Driver._moment
+    reached, release, status = threading.Event(), threading.Event(), Driver._capture_snapshot
 
     def hang(driver, *arguments):
         reached.set()
         release.wait(DEADLINE_S)
         return status(driver, *arguments)
 
-    monkeypatch.setattr(Driver, "_moment", hang)
+    monkeypatch.setattr(Driver, "_capture_snapshot", hang)
     cluster = start()
     with logged("ERROR") as log, ThreadPoolExecutor() as pool:
         asking = [pool.submit(cluster.status)]
@@ -203,10 +203,13 @@ WRONG = "it answered with a wrong value, expected"
     ("answer", "why"),
     [
         (RuntimeError("no credentials"), "no credentials"),
-        (None, f"{WRONG} a sequence of ListedLease: found None"),
-        ("l-1", f"{WRONG} a sequence of ListedLease: found str"),
+        (None, f"{WRONG} the provider to list a sequence of ListedLease, found None"),
+        ("l-1", f"{WRONG} the provider to list a sequence of ListedLease, found str"),
         (["l-1"], f"{WRONG} ListedLease: found str"),
-        ([OTHER_RUN], f"{WRONG} leases of run 7: found one of run 8, node g-0, attempt 3"),
+        (
+            [OTHER_RUN],
+            f"{WRONG} the provider to list only leases of run 7, found a lease of run 8, node g-0, attempt 3",
+        ),
         ([NO_IDENTITY], f"{WRONG} ListedLease: its identity must be AttemptIdentity, found None"),
     ],
 )
@@ -273,7 +276,7 @@ def test_a_garbage_collected_event_reader_is_unsubscribed():
             cluster.events(past=True)
         kept = cluster.events()
         gc.collect()
-        assert len(cluster.internals.assembly.subscriptions._live_readers()) == 1
+        assert len(cluster.internals.assembly.subscriptions._live_event_buffers()) == 1
     assert next(kept) is not None
 
 
@@ -292,7 +295,7 @@ class Describing(MemoryProvider):
         ({"log": "a\nb\x1b[31m"}, {"log": "a\\nb\\x1b[31m"}),
         ({f"{n:03}": "" for n in range(1000)}, {f"{n:03}": "" for n in range(32)}),
         (None, "expected dict[str, str]: found None"),
-        ({"pid": 5}, "expected dict[str, str]: found a dict with a key or value that is no str"),
+        ({"pid": 5}, "expected dict[str, str]: found a dict with a key or value that is not a str"),
         (SystemExit(3), "SystemExit: 3"),
         (OSError("no"), "OSError: no"),
     ],
@@ -304,5 +307,5 @@ def test_status_validates_escapes_and_truncates_the_node_details_that_a_provider
     provider.says = says
     with started(provider) as cluster:
         details = cluster.status().nodes[0].details
-    failed = {"details": f"cannot be told: {shown}"}
+    failed = {"details": f"unavailable: {shown}"}
     assert details == (shown if isinstance(shown, dict) else failed)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.expected_outputs import demand_of
+from cluster_reconciler.actors.runtime.expected_outputs import expected_outputs_of
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import Lifecycle
@@ -29,7 +29,7 @@ FIRST = origins.Origin(
 def test_of_a_gang_only_the_first_member_is_expected_to_write(node, together, required):
     job = Lifecycle(restart="never", outputs=("out",), together=together)
 
-    assert demand_of(node, job, Life(), lambda: FIRST).required == required
+    assert expected_outputs_of(node, job, Life(), lambda: FIRST).required == required
 
 
 @pytest.mark.parametrize(
@@ -48,6 +48,8 @@ def test_the_files_of_an_earlier_machine_count_until_an_edit(tmp_path, change, c
     origins.write(str(tmp_path), FIRST)
     job = Lifecycle(restart="never", outputs=("out",))
 
-    demand = demand_of("t-0", job, Life(resumes=str(tmp_path)), lambda: replace(FIRST, **change))
+    demand = expected_outputs_of(
+        "t-0", job, Life(resumes=str(tmp_path)), lambda: replace(FIRST, **change)
+    )
 
     assert (demand.carried, demand.carried_files) == (carried, {"out"})

@@ -153,7 +153,7 @@ def workers(count, generation=-1):
 @pytest.mark.parametrize("text", ['{"group": []}', '{"groups": [{"group_id": "w", "coun": 3}]}'])
 def test_a_json_cluster_definition_is_rejected_if_it_omits_the_groups_or_a_groups_node_count(text):
     """A misspelt key would else end every node of a running cluster."""
-    with pytest.raises(msgspec.ValidationError, match=r"needs (groups|a count)"):
+    with pytest.raises(msgspec.ValidationError, match=r"needs (`groups`|a `count`)"):
         msgspec.json.decode(text, type=ClusterShape)
 
 
@@ -166,8 +166,11 @@ def test_a_cluster_definition_gets_defaults_for_an_omitted_run_id_or_generation_
     ("group", "says"),
     [
         (RunNodeGroupSpec(count=1, provider="memory"), "every group needs a name"),
-        (RunNodeGroupSpec(group_id="worker", count=1), "provider must not be empty; name one"),
-        (RunNodeGroupSpec(2, "worker", count=1, provider="memory"), "run 2, its shape to run 1"),
+        (RunNodeGroupSpec(group_id="worker", count=1), "provider must not be empty; set it to one"),
+        (
+            RunNodeGroupSpec(2, "worker", count=1, provider="memory"),
+            "run 2, but its shape belongs to run 1",
+        ),
     ],
 )
 def test_a_group_with_a_missing_or_inconsistent_required_field_is_refused(group, says):

@@ -197,5 +197,27 @@ def test_jobs_are_refused_on_a_provider_that_cannot_stop_commands_or_fetch_outpu
     provider = type("Old", (MemoryProvider,), {method: None})("process")
     shape = ClusterShape(groups=[Group("task", command="true", restart="never", outputs="a")])
 
-    with pytest.raises(ShapeRefused, match=f"give it the method {method}"):
+    with pytest.raises(ShapeRefused, match=f"implement `{method}`"):
         Cluster.start(shape, providers=[provider])
+
+
+@pytest.mark.process
+def test_a_thread_can_start_a_stored_job_with_code_after_the_main_thread_has_ended(project):
+    Path("result").write_text("copied")
+    program = """if True:
+        import pathlib, threading
+        from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider
+
+        def run():
+            threading.main_thread().join()
+            task = Group("task", copy=".", command="grep copied result", restart="never")
+            shape, store = ClusterShape(groups=[task]), pathlib.Path("../store.json").resolve()
+            with Cluster.start(shape, providers=[ProcessProvider()], store=store) as cluster:
+                print(cluster.wait_finished().nodes[0].result)
+
+        threading.Thread(target=run).start()
+    """
+
+    printed = subprocess.check_output([sys.executable, "-c", program], timeout=DEADLINE_S)
+
+    assert printed == b"succeeded\n"

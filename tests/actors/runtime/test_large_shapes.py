@@ -11,7 +11,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.bench.replies import replies_to, shape_of
+from cluster_reconciler.actors.bench.replies import shape_of, simulated_success_replies
 from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.messages import DEFAULT_IN_FLIGHT, CreateLease, NodeLost, StartBootstrap
@@ -28,7 +28,7 @@ class Instant:
     cluster = None
 
     def submit(self, effect):
-        result, *news = replies_to(effect)
+        result, *news = simulated_success_replies(effect)
         for message in news:
             self.cluster.tell(message)
         return result
@@ -120,6 +120,7 @@ def test_the_work_to_reconcile_one_changed_node_grows_at_most_linearly_with_clus
     assert costs[10_000] / 10_000 < 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [nothing_changes, one_node_is_lost, one_node_more])
 def test_a_planning_cycle_over_ten_thousand_nodes_takes_far_less_than_a_second(change, clusters):
     seconds = {}
@@ -151,7 +152,7 @@ def test_a_thousand_nodes_converge_within_the_limit_on_concurrent_provider_calls
         acquiring = [e for e in effects if isinstance(e.command, CreateLease | StartBootstrap)]
         most = max(most, len(acquiring))
         for effect in effects:
-            for reply in replies_to(effect):
+            for reply in simulated_success_replies(effect):
                 cluster.tell(reply)
     assert most == DEFAULT_IN_FLIGHT == 64
     assert (cluster.converged, cluster.state.next_attempt_id) == (True, 1_001)

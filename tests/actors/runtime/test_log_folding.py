@@ -4,7 +4,7 @@ import loguru
 import pytest
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.runtime.event_log import LogFolding
+from cluster_reconciler.actors.runtime.event_log import RepeatedEventFilter
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.system.clock import ManualClock
@@ -19,10 +19,10 @@ FAILED, STAGE, READY = EventKind.FAILED, EventKind.STAGE, EventKind.READY
 @pytest.fixture
 def line():
     """Gives an event to the folding, and returns its line or None."""
-    folding = LogFolding(at(STABLE_S) - T0)
+    folding = RepeatedEventFilter(at(STABLE_S) - T0)
 
     def line(kind, text, seconds=0, node="g-0"):
-        return folding.line(ClusterEvent(at(seconds), kind, node, 1, text))
+        return folding.text_to_log(ClusterEvent(at(seconds), kind, node, 1, text))
 
     return line
 

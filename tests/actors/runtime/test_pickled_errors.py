@@ -56,6 +56,7 @@ def assert_survives(error):
     assert vars(back) == vars(error)
 
 
+@pytest.mark.slow
 def test_every_exception_of_the_package_survives_pickling():
     with started() as cluster:
         status = cluster.status()

@@ -31,7 +31,7 @@ def test_a_gang_scheduled_jobs_checkpoint_stays_usable_after_an_incomplete_fetch
     world = World(gang(count=2, retries=0, **keys))
     (tree := tmp_path / "tree").mkdir()
     copy = str(tmp_path / "copy")
-    with origins.placing(origins.Stamp(describe), str(tree), copy):
+    with origins.labelling_outputs(origins.OriginStamp(describe), str(tree), copy):
         tree.rename(copy)
     world.cluster.observe("g-0", 1, Saved(1, copy))
     cut = Fetched(1, origin="of the fetch", is_cut=True)
@@ -40,7 +40,7 @@ def test_a_gang_scheduled_jobs_checkpoint_stays_usable_after_an_incomplete_fetch
     world.exit("g-0", code=1)
 
     provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
-    assert [*provenance._gang_folders(world.node("g-1"), [copy])] == [copy]
+    assert [*provenance._locate_gang_checkpoints(world.node("g-1"), [copy])] == [copy]
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def saved(tmp_path):
     copies = [tmp_path / f"checkpoints/g-0/20300101-00000{n}-{'a' * 12}" for n in range(3)]
     for copy in copies:
         copy.mkdir(parents=True)
-        provenance.stamp_of(world.node("g-0")).put(str(copy))
+        provenance.origin_stamp_for(world.node("g-0")).label_folder(str(copy))
     world.cluster.observe("g-0", 1, Saved(1, str(copies[-1])))
     world.settle()
     return world.node("g-0"), provenance, copies
@@ -64,7 +64,7 @@ def test_a_job_resumes_from_the_previous_checkpoint_if_the_newest_was_deleted(sa
     for copy in copies[-removed:]:
         copy.rmdir()
 
-    given = provenance._with_own_folders(node, node.life, LifeSpec(2, resumes=str(copies[-1])))
+    given = provenance._with_located_folders(node, node.life, LifeSpec(2, resumes=str(copies[-1])))
 
     assert given.resumes == (str(copies[1]) if removed == 1 else "")
 
@@ -74,8 +74,8 @@ def test_pruning_keeps_only_the_newest_checkpoint_of_an_earlier_run(
 ):
     node, provenance, copies = saved
 
-    provenance._set_aside(node)
-    provenance.prune_copies(node)
+    provenance._set_aside_old_checkpoints(node)
+    provenance.prune_checkpoints(node)
 
     assert [one.name for one in copies[0].parent.glob("[2e]*")] == [f"earlier-{copies[-1].name}"]
 
@@ -87,7 +87,7 @@ def test_old_checkpoints_are_deleted_when_the_disk_is_full_unless_the_user_has_r
     node, provenance, copies = saved
     best = copies[0].rename(copies[0].with_name("best"))
 
-    provenance.make_room(node, OSError(code, ""), str(copies[-1]))
+    provenance.drop_checkpoints_if_disk_full(node, OSError(code, ""), str(copies[-1]))
 
     assert best.exists() and copies[-1].exists() and len([*best.parent.glob("[2b]*")]) == left
 
@@ -98,7 +98,7 @@ def test_a_copy_that_was_put_back_is_removed_only_as_the_last_way_to_make_room(s
     node = replace(node, life=replace(node.life, copies=(put_back,)))
 
     for left in [True, False, True], [False, False, True]:
-        provenance.make_room(node, OSError(errno.ENOSPC, ""), str(copies[-1]))
+        provenance.drop_checkpoints_if_disk_full(node, OSError(errno.ENOSPC, ""), str(copies[-1]))
 
         assert [copy.exists() for copy in copies] == left
 
@@ -108,7 +108,7 @@ def test_a_start_from_scratch_keeps_the_last_copy_of_each_earlier_machine(saved)
     for copy in map(str, copies[1:]):
         origins.write(copy, replace(origins.read(copy), attempt=2))
 
-    provenance._set_aside(node)
+    provenance._set_aside_old_checkpoints(node)
 
     left = sorted(path.name for path in copies[0].parent.glob("[2e]*"))
     assert left == [f"earlier-{copy.name}" for copy in copies[::2]]
@@ -124,7 +124,7 @@ def test_the_fetch_after_a_success_or_a_failure_takes_a_digest(tmp_path, code):
     provisioner.carry_out.return_value = Fetching(0, 0)
     provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
 
-    provenance.carry_out(provisioner, FetchOutputs(Mock(), ("out",), str(tmp_path / "g-0")))
+    provenance.run_operation(provisioner, FetchOutputs(Mock(), ("out",), str(tmp_path / "g-0")))
 
     assert provenance._stamps[node.attempt].needs_digest
 
@@ -136,10 +136,10 @@ def test_a_missing_input_advises_a_resume_if_the_shape_file_is_gone_too(
     node, provenance, _ = saved
     (tmp_path / "here").touch()
     provenance._file = str(tmp_path / file)
-    provenance._locate = lambda *_: None
+    provenance._locate_outputs = lambda *_: None
     life = replace(node.life, began_at=NOW)
 
     with pytest.raises(CallFailed) as failure:
-        provenance._with_own_folders(node, life, LifeSpec(1, inputs=(str(tmp_path / "a-0"),)))
+        provenance._with_located_folders(node, life, LifeSpec(1, inputs=(str(tmp_path / "a-0"),)))
 
     assert advice in str(failure.value)

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, ShapeRefused
-from cluster_reconciler.actors.service.stored_run import _vacancies_in
-from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.actors.service.stored_run import _skipped_node_indexes
+from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.actors.testing.world import SteppingWorld
 
 
@@ -80,6 +80,7 @@ def test_a_stopped_node_that_was_removed_comes_back_running():
     assert machines(world).keys() == {"w-0", "w-1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "why"),
     [
@@ -89,7 +90,7 @@ def test_a_stopped_node_that_was_removed_comes_back_running():
         ("w-00", "no node 'w-00'"),
         ("job-0", "it is a job"),
         ("gang-0", "in a gang"),
-        ("w-1", "env PEER of group client asks for its address"),
+        ("w-1", "env PEER of group client refers to its address"),
         (["w-0", "w-2"], "the count of w must stay above 1"),
     ],
 )
@@ -140,7 +141,7 @@ def test_only_a_gap_needs_a_newer_store(node, is_newer):
 
     world.cluster.remove_nodes(node)
 
-    assert (version_of(Stored(world.cluster.shape)) == 7) is is_newer
+    assert (required_format_version(Stored(world.cluster.shape)) == 7) is is_newer
 
 
 def test_the_last_status_shows_the_gaps_if_the_store_is_lost():
@@ -150,4 +151,4 @@ def test_the_last_status_shows_the_gaps_if_the_store_is_lost():
         nodes=[SimpleNamespace(node=n, group="w", state=state) for n, state in states.items()],
     )
 
-    assert _vacancies_in(status) == {"w": (0, 2)}
+    assert _skipped_node_indexes(status) == {"w": (0, 2)}

@@ -94,7 +94,7 @@ def test_the_not_converged_error_says_that_a_lost_node_awaits_its_restart():
         with pytest.raises(NotConverged) as raised:
             cluster.wait_converged(timeout=0)
         assert re.fullmatch(
-            r"the time is up: 0 of 1 nodes are running\n"
+            r"timed out: 0 of 1 nodes are running\n"
             r"  g-0 is restarting: its power failed; waits for its restart after a failure, at most "
             r"\S+ s",
             str(raised.value),
@@ -109,9 +109,13 @@ ELSEWHERE = shape(replace(group(), provider="elsewhere"), generation=4)
     [
         # A shape with several mistakes is refused for the first of them, in this order.
         (None, ShapeError, "expected a ClusterShape, found NoneType"),
-        (replace(ELSEWHERE, run_id=8), RunMismatch, "run 8, this is run 7"),
-        (replace(ELSEWHERE, generation=2), GenerationRegressed, "generation 3 is accepted"),
-        (ELSEWHERE, ShapeError, "asks for provider 'elsewhere', this cluster has memory"),
+        (replace(ELSEWHERE, run_id=8), RunMismatch, "run 8, but this cluster is run 7"),
+        (replace(ELSEWHERE, generation=2), GenerationRegressed, "than the current generation 3"),
+        (
+            ELSEWHERE,
+            ShapeError,
+            "asks for provider 'elsewhere', but this cluster's providers are: memory",
+        ),
         (nodes(2, generation=3), ContentChanged, "count the generation up"),
     ],
 )

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.saves import judged, kill_of
+from cluster_reconciler.actors.runtime.saves import kill_times_of, with_checkpoint_integrity
 from cluster_reconciler.decider.life import Ending, Life
 from cluster_reconciler.messages import EndCause, Fetched, LifeEnd
 from cluster_reconciler.messages.lives import Integrity
@@ -37,12 +37,14 @@ def test_a_save_counts_as_complete_only_if_the_kill_cannot_have_interrupted_it(
     retried = Life(2, began_at=now, end=Ending(EndCause.EXIT, now, exit_code=1))
     node = World(job(outputs=("ckpt",), checkpoints=("ckpt",))).node("g-0")
     node = replace(node, life=retried if has_retried else killed)
-    kill = kill_of(node, end)
+    kill = kill_times_of(node, end)
     (tmp_path / "ckpt").write_text("weights")
     os.utime(tmp_path / "ckpt", (0, time.time() - saved_s_ago))
 
-    assert (judged(Fetched(1), str(tmp_path), node, kill).is_cut is False) == is_whole
-    unwatched = judged(Fetched(1, may_be_whole=True), str(tmp_path), node, kill)
+    assert (
+        with_checkpoint_integrity(Fetched(1), str(tmp_path), node, kill).is_cut is False
+    ) == is_whole
+    unwatched = with_checkpoint_integrity(Fetched(1, may_be_whole=True), str(tmp_path), node, kill)
     assert unwatched.integrity is (Integrity.DISPUTED if is_whole else Integrity.UNWATCHED)
 
 
@@ -60,6 +62,6 @@ def test_a_save_in_doubt_is_new_only_if_this_try_wrote_more_than_its_settings(
     (tmp_path / "ckpt/model").write_text("many weights")
     os.utime(tmp_path / "ckpt/model", (0, time.time() - saved_s_ago))
 
-    answer = judged(fetched, str(tmp_path), node, None)
+    answer = with_checkpoint_integrity(fetched, str(tmp_path), node, None)
 
     assert answer == (replace(fetched, has_new_save=True) if is_new else fetched)

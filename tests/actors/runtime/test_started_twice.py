@@ -12,7 +12,7 @@ def test_starting_the_same_run_twice_in_a_program_raises_run_locked(tmp_path, fo
     with Cluster.start(shape, providers=[provider]):
         second = ProcessProvider(tmp_path / folder) if folder else provider
 
-        with pytest.raises(RunLocked, match=r"this program keeps this run.*close"):
+        with pytest.raises(RunLocked, match=r"this program already manages this run.*close"):
             Cluster.start(shape, providers=[second])
 
     second.close()

@@ -47,7 +47,7 @@ def test_a_slow_event_reader_still_receives_a_failure_event_during_a_flood_of_no
 
 def test_batched_and_unbatched_event_readers_get_the_same_events_even_when_some_are_dropped():
     subscriptions = Subscriptions(events_max=3)
-    single, gathering = subscriptions.subscribe(), subscriptions.gathered()
+    single, gathering = subscriptions.subscribe(), subscriptions.subscribe_batched()
     publish(subscriptions, EventKind.FAILED, "first")
     publish(subscriptions, EventKind.OUTPUT, *"abcde")
     publish(subscriptions, EventKind.FAILED, "last")
@@ -64,7 +64,7 @@ def test_event_batching_does_not_delay_the_first_event_or_full_batches_or_closin
 ):
     monkeypatch.setattr(subscriptions_module, "GATHER_S", 3600)
     subscriptions = Subscriptions()
-    events = subscriptions.gathered()
+    events = subscriptions.subscribe_batched()
     with ThreadPoolExecutor(1) as pool, closing(subscriptions):
         publish(subscriptions, EventKind.READY, "first")
         assert pool.submit(next, events).result(DEADLINE_S).text == "first"

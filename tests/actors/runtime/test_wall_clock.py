@@ -68,7 +68,7 @@ def test_a_wall_clock_change_leaves_an_infinite_deadline_unchanged(set_ahead):
 
     set_ahead(8)
 
-    assert wall.moment(END_OF_TIME) == END_OF_TIME
+    assert wall.to_wall_time(END_OF_TIME) == END_OF_TIME
 
 
 def test_the_status_of_a_single_job_follows_the_wall_clock(set_ahead):

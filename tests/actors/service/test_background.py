@@ -25,11 +25,11 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.actors.service import leaving_answer as answer
 from cluster_reconciler.actors.service.leaving import words
-from cluster_reconciler.actors.service.leaving.facts import terms_of
-from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.leaving.facts import unattended_behaviour_of
+from cluster_reconciler.actors.service.run_identity import run_folder_of_file
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.decider.leaving import NodeProgress, if_left
+from cluster_reconciler.decider.leaving import NodeProgress, outlook_if_user_leaves
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -92,7 +92,7 @@ def test_a_new_reconciler_keeps_the_nodes_and_logs_of_a_run_that_was_changed_whi
     assert "2 kept" in user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGTERM)
     until(lambda: not connect().status(details=False).converged)
-    assert "still holds" in user("up -d")
+    assert "still in effect" in user("up -d")
     assert user.commands(2) == before
     assert user("logs w-0") == "up b\n"
     assert user("events").count("has started as process") == 3
@@ -138,10 +138,10 @@ def test_up_with_the_service_flag_finishes_a_shutdown_that_an_earlier_down_comma
 ):
     user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGSTOP)
-    monkeypatch.setattr(connection, "HELLO_S", 0.2)
+    monkeypatch.setattr(connection, "HELLO_TIMEOUT_S", 0.2)
     assert "not answering" in user("ps")
     assert "kill -CONT" in user("down", 1)
-    monkeypatch.setattr(connection, "HELLO_S", DEADLINE_S)
+    monkeypatch.setattr(connection, "HELLO_TIMEOUT_S", DEADLINE_S)
     user.kill()
 
     subprocess.run([*PROGRAM, "up", "--service"], timeout=DEADLINE_S, check=True)
@@ -192,16 +192,16 @@ def test_the_setting_to_finish_jobs_without_a_reconciler_is_saved_with_the_run_a
 ):
     path = Path("cluster.toml")
     path.write_text('unattended = "finish"\n' * in_file + path.read_text())
-    stored = StoredRun(folder_of(loaded := load(str(path)).loaded))
+    stored = StoredRun(run_folder_of_file(loaded := load(str(path)).loaded))
 
-    _, start = stored.to_start(loaded, None if in_file else "finish", print, background=True)
+    _, start = stored.prepare_start(loaded, None if in_file else "finish", print, background=True)
 
     record = stored.folder.record()
     assert (record.version, record.finishes_jobs, record.unattended) == (3, True, 3600)
-    for each in (start, stored.to_finish()):
+    for each in (start, stored.config_for_cleanup()):
         with closing(each.make_provider("process")) as provider:
             assert (provider.finishes_jobs, provider.unattended.total_seconds()) == (True, 3600)
-    stored.abandon()
+    stored.undo_failed_start()
 
 
 @pytest.mark.parametrize(
@@ -221,17 +221,19 @@ def test_the_fate_of_a_job_that_is_left_follows_from_its_kind_and_settings(
     tables = {"ssh": "hosts = ['lab1']", "kubernetes": "image = 'a'", "process": ""}
     job = f"provider = '{kind}'\nrestart = 'never'\n{keys}\n[providers.{kind}]\n{tables[kind]}"
     user.write(top=top, more=job)
-    stored = StoredRun(folder_of(loaded := load("cluster.toml").loaded))
-    start = stored.to_start(loaded, None, print, background=True)[1]
+    stored = StoredRun(run_folder_of_file(loaded := load("cluster.toml").loaded))
+    start = stored.prepare_start(loaded, None, print, background=True)[1]
 
     # A local provider with the same times stands in, since the other kinds need their servers.
     local = replace(start, providers={"process": ProviderEntry("process", {})})
     with closing(local.make_provider("process")) as provider:
-        terms = terms_of(start.shape.groups[-1], provider, start.providers[kind])
+        terms = unattended_behaviour_of(start.shape.groups[-1], provider, start.providers[kind])
 
-    (said,) = words.fates([words.Case(["job"], terms, if_left(terms, NodeProgress.BEGUN))])
+    (said,) = words.unattended_outcome_clauses(
+        [words.UnattendedCase(["job"], terms, outlook_if_user_leaves(terms, NodeProgress.BEGUN))]
+    )
     assert said.endswith(fate)
-    stored.abandon()
+    stored.undo_failed_start()
 
 
 @pytest.mark.process

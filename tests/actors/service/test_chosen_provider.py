@@ -8,7 +8,7 @@ import pytest
 from cluster_reconciler import Cluster, load_shape
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.records.judge import sources_by_group
-from cluster_reconciler.actors.service.project_provider import from_project
+from cluster_reconciler.actors.service.project_provider import project_keys_for_provider
 from tests.kits.waiting import until
 
 LAB = '[providers.lab]\nkind = "process"\nsetup = "true"\nenv = { A = "1", B = 2 }\n'
@@ -84,7 +84,7 @@ def test_an_unknown_provider_is_refused(user, line):
 def test_run_takes_the_budget_and_the_table_with_absolute_paths(user):
     write(user, f'budget.total = 5\n[providers.ssh]\nhosts_file = "h"\nenv.K = "file:k"\n{LAB}')
 
-    assert from_project("ssh", has_controller=False) == {
+    assert project_keys_for_provider("ssh", has_controller=False) == {
         "budget": {"total": 5},
         "providers": {
             "ssh": {"hosts_file": f"{user.folder}/h", "env": {"K": f"file:{user.folder}/k"}}
@@ -106,7 +106,7 @@ def test_a_watched_edit_and_a_takeover_keep_the_provider(user):
 
     said = user("up -d")
 
-    assert "--provider lab, which still holds" in said
+    assert "--provider lab, which still applies" in said
     assert (providers(user), user.commands(2)) == (["lab", "lab"], commands)
     assert not user.json("status")["differences"]
     user("down")

@@ -10,7 +10,7 @@ import pytest
 
 from cluster_reconciler import Cluster, connect, load_shape
 from cluster_reconciler.actors.control.errors import RunFailed
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, commands_dir
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, generated_shapes_dir
 from tests.kits.cli.timeouts import command_line_after
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
@@ -134,7 +134,7 @@ def test_up_command_shows_a_finished_runs_unreported_results_instead_of_rerunnin
         '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
     )
     with monkeypatch.context() as patch:
-        patch.setattr(RunFolder, "mark_reported", lambda _: None)
+        patch.setattr(RunFolder, "mark_results_seen", lambda _: None)
         user("up")
 
     assert "nothing runs now" in user("up") and starts() == ["ran"]
@@ -306,7 +306,7 @@ def test_the_run_subcommand_does_not_affect_other_runs(user):
         assert len(user.processes("sleep")) == 2 and other.poll() is None
         user("down other")
         assert other.wait(DEADLINE_S) == 5
-    assert not os.listdir(commands_dir())
+    assert not os.listdir(generated_shapes_dir())
     user("down")
 
 
@@ -318,7 +318,7 @@ def test_run_command_passes_arguments_and_environment_variables_unchanged_to_eve
     assert sorted(user.out.splitlines()) == [
         f"job-{rank} | {rank}/2 {user.folder} file:x $HOME * -n" for rank in (0, 1)
     ]
-    assert not os.listdir(commands_dir())
+    assert not os.listdir(generated_shapes_dir())
 
 
 def test_run_command_with_the_failed_flag_repeats_only_the_job_that_failed(user):
@@ -330,9 +330,9 @@ def test_run_command_with_the_failed_flag_repeats_only_the_job_that_failed(user)
     user(f"run --name sweep --failed {failing}", 5)
 
     assert starts() == ["job-0", "job-1", "job-1"]
-    assert not os.listdir(commands_dir())
+    assert not os.listdir(generated_shapes_dir())
 
 
 def test_run_command_refuses_the_parallel_flag_combined_with_the_together_flag(user):
     assert "--parallel: a gang" in user("run --together --parallel 1 true", 2)
-    assert not list(commands_dir().glob("*"))
+    assert not list(generated_shapes_dir().glob("*"))

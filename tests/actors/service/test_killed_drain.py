@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.jobs import job_nodes
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.reports.life_events import lost_outputs
+from cluster_reconciler.actors.reports.life_events import lost_outputs_text
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
@@ -51,7 +51,7 @@ def job_after_the_next_down(user):
     (user.folder / "go").touch()
     (user.folder / "outputs").unlink()
     report = connect().down()
-    (job,) = jobs_of(connect().status())
+    (job,) = job_nodes(connect().status())
     return job, report
 
 
@@ -78,5 +78,5 @@ def test_a_job_with_abandoned_outputs_is_still_reported_failed_if_the_reconciler
 
     job, report = job_after_the_next_down(user)
 
-    assert (job.state, job.error) == ("failed", lost_outputs("they were abandoned"))
+    assert (job.state, job.error) == ("failed", lost_outputs_text("they were abandoned"))
     assert report.unfetched == (f"t-0: {job.error}",)

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.cli.running.command import watched_part
+from cluster_reconciler.actors.cli.running.command import status_change_key
 from cluster_reconciler.actors.cli.running.tables import status_lines
 from cluster_reconciler.actors.control.api.protocol import Cancel, Done
 from cluster_reconciler.actors.control.api.reports import RunStatus
@@ -25,7 +25,7 @@ from cluster_reconciler.actors.service import control_handler, status_file
 from cluster_reconciler.actors.service.changes import file_edits
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.start.reconciler import open_run
+from cluster_reconciler.actors.start.reconciler import start_run_in_process
 from cluster_reconciler.executors import origins
 from tests.kits.waiting import until
 
@@ -51,7 +51,7 @@ def sweep(user, monkeypatch):
     monkeypatch.setattr(status_file, "LAG_MIN", LAG)
     (file := Path("large.toml").absolute()).write_text(SHAPE)
     supervisor = Supervisor(RunSettings(file=str(file), background=True), Mock())
-    thread = threading.Thread(target=supervisor.run, args=[Mock(), open_run])
+    thread = threading.Thread(target=supervisor.run, args=[Mock(), start_run_in_process])
     thread.start()
     try:
         until(lambda: supervisor._events, supervisor.report)
@@ -84,8 +84,8 @@ def test_status_counts_what_it_does_not_list_and_still_sees_stale_results_and_ed
     assert "not listed: 3 tasks of g, succeeded" in short
     assert "not listed: 14 tasks of g, queued, each waiting for its turn (parallel = 1)" in short
     assert "not listed: 1 task of g, succeeded but stale" in short
-    assert short[-1] == "`status g` lists all tasks of that group"
-    assert "1 stale (its outputs are gone): g-0" in {*short} & {*whole}
+    assert short[-1] == "`status -r large g` lists all tasks of that group"
+    assert "1 stale (its outputs are gone): g-0; see `plan --stale`" in {*short} & {*whole}
     assert sweep.status(short=True).leaving == sweep.status().leaving
     assert type(sweep.status()) is RunStatus and loads.call_count == 1
 
@@ -106,13 +106,15 @@ def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypa
         older = replace(job, made_from=replace(job.made_from, command="older"))
         return records | {job.task: older}
 
-    latest = Recorder.latest
-    monkeypatch.setattr(judge, "assess", assess := Mock(wraps=judge.assess))
+    latest = Recorder.latest_job_records
+    monkeypatch.setattr(
+        judge, "assess_task_freshness", assess := Mock(wraps=judge.assess_task_freshness)
+    )
 
     assert unlisted_verdicts() == dict.fromkeys(["g-0", "g-1", "g-3", "g-4"], ())
     assert len(assess.call_args.args[2]) == 5 + 1  # The listed successes, and one for the others.
 
-    monkeypatch.setattr(Recorder, "latest", with_older_command)
+    monkeypatch.setattr(Recorder, "latest_job_records", with_older_command)
     Path("outputs/g-4/out").write_text("edited")
 
     short = unlisted_verdicts()
@@ -121,15 +123,14 @@ def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypa
 
 
 def test_only_the_label_of_a_folder_whose_files_were_touched_is_read(sweep, monkeypatch):
-    monkeypatch.setattr(origins, "fetches_of", labels := Mock(wraps=origins.fetches_of))
+    monkeypatch.setattr(origins, "fetch_ids_of", labels := Mock(wraps=origins.fetch_ids_of))
     os.utime("outputs/g-0/out")
     Path("outputs/g-1/out").write_text("7\n")  # It has the same size.
     Path("outputs/g-3/out").unlink()
 
     text = text_of(sweep, short=True)
 
-    assert "1 stale (its outputs were edited): g-1" in text
-    assert "1 stale (its outputs are gone): g-3" in text
+    assert "2 stale (its outputs were edited, among other causes): g-1, g-3;" in text
     assert "not listed: 2 tasks of g, succeeded\n" in text
 
     labels.reset_mock()
@@ -155,7 +156,7 @@ def test_watch_prints_again_when_an_unlisted_result_becomes_stale(sweep):
     shutil.rmtree("outputs/g-0")
 
     after = replace(before, unlisted=sweep.status(details=True, short=True).unlisted)
-    assert watched_part(after) != watched_part(before)
+    assert status_change_key(after) != status_change_key(before)
 
 
 def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
@@ -164,7 +165,7 @@ def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
     whole = sweep.status()  # It also stores the status.
 
     def lasting(status):
-        return [node.at_rest(node.result or "unknown") for node in status.nodes]
+        return [node.without_live_state(node.result or "unknown") for node in status.nodes]
 
     assert lasting(source.last_status()) == lasting(whole)
     assert b'"succeeded":9' not in (folder / "status.json").read_bytes()
@@ -173,10 +174,18 @@ def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
     with open(folder / status_changes.FILE, "ab") as changes:
         changes.write(b'{"base":')  # A kill cuts a line off.
     assert lasting(source.last_status()) == lasting(whole)
-    after_damage = [b"\0", *status_changes.lines_in(folder)]
-    assert status_changes.applied(source._status_in("status.json"), after_damage).run.succeeded == 9
+    after_damage = [b"\0", *status_changes.read_change_lines(folder)]
+    assert (
+        status_changes.apply_status_changes(
+            source._read_status("status.json"), after_damage
+        ).run.succeeded
+        == 9
+    )
     newer = replace(whole, nodes=whole.nodes[:1])
-    assert status_changes.applied(newer, status_changes.lines_in(folder)) == newer
+    assert (
+        status_changes.apply_status_changes(newer, status_changes.read_change_lines(folder))
+        == newer
+    )
 
     sweep.ask(Cancel(("g-29",)), Done)
     assert source.last_status().nodes[-1].state == "cancelled"
@@ -189,12 +198,12 @@ def test_the_file_that_older_releases_read_catches_up_without_further_news(sweep
     assert b'"succeeded":9' not in file.read_bytes()
 
     # when the longest lag has passed
-    add_changes = status_file.StatusFile.add_changes
+    add_changes = status_file.StatusFile.append_changes
 
     def add_later(self, moment, status_with):
         return add_changes(self, replace(moment, now=moment.now + LAG), status_with)
 
-    monkeypatch.setattr(status_file.StatusFile, "add_changes", add_later)
+    monkeypatch.setattr(status_file.StatusFile, "append_changes", add_later)
     sweep.status()
 
     assert b'"succeeded":9' in file.read_bytes()

@@ -220,11 +220,11 @@ def test_run_command_passes_matrix_values_literally_without_shell_expansion(user
 def test_run_command_names_the_matrix_variables_that_the_command_does_not_use(user):
     output = user("""run --matrix x=a --matrix y=1 -- bash -o pipefail -c 'test -n "$x"'""")
 
-    assert "the command has no $y" in output and "has no $x" not in output
+    assert output.count("uses $x but not $y") == 1 and "--y '$y'" in output
 
 
 def test_run_command_refuses_a_matrix_variable_without_values(user):
-    assert "a value is missing" in user("run --matrix x -- true", code=2)
+    assert "missing value" in user("run --matrix x -- true", code=2)
 
 
 def test_a_tasks_matrix_values_are_substituted_into_its_outputs_and_summary_paths(user):

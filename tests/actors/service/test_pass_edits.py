@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.service.changes.live_settings import refuse_for_passes
+from cluster_reconciler.actors.service.changes.live_settings import refuse_edits_passes_cannot_apply
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import OutageTimeout
 from cluster_reconciler.executors.providers.slurm import jobs
-from cluster_reconciler.executors.providers.slurm.chain import Chain
+from cluster_reconciler.executors.providers.slurm.chain import ReconcilerJobChain
 
 GROUP = '[groups.t]\nprovider = "slurm"\ncommand = "true"\nrestart = "never"'
 
@@ -37,13 +37,13 @@ def loading(tmp_path, monkeypatch):
         ({"sbatch": '"--time=5:00:00"'}, "from --time=15 to --time=5:00:00"),
         ({"partition": "b"}, "from --partition=a to --partition=b"),
         ({"group": 'qos = "q"'}, "from defaults to --qos=q"),
-        ({"group": 'env.A = "env:NEW"'}, "reads NEW"),
-        ({"group": 'env.A = "plain-env:NEW"'}, "reads NEW"),
+        ({"group": 'env.A = "env:NEW"'}, "not set .*: NEW"),
+        ({"group": 'env.A = "plain-env:NEW"'}, "not set .*: NEW"),
     ],
 )
 def test_an_edit_that_passes_cannot_follow_is_refused(loading, edit, refusal):
     with pytest.raises(RequestRefused, match=refusal):
-        refuse_for_passes(loading().loaded, loading(**edit).loaded)
+        refuse_edits_passes_cannot_apply(loading().loaded, loading(**edit).loaded)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_an_edit_that_passes_cannot_follow_is_refused(loading, edit, refusal):
     ],
 )
 def test_an_edit_for_the_tasks_alone_is_accepted(loading, edit):
-    refuse_for_passes(loading().loaded, loading(**edit).loaded)
+    refuse_edits_passes_cannot_apply(loading().loaded, loading(**edit).loaded)
 
 
 @pytest.mark.parametrize(
@@ -77,12 +77,12 @@ def test_options_that_cannot_work_are_a_fault(loading, keys, fault):
 def test_a_job_above_the_time_limit_names_its_own_key(name, key):
     fields = {"JobID": "1", "Name": name, "State": "PENDING", "Reason": "PartitionTimeLimit"}
     line = "".join(f"{fields.get(field.split(':')[0], 0)}|" for field in jobs.FORMAT.split(","))
-    assert key in jobs.Job.read(line).waiting
+    assert key in jobs.Job.from_squeue_line(line).wait_reason
 
 
 def test_a_list_of_options_survives_being_stored(loading):
-    stored = loading(sbatch='["--qos=q", "--time=9"]').loaded.providers["slurm"].stored()
-    restored = ProviderEntry.restored(ProviderEntry, stored)
+    stored = loading(sbatch='["--qos=q", "--time=9"]').loaded.providers["slurm"].to_stored()
+    restored = ProviderEntry.from_stored(ProviderEntry, stored)
     assert restored.settings["reconciler_sbatch"] == "--qos=q --time=9"
 
 
@@ -90,7 +90,7 @@ def test_a_list_of_options_survives_being_stored(loading):
 def test_a_failure_names_the_command_of_slurm(tmp_path):
     (tmp_path / "squeue").write_text("#!/bin/sh\nexit 1\n")
     (tmp_path / "squeue").chmod(0o755)
-    chain = Chain("a", {"PATH": f"{tmp_path}:{os.defpath}"})
+    chain = ReconcilerJobChain("a", {"PATH": f"{tmp_path}:{os.defpath}"})
     with pytest.raises(ProviderError, match="squeue has failed"):
         chain.jobs()
     chain.close()
@@ -109,7 +109,7 @@ def test_a_new_machine_is_not_unreachable_during_its_first_login(is_new, fault, 
     timeout.is_new = is_new
 
     # when
-    timeout.show_silence(None, may_run=False)
+    timeout.report_outage(None, may_run=False)
 
     # then
     assert [wait.unreachable for wait in waits] == [unreachable]

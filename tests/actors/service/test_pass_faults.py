@@ -10,20 +10,26 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.leaving import kept_by
+from cluster_reconciler.actors.control.api.leaving import managed_run_power_off_advice
 from cluster_reconciler.actors.control.api.reports import NodeView
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.passes import obstacle, queue_of
+from cluster_reconciler.actors.control.run_dir.passes import (
+    cached_slurm_queue,
+    why_passes_are_stuck,
+)
 from cluster_reconciler.actors.service import passes
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.chain import (
     FAILURES_FILE,
     FAILURES_MAX,
-    Chain,
     PassTrigger,
+    ReconcilerJobChain,
 )
 from cluster_reconciler.executors.providers.slurm.jobs import Job
-from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
+from cluster_reconciler.executors.providers.slurm.request import (
+    SlurmOptions,
+    reconciler_sbatch_options,
+)
 
 pytestmark = [
     pytest.mark.process,
@@ -64,15 +70,15 @@ def site(tmp_path, monkeypatch):
 
 @pytest.fixture
 def chain(site):
-    options = pass_options("", SlurmOptions(sbatch="--exclude=n0"))
-    with closing(Chain("pass", {}, "1")) as made:
-        made.define(options, site.folder, ["true"], "")
+    options = reconciler_sbatch_options("", SlurmOptions(sbatch="--exclude=n0"))
+    with closing(ReconcilerJobChain("pass", {}, "1")) as made:
+        made.configure_passes(options, site.folder, ["true"], "")
         yield made
 
 
 @pytest.fixture
 def run(site, chain, monkeypatch):
-    monkeypatch.setattr(passes, "Chain", lambda *_: chain)
+    monkeypatch.setattr(passes, "ReconcilerJobChain", lambda *_: chain)
     folder = Mock(path=site.folder)
     folder.record().label = "night"
     return Mock(folder=folder)
@@ -80,7 +86,7 @@ def run(site, chain, monkeypatch):
 
 @pytest.mark.parametrize(("tried", "excluded"), [(1, ["--exclude=n0,n1,n2"]), (FAILURES_MAX, [])])
 def test_a_pass_that_cannot_write_tries_a_few_other_hosts(site, chain, tried, excluded):
-    chain.arm(PassTrigger(seconds=0))
+    chain.schedule_next_pass(PassTrigger(seconds=0))
     site.program("sbatch", "")
     (site.folder / FAILURES_FILE).mkdir()
 
@@ -91,14 +97,14 @@ def test_a_pass_that_cannot_write_tries_a_few_other_hosts(site, chain, tried, ex
 
 
 def test_slurm_gets_no_secret_in_the_environment_of_a_pass(site, chain):
-    chain.arm(PassTrigger(seconds=0))
+    chain.schedule_next_pass(PassTrigger(seconds=0))
     assert "a-secret" not in (site.folder / "environment").read_text()
 
 
 def test_a_held_pass_is_replaced_and_the_backup_does_not_wait_for_a_pass_alone(site, chain):
     site.queue(("2", "pass", HELD), ("3", "task", "Priority"))
 
-    chain.arm(PassTrigger(("3",)), adds_backup=True)
+    chain.schedule_next_pass(PassTrigger(("3",)), adds_backup=True)
 
     assert site.calls("scancel") == ["--quiet --state=PENDING 2"]
     waits = [call.partition("--dependency=")[2] for call in site.calls("sbatch")]
@@ -108,15 +114,17 @@ def test_a_held_pass_is_replaced_and_the_backup_does_not_wait_for_a_pass_alone(s
 def test_a_pass_waits_for_both_its_dependency_and_its_earliest_time(site, chain):
     site.queue(("3", "task", "Priority"))
 
-    chain.arm(PassTrigger(("3",), earliest=120))
+    chain.schedule_next_pass(PassTrigger(("3",), earliest=120))
 
     assert site.calls("sbatch")[0].endswith("--dependency=afterany:3 --begin=now+120")
 
 
 @pytest.mark.parametrize(("sbatch", "follows"), [("", "1"), (REFUSE, "")])
 def test_the_batch_script_says_whether_it_has_queued_a_successor(site, chain, sbatch, follows):
-    chain.define([], site.folder, ["sh", "-c", "printf %s $CLUSTER_RECONCILER_PASS_FOLLOWS"], "")
-    chain.arm(PassTrigger(seconds=0))
+    chain.configure_passes(
+        [], site.folder, ["sh", "-c", "printf %s $CLUSTER_RECONCILER_PASS_FOLLOWS"], ""
+    )
+    chain.schedule_next_pass(PassTrigger(seconds=0))
     site.program("sbatch", sbatch)
 
     said = subprocess.check_output(["sh", "script"], cwd=site.folder, text=True)
@@ -129,7 +137,7 @@ def test_the_old_passes_stay_if_slurm_refuses_the_new_one(site, chain):
     site.program("sbatch", REFUSE)
 
     with pytest.raises(ProviderError):
-        chain.renew(30)
+        chain.replace_passes(30)
 
     assert site.calls("scancel") == []
 
@@ -142,7 +150,7 @@ def test_a_pass_that_cannot_postpone_its_successor_counts_as_failed(site, run, m
     monkeypatch.setattr(passes, "SOON_S", -1)
 
     with pytest.raises(ProviderError):
-        passes.Passes(run.folder, print, is_job=True).makes_way()
+        passes.SlurmPassScheduler(run.folder, print, is_job=True).defer_to_lock_holder()
 
     assert (site.folder / FAILURES_FILE).exists()
 
@@ -156,7 +164,9 @@ def test_a_poll_interval_that_is_lowered_during_a_pass_moves_the_next_pass(site,
     status = Mock(finished=False, nodes=[replace(job, starts_alone=True)])
     settings = {"poll_interval": 3600}
     file = Mock(shape=Mock(groups=[Mock(provider="p")]), providers={"p": Mock(settings=settings)})
-    is_done = partial(passes.Passes(run.folder, print, is_job=True).is_done, run, file)
+    is_done = partial(
+        passes.SlurmPassScheduler(run.folder, print, is_job=True).reschedule_and_may_exit, run, file
+    )
     for now in 1, 2:
         assert is_done(lambda: status) == (now == 2)
 
@@ -174,7 +184,9 @@ def test_a_pass_stays_to_hear_of_a_setup_once_it_has_reached_its_job(site, run, 
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     monkeypatch.setattr(passes, "monotonic", lambda: now)
     file = Mock(shape=Mock(groups=[]))
-    is_done = partial(passes.Passes(run.folder, print, is_job=True).is_done, run, file)
+    is_done = partial(
+        passes.SlurmPassScheduler(run.folder, print, is_job=True).reschedule_and_may_exit, run, file
+    )
 
     for now, wait in (1, "poll"), (20, "poll"), (21, "other"), (26, "other"):
         job = NodeView("t-0", "t", "p", "setup", machine="8", wait_kind=wait)
@@ -188,10 +200,12 @@ def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkey
     site.program("squeue", "[ ! -e script ] || ./listing")
     site.program("scancel", "rm script")
     site.program("scontrol", REFUSE)
-    run.folder.queue.return_value = None
+    run.folder.slurm_queue.return_value = None
 
     with pytest.raises(RequestRefused, match="scontrol has failed"):
-        passes.Passes(run.folder, print).begin(run, Mock(shape=Mock(groups=[])), lambda: False)
+        passes.SlurmPassScheduler(run.folder, print).start_scheduling(
+            run, Mock(shape=Mock(groups=[])), lambda: False
+        )
 
     assert site.calls("scancel") == ["--quiet 9"]
 
@@ -208,7 +222,7 @@ def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkey
 def test_the_trial_job_must_import_the_reconciler_and_update_a_job(
     site, chain, program, line, code
 ):
-    chain.probe(str(site.folder / "python"), site.folder / "lock", [str(site.folder)])
+    chain.submit_probe(str(site.folder / "python"), site.folder / "lock", [str(site.folder)])
     for name in "python", "sbatch", "scontrol":
         site.program(name, line if name == program else "echo batch_script")
 
@@ -218,18 +232,18 @@ def test_the_trial_job_must_import_the_reconciler_and_update_a_job(
 def test_a_pass_is_told_which_files_the_user_trusts(site, chain, monkeypatch):
     monkeypatch.setenv("CLUSTER_RECONCILER_TRUST", "/lab")
 
-    chain.begin(0)
+    chain.queue_first_pass(0)
 
     assert "CLUSTER_RECONCILER_TRUST=/lab\n" in (site.folder / "environment").read_text()
 
 
 def test_a_refused_start_leaves_the_passes_of_an_earlier_one(site, run):
     site.queue(("2", "pass", "Dependency"))
-    second = passes.Passes(run.folder, print)
+    second = passes.SlurmPassScheduler(run.folder, print)
 
     with pytest.raises(RequestRefused, match="up already"):
-        second.begin(run, Mock(), lambda: False)
-    second.abandon()
+        second.start_scheduling(run, Mock(), lambda: False)
+    second.cancel_after_failed_start()
 
     assert site.calls("scancel") == []
 
@@ -251,9 +265,9 @@ def test_it_is_too_early_to_leave_while_passes_are_blocked_or_fail(
     site.program("sinfo", f"echo {partition}")
     (site.folder / FAILURES_FILE).write_text("1\n" * begun)
 
-    why = obstacle(site.folder, queue_of(site.folder, name, {}))
+    why = why_passes_are_stuck(site.folder, cached_slurm_queue(site.folder, name, {}))
 
-    assert kept_by("Slurm", (), why).safe == safe
+    assert managed_run_power_off_advice("Slurm", (), why).safe == safe
 
 
 def test_a_controller_promises_no_job_that_cannot_start_and_says_what_bills():
@@ -262,7 +276,9 @@ def test_a_controller_promises_no_job_that_cannot_start_and_says_what_bills():
         "t-1", "t", "p", "starting", is_job=True, wait_kind="never_starts", starts_alone=True
     )
 
-    leaving = kept_by("the controller", (running, stuck), spend=Mock(per_hour=2.5))
+    leaving = managed_run_power_off_advice(
+        "the controller", (running, stuck), spend=Mock(per_hour=2.5)
+    )
 
     assert (leaving.safe, leaving.finish, leaving.wait) == ("later", ("t-0",), ("t-1",))
     assert "bill $2.50 per hour" in leaving.lines[1]

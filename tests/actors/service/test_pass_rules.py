@@ -14,21 +14,24 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, Run
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.changes import file_edits
-from cluster_reconciler.actors.service.changes.desired_shape import settings_of
-from cluster_reconciler.actors.service.changes.live_settings import with_interval_of_passes
+from cluster_reconciler.actors.service.changes.desired_shape import describe_setting_changes
+from cluster_reconciler.actors.service.changes.live_settings import with_immediate_poll_interval
 from cluster_reconciler.actors.service.passes import (
     AGAIN_S,
     IDLE_S,
     SETUP_S,
-    Inheritance,
-    trigger_of,
+    InheritedSettings,
+    next_pass_trigger,
 )
-from cluster_reconciler.actors.shapes.comparison import plan_report
+from cluster_reconciler.actors.shapes.comparison import plan_shape_file_changes
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.slurm.chain import PassTrigger
 from cluster_reconciler.executors.providers.slurm.records import Submissions
-from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
+from cluster_reconciler.executors.providers.slurm.request import (
+    SlurmOptions,
+    reconciler_sbatch_options,
+)
 from cluster_reconciler.executors.redaction.handed_over import Secrets
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -61,7 +64,7 @@ def status(*nodes):
     ],
 )
 def test_a_pass_ends_when_only_slurm_has_work_left(other, trigger):
-    assert trigger_of(status(node("running", "7-0"), other)) == trigger
+    assert next_pass_trigger(status(node("running", "7-0"), other)) == trigger
 
 
 @pytest.mark.parametrize(
@@ -77,7 +80,7 @@ def test_a_pass_ends_when_only_slurm_has_work_left(other, trigger):
     ],
 )
 def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other, trigger):
-    assert trigger_of(status(node("running", "7-0"), other), poll_s=120) == trigger
+    assert next_pass_trigger(status(node("running", "7-0"), other), poll_s=120) == trigger
 
 
 @pytest.mark.parametrize(
@@ -89,49 +92,53 @@ def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other
     ],
 )
 def test_a_pass_in_which_nothing_moves_ends_unless_it_copies_files(only, trigger):
-    assert trigger_of(status(only), is_stuck=True) == trigger
+    assert next_pass_trigger(status(only), is_stuck=True) == trigger
 
 
 @pytest.mark.parametrize("is_early", [True, False])
 def test_a_pass_ends_during_a_setup_that_starts_the_command_by_itself(is_early):
     # given a setup that is reported with the answer to `attach`, or later
-    session = Mock(key=1, end=None, sets_up=False, wait_for_log=lambda _: None)
+    session = Mock(key=1, end=None, sets_up=False, track_log_download=lambda _: None)
     session.spec = {"setup": {}}
     remote = Mock(_has_lived=True, session=session, timeout=Mock(await_machine=AsyncMock()))
-    remote._attach_or_begin = AsyncMock()
+    remote._attach_or_start = AsyncMock()
     remote._detached.wait = AsyncMock(side_effect=asyncio.CancelledError)
 
     def report(*_):
-        RemoteNode._take(remote, {"t": "state", "key": 1, "sets_up": True})
+        RemoteNode._handle_report(remote, {"t": "state", "key": 1, "sets_up": True})
 
     if is_early:
-        remote._attach_or_begin.side_effect = report
+        remote._attach_or_start.side_effect = report
 
     # when
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(RemoteNode._follow(remote, session))
+        asyncio.run(RemoteNode._start_and_monitor(remote, session))
     if not is_early:
         report()
 
     # then
-    [wait] = remote.waits.call_args.args
+    [wait] = remote.show_wait.call_args.args
     shown = node("starting", "8", wait.kind, starts_alone=wait.starts_alone)
-    assert trigger_of(status(shown)) == PassTrigger(("8",))
+    assert next_pass_trigger(status(shown)) == PassTrigger(("8",))
 
 
 def test_a_run_without_a_shape_file_misses_none_between_passes(monkeypatch):
-    monkeypatch.setattr(file_edits, "stored_in", lambda _: Mock(nodes_with_lives=lambda _: {}))
-    monkeypatch.setattr(file_edits, "stored_file", lambda _: Mock(file="", default_provider=None))
-    monkeypatch.setattr(file_edits, "stored_edits", lambda *_: {})
+    monkeypatch.setattr(
+        file_edits, "read_stored_state", lambda _: Mock(nodes_with_lives=lambda _: {})
+    )
+    monkeypatch.setattr(
+        file_edits, "stored_shape_file", lambda _: Mock(file="", default_provider=None)
+    )
+    monkeypatch.setattr(file_edits, "find_edits_of_stored_run", lambda *_: {})
     monkeypatch.setattr(file_edits, "hint", Mock())
 
-    assert file_edits.with_stored_edits(status(), Mock()).differences == ()
+    assert file_edits.with_unapplied_edit_notes(status(), Mock()).differences == ()
 
 
 def test_a_pass_takes_the_groups_account_but_not_its_resources():
     group = SlurmOptions(partition="gpu", account="lab", qos="long", gpu="4", sbatch="--exclusive")
     expected = "--nodes=1 --ntasks=1 --requeue --account=lab --time=15 --partition=cpu"
-    assert pass_options("--partition=cpu", group) == expected.split()
+    assert reconciler_sbatch_options("--partition=cpu", group) == expected.split()
 
 
 def test_a_new_poll_interval_needs_no_new_start_of_passes(tmp_path):
@@ -142,17 +149,17 @@ def test_a_new_poll_interval_needs_no_new_start_of_passes(tmp_path):
         )
         return load(str(file))
 
-    report = with_interval_of_passes(plan_report(loading("1h"), loading("5s")))
+    report = with_immediate_poll_interval(plan_shape_file_changes(loading("1h"), loading("5s")))
 
-    assert settings_of(report) == (('providers.c.poll_interval: "1h" -> "5s"',), ())
+    assert describe_setting_changes(report) == (('providers.c.poll_interval: "1h" -> "5s"',), ())
 
 
 def test_each_batch_script_hides_the_secrets_with_a_pad_of_its_own(tmp_path):
     folder = RunFolder(tmp_path)
-    given = Inheritance({"ODD": "\udcff"}, Secrets({"TOKEN": "secret"}, {"key": b"\xff"}), ())
-    texts = given.seal(folder), given.seal(folder)
+    given = InheritedSettings({"ODD": "\udcff"}, Secrets({"TOKEN": "secret"}, {"key": b"\xff"}), ())
+    texts = given.encrypt(folder), given.encrypt(folder)
     assert len({text.partition(":")[2] for text in texts}) == 2
-    assert [Inheritance.unseal(folder, text) for text in texts] == [given, given]
+    assert [InheritedSettings.decrypt(folder, text) for text in texts] == [given, given]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Slurm runs on Linux")
@@ -179,13 +186,13 @@ def test_a_killed_pass_frees_the_run_once_its_own_job_has_ended(
     with monkeypatch.context() as patch:
         patch.setattr(socket, "gethostname", lambda: "n1")
         patch.setattr(folders, "boot_id", lambda: "another")
-        folder.note_holder("7")
+        folder.write_lock_holder("7")
     left = folder.lock.read_bytes()
     folder.release()
     folder.lock.write_bytes(left)
 
     # when
-    folder.forget_holder_in({ended})
+    folder.release_lock_of_ended_job({ended})
 
     # then
     assert folder.host() == holder
@@ -201,9 +208,9 @@ def test_a_finished_run_that_is_kept_names_down_and_no_pid_between_passes(tmp_pa
 def test_the_next_pass_knows_whether_a_submission_was_answered(tmp_path):
     records = Submissions(tmp_path)
     record = records.begin("t-0", {"cluster-reconciler-run": "1"})
-    assert Submissions(tmp_path).has_unanswered(1)
+    assert Submissions(tmp_path).has_unanswered_sbatch(1)
     records.discard(record)
-    assert not Submissions(tmp_path).has_unanswered(1)
+    assert not Submissions(tmp_path).has_unanswered_sbatch(1)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.passes import obstacle
+from cluster_reconciler.actors.control.run_dir.passes import why_passes_are_stuck
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service import passes
 from cluster_reconciler.actors.service.notify import notifier
@@ -34,11 +34,11 @@ def run_pass(folder, monkeypatch):
 
     def run(*nodes, time_left="13:00", is_job=True):
         chain = Mock(jobs=lambda: {"1": Mock(time_left=time_left)})
-        monkeypatch.setattr(passes, "Chain", lambda *_: chain)
+        monkeypatch.setattr(passes, "ReconcilerJobChain", lambda *_: chain)
         monkeypatch.setattr(passes, "monotonic", lambda: now)
-        one = passes.Passes(folder, print, is_job=is_job)
+        one = passes.SlurmPassScheduler(folder, print, is_job=is_job)
         now = 0
-        while not one.is_done(None, file, lambda: RunStatus(RUN, NOW, nodes=nodes)):
+        while not one.reschedule_and_may_exit(None, file, lambda: RunStatus(RUN, NOW, nodes=nodes)):
             now += 10
         return now // 60
 
@@ -49,20 +49,24 @@ def run_pass(folder, monkeypatch):
 def notify(folder, monkeypatch):
     """Return a function that lets the notifier of a new pass look, and returns what it sends."""
 
-    def look(node, *events):
-        desired = Mock(is_spent=False, stalled_waits=lambda: pass_waits.stalled(folder.path))
+    def sent_alerts(node, *events):
+        desired = Mock(
+            is_budget_spent=False, stalled_waits=lambda: pass_waits.stalled_waits(folder.path)
+        )
         desired.cluster.is_draining = False
         desired.cluster.status().stalled = ()
         desired.cluster.status().entries = ()
-        desired.cluster.internals.subscriptions.reader().get.side_effect = [events, ()]
+        desired.cluster.internals.subscriptions.open_reader().get.side_effect = [events, ()]
         monkeypatch.setattr(notifier, "Outbox", Mock())
-        monkeypatch.setattr(notifier, "masking", lambda _: str)
-        monkeypatch.setattr(notifier, "view_of_run", lambda *_: RunStatus(RUN, NOW, nodes=(node,)))
+        monkeypatch.setattr(notifier, "secret_masker", lambda _: str)
+        monkeypatch.setattr(
+            notifier, "basic_run_status", lambda *_: RunStatus(RUN, NOW, nodes=(node,))
+        )
         one = notifier.Notifier(desired, lambda: RUN, folder, print)
-        one.look()
+        one.check_alerts()
         return [call.args[0].event for call in one.outbox.add.call_args_list]
 
-    return look
+    return sent_alerts
 
 
 @pytest.mark.parametrize(
@@ -75,7 +79,7 @@ def test_ever_fewer_passes_sit_out_a_wait_within_their_wall_time(run_pass, time_
 
 def test_a_pass_does_not_sit_out_a_wait_while_a_subcommand_wants_the_run(run_pass, monkeypatch):
     run_pass(STUCK)
-    monkeypatch.setattr(RunFolder, "is_wanted", lambda _: True)
+    monkeypatch.setattr(RunFolder, "is_lock_requested", lambda _: True)
 
     assert run_pass(STUCK) == 1
 
@@ -91,13 +95,13 @@ def test_passes_that_change_nothing_say_so_and_notify_once(run_pass, notify, fol
         run_pass(STUCK, NodeView("t-1", "t", "p", "running", attempt, machine="9"))
         sent.append(notify(STUCK))
     assert sent == [[], ["stalled"], []]
-    assert "changed nothing for t-0 (the disk is full)" in obstacle(folder.path, None)
+    assert "changed nothing for t-0 (the disk is full)" in why_passes_are_stuck(folder.path, None)
 
     # when
     run_pass(replace(STUCK, state="running"))
 
     # then
-    assert obstacle(folder.path, None) == ""
+    assert why_passes_are_stuck(folder.path, None) == ""
 
 
 @pytest.mark.parametrize("machine", ["8", None])
@@ -105,7 +109,7 @@ def test_a_long_wait_in_slurms_queue_is_no_stall(run_pass, folder, machine):
     queued = NodeView("t-0", "t", "p", "starting", machine=machine, wait_kind="queue")
 
     assert [run_pass(queued) for _ in range(3)] == [0, 0, 0]
-    assert obstacle(folder.path, None) == ""
+    assert why_passes_are_stuck(folder.path, None) == ""
 
 
 def test_a_task_that_fails_once_in_each_pass_is_in_a_crash_loop(notify):

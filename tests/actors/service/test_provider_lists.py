@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.service.notify.delivery import masking
+from cluster_reconciler.actors.service.notify.delivery import secret_masker
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.control.customer import shop
 from tests.kits.waiting import until
@@ -73,6 +73,6 @@ def test_a_queued_task_that_may_run_on_this_computer_needs_it_to_stay_on(user, s
 def test_notifications_mask_the_secrets_of_every_entry(user, shop):
     write(shop, SHOP, '"process"')
 
-    mask = masking(load("cluster.toml").loaded)
+    mask = secret_masker(load("cluster.toml").loaded)
 
     assert "private" not in mask("it is a-very-private-word")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.records import commits
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.executors.made_from import Fingerprinter
 from tests.kits.control.customer import shop
 from tests.kits.file_trees import write
@@ -28,9 +28,11 @@ outputs = ["out"]
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
     """Wait for hashes and for git even on a busy machine."""
-    scan = Fingerprinter.scan
+    scan = Fingerprinter.hash_input
     monkeypatch.setattr(
-        Fingerprinter, "scan", lambda self, path, _wait_s, **how: scan(self, path, None, **how)
+        Fingerprinter,
+        "hash_input",
+        lambda self, path, _wait_s, **how: scan(self, path, None, **how),
     )
     monkeypatch.setattr(commits, "GIT_S", DEADLINE_S)
 
@@ -65,7 +67,7 @@ def test_the_git_patch_saved_with_a_result_restores_the_code_that_produced_the_r
     assert "train has changed" in user("results")
 
     # then the patch brings back the code of the result
-    [job] = read([f"{user.folder}/outputs"]).starts[0].jobs.values()
+    [job] = read_records([f"{user.folder}/outputs"]).starts[0].jobs.values()
     git("apply", f"../outputs/.results/{job.patch}")
     assert "has changed" not in user("results")
 
@@ -83,7 +85,7 @@ def test_each_task_records_the_version_of_the_input_data_that_its_machine_receiv
 
     assert "while it ran" not in user("up --yes")
 
-    jobs = read([f"{user.folder}/outputs"]).starts[0].jobs.values()
+    jobs = read_records([f"{user.folder}/outputs"]).starts[0].jobs.values()
     recorded = {job.made_from.inputs["data"] for job in jobs}
     seen = {Path("outputs", job.outputs, "out").read_text() for job in jobs}
     assert None not in recorded
@@ -111,6 +113,6 @@ def test_an_input_edited_during_a_reconciler_outage_is_recorded_as_unknown_on_a_
     user("up --yes")
 
     # then
-    first, second = read([f"{user.folder}/outputs"]).starts[0].latest().values()
+    first, second = read_records([f"{user.folder}/outputs"]).starts[0].latest_job_records().values()
     assert Path("outputs", second.outputs, "out").read_text() == "first"
     assert second.made_from.inputs == ({"data": None} if is_edited else first.made_from.inputs)

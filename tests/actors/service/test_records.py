@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.run_dir import archive, archiving
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
-from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.intake import import_archived_runs
 from cluster_reconciler.actors.logs.journal import OutputReader
-from cluster_reconciler.actors.records.format import encoded, start_name
-from cluster_reconciler.actors.records.homes import state_home
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.format import encode_record, new_start_id
+from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.records.summary import TEXT_MAX, read_summary
 from cluster_reconciler.executors.redaction.secret_references import mask
 from tests.kits.control.jobs import noted_exits, spawn, write_jobs
@@ -38,7 +38,7 @@ runpy.run_module("cluster_reconciler", run_name="__main__")
 
 
 def jobs_in(home="outputs"):
-    return [job for start in read([home]).starts for job in start.jobs.values()]
+    return [job for start in read_records([home]).starts for job in start.jobs.values()]
 
 
 def remove_records():
@@ -61,9 +61,9 @@ def test_result_records_copied_with_the_outputs_have_metrics_and_logs_but_no_sec
 
     subprocess.run(["cp", "-r", "outputs", "copy"], check=True)
 
-    records, [job] = read(["copy"]), jobs_in("copy")
+    records, [job] = read_records(["copy"]), jobs_in("copy")
     assert (job.outcome, job.exit_code, job.numbers["loss"]) == ("succeeded", 0, 0.5)
-    assert records.outputs_of(job) == f"{user.folder}/copy/task-0"
+    assert records.outputs_folder_of(job) == f"{user.folder}/copy/task-0"
     assert OutputReader(records.logs_of(job)).read("task-0")
     files = [path for path in Path("copy/.results").rglob("*") if path.is_file()]
     assert not any(b"s3cret" in path.read_bytes() for path in files)
@@ -97,10 +97,10 @@ def test_a_copy_taken_during_a_run_says_that_its_results_and_logs_are_missing(us
     write_jobs(user, SCORES, KEYS)
     user("up")
     [file] = Path("outputs/.results").glob("*.jsonl")
-    [start], [job] = read(["outputs"]).starts, jobs_in()
+    [start], [job] = read_records(["outputs"]).starts, jobs_in()
 
     early = replace(start.record, ended_at=None), replace(job, outcome="started")
-    file.write_bytes(b"".join(map(encoded, early)))
+    file.write_bytes(b"".join(map(encode_record, early)))
     shutil.rmtree("outputs/.results/logs")
     shutil.rmtree(ended_runs()[0].path)
 
@@ -120,12 +120,14 @@ def test_a_start_that_is_dated_in_the_future_hides_no_later_results(user):
     # given the records of a computer whose clock was years ahead
     write_jobs(user, SCORES, KEYS)
     user("up")
-    [start], [job] = read(["outputs"]).starts, jobs_in()
+    [start], [job] = read_records(["outputs"]).starts, jobs_in()
     began, ended = (start.record.began_at + timedelta(days=days) for days in (999, 1000))
-    future = replace(start.record, id=start_name(began, "a"), began_at=began, ended_at=ended)
+    future = replace(start.record, id=new_start_id(began, "a"), began_at=began, ended_at=ended)
     job = replace(job, start=future.id, fetched_at=ended)
     Path(f"outputs/.results/{start.record.id}.jsonl").unlink()
-    Path(f"outputs/.results/{future.id}.jsonl").write_bytes(encoded(future) + encoded(job))
+    Path(f"outputs/.results/{future.id}.jsonl").write_bytes(
+        encode_record(future) + encode_record(job)
+    )
     shutil.rmtree(ended_runs()[0].path)
 
     # when the job runs again with another command
@@ -154,7 +156,7 @@ def test_a_retried_job_without_outputs_has_one_record_in_the_state_directory(use
 
     user("up", code=5)
 
-    [job] = jobs_in(state_home(str(user.folder)))
+    [job] = jobs_in(record_folder_in_state_dir(str(user.folder)))
     assert (job.outcome, job.exit_code) == ("failed", 3) and not Path("outputs").exists()
 
 
@@ -218,11 +220,11 @@ def test_result_records_that_cannot_be_written_during_a_run_are_recovered_afterw
     Path("outputs").mkdir()
     Path("outputs/.results").write_text("in the way")
     assert "the records of results cannot be written" in user("up")
-    assert "cannot be recorded" in take_in()[0]
+    assert "cannot be recorded" in import_archived_runs()[0]
 
     Path("outputs/.results").unlink()
 
-    assert take_in() == [] and outcomes() == ["succeeded"]
+    assert import_archived_runs() == [] and outcomes() == ["succeeded"]
 
 
 def test_the_missing_result_records_of_an_ended_run_are_rebuilt_without_duplicates(user):
@@ -232,13 +234,13 @@ def test_the_missing_result_records_of_an_ended_run_are_rebuilt_without_duplicat
     [recorded] = jobs_in()
     remove_records()
 
-    assert take_in() == take_in() == []
+    assert import_archived_runs() == import_archived_runs() == []
 
     [job] = jobs_in()
     assert (job.numbers, job.result_id) == (recorded.numbers, recorded.result_id)
     assert job.made_from.command == recorded.made_from.command
     assert job.made_from.inputs == {"data": None}
-    assert OutputReader(read(["outputs"]).logs_of(job)).read("task-0")
+    assert OutputReader(read_records(["outputs"]).logs_of(job)).read("task-0")
 
 
 def test_rebuilt_result_records_never_claim_that_a_job_used_results_created_later(user):
@@ -256,7 +258,7 @@ def test_rebuilt_result_records_never_claim_that_a_job_used_results_created_late
     until(ended_runs)
     remove_records()
 
-    take_in()
+    import_archived_runs()
 
     [after] = [job.made_from.after for job in jobs_in() if job.group == "last"]
     assert after["task"].results is None and after["once"].results
@@ -275,8 +277,8 @@ def test_a_hanging_write_of_result_records_neither_blocks_exit_nor_loses_any(use
         said = up.communicate()[0]
 
     assert (up.returncode, jobs_in()) == (0, [first]), said
-    assert take_in() == []
-    kept, new = read(["outputs"]).starts[-1].jobs.values()
+    assert import_archived_runs() == []
+    kept, new = read_records(["outputs"]).starts[-1].jobs.values()
     assert (kept, new.outcome) == (first, "succeeded")
 
 
@@ -326,16 +328,16 @@ def test_a_job_keeps_its_working_path_when_its_local_provider_is_renamed(user):
 
 def end_another_run():
     (folder := RunFolder(runs_dir() / "other")).path.mkdir(parents=True)
-    archiving.archive(folder)
+    archiving.archive_run_folder(folder)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("RUNS_MAX", 1), ("KEPT_FOR", timedelta(0))])
+@pytest.mark.parametrize(("limit", "value"), [("RUNS_MAX", 1), ("RETENTION", timedelta(0))])
 def test_an_ended_run_is_pruned_only_once_its_results_have_records(user, monkeypatch, limit, value):
     write_jobs(user, SCORES, KEYS)
     user("up")
     [old] = ended_runs()
     remove_records()
-    monkeypatch.setattr(archive if limit == "KEPT_FOR" else archiving, limit, value)
+    monkeypatch.setattr(archive if limit == "RETENTION" else archiving, limit, value)
     Path("outputs/.results").write_text("in the way")
     end_another_run()
     assert old.path.exists()
@@ -394,7 +396,9 @@ def test_a_run_in_a_workdir_that_fetches_nothing_keeps_its_records_in_the_state_
     user("up", code=5)
 
     assert not Path("outputs").exists()
-    assert [job.outcome for job in jobs_in(state_home(str(user.folder)))] == ["failed"]
+    assert [job.outcome for job in jobs_in(record_folder_in_state_dir(str(user.folder)))] == [
+        "failed"
+    ]
     Path("fixed").touch()
     user("up --failed")
 
@@ -415,7 +419,7 @@ def test_a_job_can_make_the_outputs_folder_and_its_record_is_there_before_the_ru
     assert any(Path("copy/.results/listings").iterdir())
     assert not any(Path("copy/.results").rglob("*.json")), "a script would take it for a result"
     user("down")
-    assert read(["outputs"]).logs_of(jobs_in()[0])
+    assert read_records(["outputs"]).logs_of(jobs_in()[0])
 
 
 @pytest.mark.parametrize("outputs_to", ["outputs", "other"])
@@ -432,7 +436,7 @@ def test_a_takeover_knows_what_a_running_job_in_a_workdir_was_made_from(user, ou
     Path("go").touch()
     user("up")
 
-    [job] = read(["outputs", outputs_to]).starts[0].jobs.values()
+    [job] = read_records(["outputs", outputs_to]).starts[0].jobs.values()
     assert job.outcome == "succeeded" and job.made_from.env_file
 
 
@@ -463,7 +467,7 @@ def test_a_record_written_after_the_end_of_its_run_has_no_secret(
             up.communicate()
     monkeypatch.delenv("KEY")
 
-    assert take_in() == []
+    assert import_archived_runs() == []
 
     [job] = jobs_in()
     assert job.numbers["loss"] == 0.5 and "s3cret" not in str(job)

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunInfo,
     RunStatus,
 )
-from cluster_reconciler.actors.control.client.waiting import wait_after
+from cluster_reconciler.actors.control.client.waiting import wait_after_change
 from cluster_reconciler.actors.control.errors import NotReady
 from tests.kits.control.customer import shop
 
@@ -50,15 +50,15 @@ def test_a_start_does_not_wait_between_passes_for_a_job_that_never_starts():
     run = Mock(status=lambda: status, report_events=lambda _news: [])
 
     with pytest.raises(NotReady, match="t-0 waits for job 7"):
-        wait_after(run, Mock(), None)
+        wait_after_change(run, Mock(), None)
 
 
 @pytest.mark.parametrize(
     ("last", "text"),
     [
         (EntryView("b", "resting", last_error="503"), "failed 5 times the same way"),
-        (EntryView("b", "closed"), "the time is up"),
-        (EntryView("b", "full", waits_for="a free GPU", last_error="503"), "the time is up"),
+        (EntryView("b", "closed"), "timed out"),
+        (EntryView("b", "full", waits_for="a free GPU", last_error="503"), "timed out"),
     ],
 )
 def test_a_start_stops_waiting_for_a_list_only_if_all_its_providers_fail(last, text):
@@ -73,4 +73,4 @@ def test_a_start_stops_waiting_for_a_list_only_if_all_its_providers_fail(last, t
     run = Mock(status=lambda: status, report_events=lambda _news: retries)
 
     with pytest.raises(NotReady, match=text):
-        wait_after(run, Mock(), None, default=timedelta(0))
+        wait_after_change(run, Mock(), None, default=timedelta(0))

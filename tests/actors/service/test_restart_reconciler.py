@@ -100,7 +100,7 @@ def test_each_refusal_leaves_the_reconciler_and_its_nodes_running(user, monkeypa
     before = pid(), user.commands(2)
 
     assert "leave out w-0" in user("restart --reconciler w-0", 2)
-    assert "one of the two" in user.json("restart --reconciler --failed", 2)["error"]
+    assert "cannot be combined" in user.json("restart --reconciler --failed", 2)["error"]
     for edit, cause in (
         ({"more": "nonsense = 1"}, "nonsense"),
         ({"more": secret, "word": "b"}, "would restart or remove w-0"),
@@ -114,7 +114,7 @@ def test_each_refusal_leaves_the_reconciler_and_its_nodes_running(user, monkeypa
     assert "TOKEN" in user("restart --reconciler", 2)
 
     os.kill(pid(), signal.SIGSTOP)
-    monkeypatch.setattr(connection, "HELLO_S", 0.2)
+    monkeypatch.setattr(connection, "HELLO_TIMEOUT_S", 0.2)
     assert "may be paused" in user("restart --reconciler", 1)
     os.kill(pid(), signal.SIGCONT)
     assert (pid(), user.commands(2)) == before
@@ -123,12 +123,12 @@ def test_each_refusal_leaves_the_reconciler_and_its_nodes_running(user, monkeypa
 def test_only_one_of_two_restarts_replaces_the_reconciler(user):
     user("up -d")
     before = user.commands(2)
-    late = replacement.Replacement(connection.Connection(find_run(None), None))
+    late = replacement.ReconcilerReplacement(connection.Connection(find_run(None), None))
     user("restart --reconciler")
     new = pid()
 
     with pytest.raises(RequestRefused, match="another command has just restarted"):
-        late.carry_out(None, print)
+        late.swap_reconciler(None, print)
 
     assert (pid(), user.commands(2)) == (new, before)
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import load_shape
+from tests.kits.folder_searches import complete_folder_searches  # noqa: F401
 
 JOB = 'name = "job"\n[groups.j]\nrestart = "never"\n'
 
@@ -218,7 +219,7 @@ def test_runs_given_different_output_folders_each_keep_their_own_outputs(user, p
     ("options", "words"),
     [
         ("--time-limit 0", 'found "0s"'),
-        ("--outputs-to there", "add --outputs PATH"),
+        ("--outputs-to there", "requires --outputs, --checkpoints"),
         ("--outputs m --outputs-to file/x", "another folder with --outputs-to"),
     ],
 )

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.run_dir.killed import as_stored
-from cluster_reconciler.actors.control.run_dir.results import with_accounts
+from cluster_reconciler.actors.control.run_dir.killed import with_stored_results
+from cluster_reconciler.actors.control.run_dir.results import with_job_outcomes
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
-from cluster_reconciler.actors.reports.life_events import lost_outputs
-from cluster_reconciler.actors.service.run_results import at_the_end, final_results
+from cluster_reconciler.actors.reports.life_events import lost_outputs_text
+from cluster_reconciler.actors.service.run_results import final_results, preliminary_results
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoredAttempt
 from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.decider import Ending, JobResult, Life, expand_shape
@@ -41,7 +41,7 @@ def drained(first, last, *, wanted=SHAPE, view=VIEW, left=(), recorded=None):
     group = GroupView("w", "p", 1, 1, 0, outputs_to="/results")
     run = RunInfo("job", "1", "", "stopping", None)
     before = BeforeDrain(expand_shape(wanted), nodes_with(first), NOW)
-    status = at_the_end(RunStatus(run, NOW, groups=(group,), nodes=(view,)), before)
+    status = preliminary_results(RunStatus(run, NOW, groups=(group,), nodes=(view,)), before)
     return final_results(status, before, nodes_with(last), left, recorded or {})
 
 
@@ -51,7 +51,7 @@ def drained(first, last, *, wanted=SHAPE, view=VIEW, left=(), recorded=None):
         (EXITED, FETCHED, "succeeded", ()),
         (RUNS, FETCHED, "succeeded", ()),
         (UNHEARD, FETCHED, "succeeded", ()),
-        (EXITED, LOST, "failed", (f"w-0: {lost_outputs(LOST.fetch.reason)}",)),
+        (EXITED, LOST, "failed", (f"w-0: {lost_outputs_text(LOST.fetch.reason)}",)),
         (LOST, LOST, "failed", ()),
     ],
 )
@@ -100,7 +100,7 @@ def test_the_cause_of_a_run_is_that_of_the_job_that_failed_first():
     }
     status = RunStatus(RunInfo("job", "1", "", "ended", None), NOW, nodes=views)
 
-    assert with_accounts(status, accounts).failure == "w-2: early"
+    assert with_job_outcomes(status, accounts).failure == "w-2: early"
 
 
 @pytest.mark.parametrize(("seen", "shown"), [("failed", "failed"), ("succeeded", "stopped")])
@@ -108,7 +108,7 @@ def test_a_record_without_a_result_undoes_a_success_but_hides_no_failure(seen, s
     view = replace(VIEW, state=seen, result=seen)
     status = RunStatus(RunInfo("job", "1", "", "ended", None), NOW, nodes=(view,))
 
-    (node,) = with_accounts(status, {("w", "w-0"): JobAccount(outcome="stopped")}).nodes
+    (node,) = with_job_outcomes(status, {("w", "w-0"): JobAccount(outcome="stopped")}).nodes
 
     assert node.state == shown
 
@@ -139,6 +139,6 @@ def test_a_jobs_result_in_the_state_file_takes_precedence_over_the_last_status_s
     attempts = {where: (StoredAttempt("w-0", 1, 1, life=life),)}
     RunStore(store := tmp_path / "store.json").write(Stored(wanted, specs={1: SPEC}, **attempts))
 
-    (node,) = as_stored((replace(VIEW, state=seen or "unknown", result=seen),), store)
+    (node,) = with_stored_results((replace(VIEW, state=seen or "unknown", result=seen),), store)
 
     assert (node.state, node.result) == (result or "unknown", result)

@@ -53,7 +53,7 @@ def test_numbers_show_while_trials_run_and_are_complete_after_a_night_without_a_
     until(lambda: noted_exits() == 2)
     assert cells("loss") == [0.7, 0.5]
     assert all(age > 0 for age in cells("age"))
-    assert user("results").count("newer numbers need a reconciler") == 2
+    assert user("results").count("newer metrics need a running reconciler") == 2
     assert "loss" in user("wait")
 
     assert (cells("loss"), cells("note"), starts()) == ([7, 5], [None, None], ["5", "7"])

@@ -152,7 +152,7 @@ def test_status_and_the_dashboard_see_an_edit_after_the_reconciler_is_gone(
     user.kill() if is_killed else user("down")
 
     async def before_and_after_an_edit():
-        watched = runs.Watched(find_run(None) if is_killed else ended_runs()[0])
+        watched = runs.WatchedRun(find_run(None) if is_killed else ended_runs()[0])
         before = await watched.status()
         write("data/train.csv", "newer")
         return [seen.status.nodes[0].stale for seen in (before, await watched.status())]
@@ -171,7 +171,7 @@ def test_the_first_table_that_the_dashboard_shows_of_a_live_run_names_stale_resu
     write("data/train.csv", "newer")
 
     async def first_table():
-        watched = runs.Watched(find_run(None))
+        watched = runs.WatchedRun(find_run(None))
         await watched.status()
         return json.loads((await watched.results("node", (), descending=False, of_all=False))[0])
 

@@ -4,11 +4,11 @@ import sys
 
 import pytest
 
-from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
+from cluster_reconciler.actors.service.phase import RunPhaseTracker, ServicePhase
 from cluster_reconciler.actors.service.report import RunListener
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.start.reconciler import open_run
+from cluster_reconciler.actors.start.reconciler import start_run_in_process
 
 JOB = '[groups.w]\ncommand = "exit 3"\nrestart = "never"\n'
 SERVICE = '[groups.w]\ncommand = "exec sleep 60"\n'
@@ -18,14 +18,14 @@ class Caller:
     def __init__(self, when_started=lambda: None):
         self.steps, self._when_started = [], when_started
 
-    def starting(self, folder):
+    def before_start(self, folder):
         self.steps.append("starting")
 
-    def started(self, desired):
+    def after_start(self, desired):
         self.steps.append("started")
         self._when_started()
 
-    def stopped(self):
+    def after_stop(self):
         self.steps.append("stopped")
 
 
@@ -44,7 +44,7 @@ def supervisor_of(tmp_path, monkeypatch):
 def test_supervising_a_run_ends_silently_when_its_jobs_finish(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
-    ending = supervisor.run(caller, open_run)
+    ending = supervisor.run(caller, start_run_in_process)
     supervisor.release()
 
     assert (ending, caller.steps) == (RunEnd.COMPLETED, ["starting", "started", "stopped"])
@@ -60,16 +60,16 @@ def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_o
         supervisor.interrupt("SIGTERM")
         supervisor.stop(RunEnd.UNREAD)
 
-    assert supervisor.run(Caller(stop_twice), open_run) is RunEnd.INTERRUPTED
-    assert (supervisor.report().signal, supervisor.left()) == ("SIGTERM", ())
+    assert supervisor.run(Caller(stop_twice), start_run_in_process) is RunEnd.INTERRUPTED
+    assert (supervisor.report().signal, supervisor.leftover_machines()) == ("SIGTERM", ())
 
 
 @pytest.mark.process
 def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
-    assert supervisor.run(Caller(lambda: sys.exit(0)), open_run) is RunEnd.FAILED
-    assert (supervisor.report().error, supervisor.left()) == ("SystemExit: 0", ())
+    assert supervisor.run(Caller(lambda: sys.exit(0)), start_run_in_process) is RunEnd.FAILED
+    assert (supervisor.report().error, supervisor.leftover_machines()) == ("SystemExit: 0", ())
 
 
 @pytest.mark.parametrize(
@@ -82,5 +82,5 @@ def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supe
     ],
 )
 def test_only_the_first_request_to_end_a_run_takes_effect(first, second):
-    phase = RunPhase()
+    phase = RunPhaseTracker()
     assert (phase.advance(first), phase.advance(second), phase.now) == (True, False, first)

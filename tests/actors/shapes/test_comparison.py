@@ -2,7 +2,11 @@
 
 import pytest
 
-from cluster_reconciler.actors.shapes.comparison import PlacedTask, node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import (
+    TaskProviderPlacement,
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from tests.kits.cli.shape_file_kit import read
 
 FILE = """\
@@ -21,9 +25,9 @@ memory = "1g"
 """
 NEW_IMAGE_ON_B = FILE.replace("of-b", "other")
 MORE_MEMORY_ON_B = FILE.replace("1g", "2g")
-ON_A = PlacedTask("a", has_succeeded=False)
-ON_B = PlacedTask("b", has_succeeded=False)
-DONE_ON_B = PlacedTask("b", has_succeeded=True)
+ON_A = TaskProviderPlacement("a", has_succeeded=False)
+ON_B = TaskProviderPlacement("b", has_succeeded=False)
+DONE_ON_B = TaskProviderPlacement("b", has_succeeded=True)
 
 
 @pytest.mark.parametrize(
@@ -42,6 +46,6 @@ DONE_ON_B = PlacedTask("b", has_succeeded=True)
 def test_an_edit_of_one_provider_replaces_only_the_tasks_that_may_need_it(
     edited, placed, headlines
 ):
-    report = plan_report(read(FILE), read(edited), placed)
+    report = plan_shape_file_changes(read(FILE), read(edited), placed)
 
-    assert [line for line in node_lines(report) if not line.startswith(" ")] == headlines
+    assert [line for line in describe_node_changes(report) if not line.startswith(" ")] == headlines

@@ -9,14 +9,14 @@ import tomllib
 import pytest
 
 from cluster_reconciler.actors.shapes.syntax import yaml_tree
-from cluster_reconciler.actors.shapes.syntax.reading import Positions
+from cluster_reconciler.actors.shapes.syntax.reading import KeyOffsetScanner
 from tests.kits.cli.shape_file_kit import TOML, YAML, read, told, unknown
 
 BOOT = f"{TOML}[groups.boot]\n"
 DURATION = 'expected a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 REFERENCE = 'expected a reference to a secret: "env:NAME" or "file:PATH"'
-AGAIN = "expected each key only once, found it again, first on line"
-ENDLESS = "expected a shape, found a text that is nested, or expands, without end"
+AGAIN = "expected each key only once, found a duplicate of the key on line"
+ENDLESS = "expected a shape, found endless nesting or expansion"
 
 IN_TOML = {
     "unknown_key": (f"{TOML}[swarm]\nzzz = 1\n",
@@ -47,7 +47,7 @@ IN_TOML = {
         '4:1: groups.w.name: expected a known key, found "name"; a group is named by its table; a run\'s name goes at the top of the file'),
     "groups": (f"{TOML}run_id = 8\n[[groups]]\ngroup_id = 'w'\n[[groups]]\ngroup_id = 'our workers'\n",
         "7:1: groups[0].run_id: expected the run_id of the file, or none, found 8",
-        '9:1: groups[1].group_id: expected a group_id of its own, found "w", as on line 3',
+        '9:1: groups[1].group_id: expected a unique group_id, found "w", as on line 3',
         '11:1: groups[2].group_id: expected a short name without spaces and slashes, found "our workers"'),
     "nodes": ("[groups.a]\ncount = 1_000_000\n[groups.b.shape.options]\njoin_after = 'soon'\n",
         "1:1: groups: expected at most 1000000 nodes together, found 1000001",
@@ -55,20 +55,20 @@ IN_TOML = {
     "providers": (f"{TOML}[limits.cloud]\nin_flight = 0\n[providers]\na = {{ kind = 'process', state_dir = '/x' }}\nprocess = {{ state_dir = '/./x' }}\n",
         '7:1: limits.cloud: expected a known provider (a, docker, ec2, kubernetes, process, slurm, ssh, vast), found "cloud"',
         "8:1: limits.cloud.in_flight: expected an integer from 1 to 1000000, found 0",
-        '11:13: providers.process.state_dir: expected a state_dir of its own, found "/./x", as on line 10'),
+        '11:13: providers.process.state_dir: expected a unique state_dir, found "/./x", as on line 10'),
     "provider_without_a_kind": (f"{TOML}[providers.big]\n",
         '7:1: providers.big.kind: expected a known provider (docker, ec2, kubernetes, process, slurm, ssh, vast), found "big"; this table has no kind; add one, such as kind = "ssh"'),
     "token_that_is_not_quoted_back": (
         f'{TOML}[groups.swarm_join]\njoin_token_ref = "ghp_0123456789abcdef"\n',
-        f"8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none"),
+        f"8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that is not a reference"),
     "reference_to_nothing": (f'{TOML}[groups.swarm_join]\njoin_token_ref = "env:"\n',
-        f'8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none'),
+        f'8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that is not a reference'),
     "key_twice": (f"{TOML}count = 2\n", f"7:1: groups[0].count: {AGAIN} 5; remove one"),
     "table_twice": (f"{TOML}[retry]\nseed = 1\n[retry]\n", f"9:1: retry: {AGAIN} 7; remove one"),
     "table_in_an_inline_table": (f"{TOML}boot = {{}}\n[groups.boot.env]\n",
         f"8:1: groups[0].boot: {AGAIN} 7; remove one"),
     "no_value": ("run_id =\n", "groups: expected this key, found nothing",
-        "1:9: run_id: expected a value, found the end of the line; text stands in double quotes"),
+        "1:9: run_id: expected a value, found the end of the line; put text in double quotes"),
     "no_equals_sign": (TOML.replace("run_id =", "run_id"),
         "1:8: run_id: expected '=' after a key in a key/value pair, found \"1\""),
     "no_quotes": (TOML.replace('"r"', "True"),
@@ -149,9 +149,9 @@ def test_exponentially_expanding_yaml_aliases_are_refused(monkeypatch, entry, fa
     ("suffix", "text", "fault", "caution"),
     [
         ("toml", f'count\u00a0= 1\n{TOML}', "1:6: count: expected '=' after a key in a key/value pair, found a no-break space (U+00A0); write a plain one", None),
-        ("yaml", YAML.replace("count: 1", "count:\u00a01"), """3:32: groups[0].count:\\xa01: expected a known key, found "count:\\xa01" (did you mean "count"?); there is a no-break space (U+00A0) in it""", None),
-        ("json", '{"groups": [], "run_id\u200b": 1}', '1:23: run_id\\u200b: expected a known key, found "run_id\\u200b" (did you mean "run_id"?); there is a zero width space (U+200B) in it', None),
-        ("toml", f'{TOML}command = "python\u00a0-m worker"\n', None, "7:18: groups[0].command: warning: there is a no-break space (U+00A0) in it"),
+        ("yaml", YAML.replace("count: 1", "count:\u00a01"), """3:32: groups[0].count:\\xa01: expected a known key, found "count:\\xa01" (did you mean "count"?); the text contains a no-break space (U+00A0)""", None),
+        ("json", '{"groups": [], "run_id\u200b": 1}', '1:23: run_id\\u200b: expected a known key, found "run_id\\u200b" (did you mean "run_id"?); the text contains a zero width space (U+200B)', None),
+        ("toml", f'{TOML}command = "python\u00a0-m worker"\n', None, "7:18: groups[0].command: warning: the value contains a no-break space (U+00A0)"),
     ],
     ids=["syntax", "yaml", "key", "command"],
 )  # fmt: skip
@@ -222,8 +222,8 @@ def leaves(value, path=()):
 
 
 def test_toml_and_json_values_are_mapped_to_their_source_lines():
-    in_toml = Positions(NUMBERED, lambda text: tomllib.loads(f"key = {text}")["key"])
-    in_json = Positions(NUMBERED_JSON, json.loads)
+    in_toml = KeyOffsetScanner(NUMBERED, lambda text: tomllib.loads(f"key = {text}")["key"])
+    in_json = KeyOffsetScanner(NUMBERED_JSON, json.loads)
     for text, places, tree in (
         (NUMBERED, in_toml, tomllib.loads(NUMBERED)),
         (NUMBERED_JSON, in_json, json.loads(NUMBERED_JSON) | {"d": 5}),

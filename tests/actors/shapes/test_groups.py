@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.executors.kinds.paths import full_reference
+from cluster_reconciler.executors.kinds.paths import with_absolute_file_reference
 from tests.kits.cli.shape_file_kit import TOML, read, told, unknown
 
 
@@ -59,7 +59,7 @@ def test_a_misplaced_options_table_is_not_read_as_a_group():
 @pytest.mark.parametrize("key", ["command = 'a\\u0000b'", "env = { A = 'a\\u0000b' }"])
 def test_a_nul_character_in_a_command_or_env_is_refused(key):
     [fault] = told("[groups.w]\n" + key.replace("'", '"') + "\n")
-    assert "expected a text without NUL" in fault
+    assert "expected text without a NUL" in fault
 
 
 def test_a_secret_file_is_looked_up_beside_the_shape_file_then_in_the_current_folder(
@@ -69,9 +69,9 @@ def test_a_secret_file_is_looked_up_beside_the_shape_file_then_in_the_current_fo
     (tmp_path / "conf").mkdir()
     (tmp_path / "key").write_text("secret")
     file = str(tmp_path / "conf" / "a.toml")
-    assert full_reference(file, "file:key") == f"file:{tmp_path}/key"
+    assert with_absolute_file_reference(file, "file:key") == f"file:{tmp_path}/key"
     (tmp_path / "conf" / "key").write_text("another")
-    assert full_reference(file, "file:key") == f"file:{tmp_path}/conf/key"
+    assert with_absolute_file_reference(file, "file:key") == f"file:{tmp_path}/conf/key"
 
 
 @pytest.mark.parametrize(

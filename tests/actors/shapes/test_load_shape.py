@@ -32,8 +32,10 @@ def test_warnings_from_loading_a_shape_file_are_returned_but_not_stored_with_the
     loaded = load_shape(file)
 
     assert [each.path for each in loaded.warnings] == ["groups.w.env.DATA"]
-    assert not run_identity.settled(loaded).warnings
-    assert run_identity.is_same(run_identity.settled(load(str(file)).loaded), loaded)
+    assert not run_identity.normalize_for_storage(loaded).warnings
+    assert run_identity.has_same_content(
+        run_identity.normalize_for_storage(load(str(file)).loaded), loaded
+    )
 
 
 @pytest.mark.process

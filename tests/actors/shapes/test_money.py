@@ -12,13 +12,16 @@ import pytest
 
 from cluster_reconciler import Group, LoadedShape, load_shape
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import (
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from cluster_reconciler.actors.shapes.faults import Notice
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.key import Key, declared
+from cluster_reconciler.executors.kinds.key import Key, declared_keys
 from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.money import Budget
 from tests.kits.cli.shape_file_kit import read, told
@@ -34,7 +37,7 @@ class OwnKeys:
 
 
 class Sky(login.CloudKind):
-    group_keys = login.CloudKind.group_keys | declared(OwnKeys)
+    group_keys = login.CloudKind.group_keys | declared_keys(OwnKeys)
 
     def make(self, request):
         return request
@@ -58,12 +61,12 @@ def spec(*parts, **more):
 def test_the_budget_and_owner_in_a_shape_file_are_unchanged_after_saving_to_json_and_reloading():
     top = 'owner = "ada"\nbudget = { per_hour = 2, total = 25.5, margin = "10m" }'
 
-    loaded = run_identity.settled(read(file(top=top)).loaded)
+    loaded = run_identity.normalize_for_storage(read(file(top=top)).loaded)
 
     assert loaded.shape.budget == Budget(2.0, 25.5, timedelta(minutes=10))
     assert loaded.make_provider("p").owner == "ada"
-    stored = json.dumps(run_identity.plain(loaded))
-    again = msgspec.json.decode(stored, type=LoadedShape, dec_hook=ProviderEntry.restored)
+    stored = json.dumps(run_identity.to_json_without_webhook_urls(loaded))
+    again = msgspec.json.decode(stored, type=LoadedShape, dec_hook=ProviderEntry.from_stored)
     assert again == loaded
 
 
@@ -105,7 +108,7 @@ def test_the_owner_setting_makes_the_run_id_independent_of_the_state_directory(
 
     assert run_id('owner = "ada"', "one") == run_id('owner = "ada"', "two")
     assert len({run_id("", "one"), run_id("", "two"), run_id('owner = "bo"', "one")}) == 3
-    [fault] = plan_report(read(file()), read(file(top='owner = "ada"'))).faults
+    [fault] = plan_shape_file_changes(read(file()), read(file(top='owner = "ada"'))).faults
     assert (fault.path, fault.expected) == ("owner", "no owner, as in the run")
 
 
@@ -187,10 +190,13 @@ def test_cloud_nodes_restart_on_the_same_machine_by_default():
 def test_changing_the_budget_and_max_price_settings_plans_no_node_restarts():
     old, new = file("max_price = 0.6"), file("max_price = 0.7", top="budget.per_hour = 2")
 
-    plan = plan_report(read(old), read(new))
+    plan = plan_shape_file_changes(read(old), read(new))
 
     assert (plan.counts.kept, plan.restarted) == (1, 0)
-    assert "max_price counts for machines that are rented from now on" in [*node_lines(plan)][-1]
+    assert (
+        "max_price applies to machines that are rented from now on"
+        in [*describe_node_changes(plan)][-1]
+    )
     assert {(one.path, one.old, one.new, one.takes_effect) for one in plan.settings} == {
         ("budget.total", 5, None, "at_once"),
         ("budget.per_hour", None, 2, "at_once"),

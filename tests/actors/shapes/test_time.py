@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.redaction.secret_words import with_secrets_masked
 from tests.kits.cli.shape_file_kit import TOML, read
 
 COMMAND = f"{TOML}[groups.boot]\nstart_swactor_command = "
@@ -73,7 +73,7 @@ def growth(work, size):
 def test_secret_masking_takes_linear_time(name):
     size = min(1000, 10_000 // len(WORDS[name]))
 
-    assert growth(lambda size: without_secrets(WORDS[name] * size), size) < TOO_LONG
+    assert growth(lambda size: with_secrets_masked(WORDS[name] * size), size) < TOO_LONG
 
 
 @pytest.mark.parametrize("name", FILES)

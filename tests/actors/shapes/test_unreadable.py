@@ -84,7 +84,7 @@ def test_unusable_shape_file_content_gives_the_same_error_in_toml_yaml_and_json(
 def test_excessive_nesting_in_a_shape_file_is_reported(suffix, text):
     Path(f"shape.{suffix}").write_text(text)
     [fault] = faults(f"shape.{suffix}")
-    assert fault.endswith("expected a shape, found a text that is nested, or expands, without end")
+    assert fault.endswith("expected a shape, found endless nesting or expansion")
 
 
 @pytest.mark.parametrize(("text", "found"), [("[]", "a list"), ("0", "0"), ("false", "false")])

@@ -49,7 +49,7 @@ def test_a_stored_cluster_repeats_no_job_after_its_folder_is_renamed(
 @pytest.mark.parametrize("was_served", [False, True])
 def test_a_budget_that_was_used_up_is_named_in_a_warning(shop, monkeypatch, was_served):
     said = []
-    monkeypatch.setattr(program_run, "inform", said.append)
+    monkeypatch.setattr(program_run, "log_warning", said.append)
     shop.write(JOB, count=1, budget="total = 2")
     shop.knobs(price=3600)
     with Cluster.from_file("cluster.toml", serve=was_served) as first, pytest.raises(BudgetSpent):

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.records.judge import FreshnessJudge
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.start.all_done import judge_ended_run
+from cluster_reconciler.actors.start.all_done import check_ended_run_staleness
 from cluster_reconciler.messages.start_mode import Mode
 
 pytestmark = pytest.mark.process
@@ -54,7 +54,7 @@ def test_the_json_report_still_has_the_nodes(user):
 
 def test_a_judgement_is_out_of_date_once_the_records_or_the_ended_runs_have_changed():
     def judge():
-        judgement = judge_ended_run(load("cluster.toml").loaded, Mode.STALE, print)
+        judgement = check_ended_run_staleness(load("cluster.toml").loaded, Mode.STALE, print)
         assert judgement.is_current()
         return judgement
 

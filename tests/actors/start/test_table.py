@@ -4,7 +4,14 @@ from functools import cache
 
 import pytest
 
-from cluster_reconciler.actors.start.table import ROWS, Fact, StartRefusal, StartStep, Way, next_row
+from cluster_reconciler.actors.start.table import (
+    ROWS,
+    PreviousRunCondition,
+    StartMethod,
+    StartRefusal,
+    StartStep,
+    next_start_rule,
+)
 from cluster_reconciler.messages.start_mode import Mode
 
 FINAL = {
@@ -44,7 +51,7 @@ def next_rows(way, mode, after):
     while open_cases:
         facts = open_cases.pop()
         try:
-            found.append((next_row(way, mode, facts, after), facts))
+            found.append((next_start_rule(way, mode, facts, after), facts))
         except Undecided as undecided:
             open_cases += (Assumed({**facts, undecided.args[0]: value}) for value in (True, False))
     return found
@@ -62,14 +69,14 @@ def reachable(way, mode, stops_at=FINAL):
     return seen
 
 
-@pytest.mark.parametrize("way", Way)
+@pytest.mark.parametrize("way", StartMethod)
 @pytest.mark.parametrize("mode", Mode)
 def test_every_start_comes_to_an_end_and_can_reach_each_of_its_rows(way, mode):
-    # `next_row` raises if it runs out of rows.
+    # `next_start_rule` raises if it runs out of rows.
     assert reachable(way, mode) == {row for row in ROWS if way in row.ways and mode in row.modes}
 
 
-@pytest.mark.parametrize("way", Way)
+@pytest.mark.parametrize("way", StartMethod)
 @pytest.mark.parametrize("mode", Mode)
 def test_no_cluster_starts_before_the_run_is_locked(way, mode):
     before_lock = reachable(way, mode, FINAL | {StartStep.LOCK})
@@ -80,32 +87,53 @@ def test_no_cluster_starts_before_the_run_is_locked(way, mode):
 def test_every_fact_step_and_refusal_has_a_row():
     facts = {fact for row in ROWS for fact in (*row.all_of, *row.any_of, *row.none_of)}
 
-    assert (facts, {row.step for row in ROWS}) == ({*Fact}, {*StartStep, *StartRefusal})
+    assert (facts, {row.step for row in ROWS}) == (
+        {*PreviousRunCondition},
+        {*StartStep, *StartRefusal},
+    )
     assert len({*ROWS}) == len(ROWS)
 
 
-KILLED = {Fact.RECORDED, Fact.STORED}
-ENDED = {Fact.UNRELATED}
+KILLED = {PreviousRunCondition.RECORDED, PreviousRunCondition.STORED}
+ENDED = {PreviousRunCondition.UNRELATED}
 SITUATIONS = {
     "none": ENDED,
-    "done": ENDED | {Fact.ALL_DONE},
-    "done, rerun": ENDED | {Fact.ALL_DONE, Fact.RERUNS},
-    "up, rerun": KILLED | {Fact.ALIVE, Fact.UP, Fact.RERUNS},
-    "unreported": ENDED | {Fact.ALL_DONE, Fact.UNREPORTED},
-    "budget used up": ENDED | {Fact.SAME_BUDGET},
-    "foreign": KILLED | {Fact.FOREIGN, Fact.ALIVE, Fact.UP},
-    "up": KILLED | {Fact.ALIVE, Fact.UP},
-    "in Slurm": KILLED | {Fact.ALIVE, Fact.UP, Fact.IN_SLURM},
-    "idle": KILLED | {Fact.ALIVE, Fact.UP, Fact.IDLE},
-    "left": KILLED | {Fact.ALIVE},
-    "left, edited": KILLED | {Fact.ALIVE, Fact.OTHER_SHAPE},
-    "left elsewhere": KILLED | {Fact.ALIVE, Fact.OTHER_PROVIDER},
-    "cut off": KILLED | {Fact.CUT_OFF},
-    "ending": KILLED | {Fact.ALIVE, Fact.ENDING},
-    "finished": KILLED | {Fact.ALIVE, Fact.ENDING, Fact.SEALED, Fact.FINISHED},
-    "spent": KILLED | {Fact.ALIVE, Fact.SPENT, Fact.DRAINING},
+    "done": ENDED | {PreviousRunCondition.ALL_DONE},
+    "done, rerun": ENDED | {PreviousRunCondition.ALL_DONE, PreviousRunCondition.RERUNS},
+    "up, rerun": KILLED
+    | {PreviousRunCondition.ALIVE, PreviousRunCondition.UP, PreviousRunCondition.RERUNS},
+    "unreported": ENDED | {PreviousRunCondition.ALL_DONE, PreviousRunCondition.UNREPORTED},
+    "budget used up": ENDED | {PreviousRunCondition.SAME_BUDGET},
+    "foreign": KILLED
+    | {PreviousRunCondition.FOREIGN, PreviousRunCondition.ALIVE, PreviousRunCondition.UP},
+    "up": KILLED | {PreviousRunCondition.ALIVE, PreviousRunCondition.UP},
+    "in Slurm": KILLED
+    | {PreviousRunCondition.ALIVE, PreviousRunCondition.UP, PreviousRunCondition.IN_SLURM},
+    "idle": KILLED
+    | {PreviousRunCondition.ALIVE, PreviousRunCondition.UP, PreviousRunCondition.IDLE},
+    "left": KILLED | {PreviousRunCondition.ALIVE},
+    "left, edited": KILLED | {PreviousRunCondition.ALIVE, PreviousRunCondition.OTHER_SHAPE},
+    "left elsewhere": KILLED | {PreviousRunCondition.ALIVE, PreviousRunCondition.OTHER_PROVIDER},
+    "cut off": KILLED | {PreviousRunCondition.CUT_OFF},
+    "ending": KILLED | {PreviousRunCondition.ALIVE, PreviousRunCondition.ENDING},
+    "finished": KILLED
+    | {
+        PreviousRunCondition.ALIVE,
+        PreviousRunCondition.ENDING,
+        PreviousRunCondition.SEALED,
+        PreviousRunCondition.FINISHED,
+    },
+    "spent": KILLED
+    | {PreviousRunCondition.ALIVE, PreviousRunCondition.SPENT, PreviousRunCondition.DRAINING},
 }
-WAYS = Way.FOREGROUND, Way.SERVICE, Way.DETACHED, Way.FOLLOWING, Way.FUNCTION, Way.SERVED_FILE
+WAYS = (
+    StartMethod.FOREGROUND,
+    StartMethod.SERVICE,
+    StartMethod.DETACHED,
+    StartMethod.FOLLOWING,
+    StartMethod.FUNCTION,
+    StartMethod.SERVED_FILE,
+)
 FIRST_DECISIONS = """
                        | up              service         -d              following       up()            served file
 none            PLAIN  | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
@@ -136,11 +164,11 @@ spent           PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_
 def first_decision(way, mode, facts):
     """Return the first step that is no routine.  That is the lock only if another process has it."""
     routine = {StartStep.WARN, StartStep.RECORD, StartStep.MEND}
-    if Fact.UP not in facts:
+    if PreviousRunCondition.UP not in facts:
         routine.add(StartStep.LOCK)
-    row = next_row(way, mode, facts)
+    row = next_start_rule(way, mode, facts)
     while row.step in routine:
-        row = next_row(way, mode, facts, row)
+        row = next_start_rule(way, mode, facts, row)
     return row.step.name
 
 
@@ -157,20 +185,53 @@ def test_each_way_to_start_decides_as_it_was_released(line):
 @pytest.mark.parametrize(
     ("facts", "plain", "resumed"),
     [
-        ({Fact.OVER}, StartStep.BEGIN, StartStep.BEGIN),
-        ({Fact.STORED}, StartStep.TAKE_OVER, StartStep.TAKE_OVER),
-        ({Fact.STORED, Fact.CUT_OFF}, StartStep.TAKE_OVER, StartStep.FINISH),
-        ({Fact.STORED, Fact.CUT_OFF, Fact.DAMAGED}, StartStep.TAKE_OVER, StartStep.TAKE_OVER),
-        ({Fact.STORED, Fact.NEVER_BEGUN}, StartStep.TAKE_OVER, StartStep.BEGIN),
-        ({Fact.STORED, Fact.RECORDED, Fact.ENDING}, StartStep.SET_ASIDE, StartStep.FINISH),
-        ({Fact.STORED, Fact.OVER, Fact.DRAINING}, StartStep.BEGIN, StartStep.BEGIN),
+        ({PreviousRunCondition.OVER}, StartStep.BEGIN, StartStep.BEGIN),
+        ({PreviousRunCondition.STORED}, StartStep.TAKE_OVER, StartStep.TAKE_OVER),
         (
-            {Fact.STORED, Fact.OVER, Fact.DRAINING, Fact.HAS_MACHINES},
+            {PreviousRunCondition.STORED, PreviousRunCondition.CUT_OFF},
+            StartStep.TAKE_OVER,
+            StartStep.FINISH,
+        ),
+        (
+            {
+                PreviousRunCondition.STORED,
+                PreviousRunCondition.CUT_OFF,
+                PreviousRunCondition.DAMAGED,
+            },
+            StartStep.TAKE_OVER,
+            StartStep.TAKE_OVER,
+        ),
+        (
+            {PreviousRunCondition.STORED, PreviousRunCondition.NEVER_BEGUN},
+            StartStep.TAKE_OVER,
+            StartStep.BEGIN,
+        ),
+        (
+            {
+                PreviousRunCondition.STORED,
+                PreviousRunCondition.RECORDED,
+                PreviousRunCondition.ENDING,
+            },
+            StartStep.SET_ASIDE,
+            StartStep.FINISH,
+        ),
+        (
+            {PreviousRunCondition.STORED, PreviousRunCondition.OVER, PreviousRunCondition.DRAINING},
+            StartStep.BEGIN,
+            StartStep.BEGIN,
+        ),
+        (
+            {
+                PreviousRunCondition.STORED,
+                PreviousRunCondition.OVER,
+                PreviousRunCondition.DRAINING,
+                PreviousRunCondition.HAS_MACHINES,
+            },
             StartStep.TAKE_OVER,
             StartStep.FINISH,
         ),
     ],
 )
 def test_a_program_decides_as_it_was_released(facts, plain, resumed):
-    assert first_decision(Way.PROGRAM, Mode.PLAIN, facts) == plain.name
-    assert first_decision(Way.PROGRAM, Mode.RESUME, facts) == resumed.name
+    assert first_decision(StartMethod.PROGRAM, Mode.PLAIN, facts) == plain.name
+    assert first_decision(StartMethod.PROGRAM, Mode.RESUME, facts) == resumed.name

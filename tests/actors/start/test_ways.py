@@ -12,7 +12,7 @@ from cluster_reconciler import Cluster, RequestRefused, RunFailed, RunLocked, up
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import state_dir
 from tests.kits.waiting import DEADLINE_S, until
@@ -40,14 +40,14 @@ def bring_about(situation):
     if situation in {"left", "cut off", "ending"}:
         cluster.close(drain=False)
     if situation == "ending":
-        run_folders()[0].mark_ending()
+        active_run_folders()[0].mark_ending()
     if situation in {"done", "unreported", "up"}:
         Path("go").touch()
         cluster.wait_finished(DEADLINE_S)
     if situation in {"done", "unreported"}:
         cluster.close()
     if situation == "unreported":
-        next(iter(ended_runs())).mark_unreported()
+        next(iter(ended_runs())).mark_results_unseen()
     return cluster
 
 
@@ -121,7 +121,7 @@ def test_resuming_shows_finished_results_even_if_there_is_no_state_directory(use
 
     with monkeypatch.context() as patch:
         patch.delenv("XDG_STATE_HOME")
-        patch.setattr(state_dir, "expanded", homeless)
+        patch.setattr(state_dir, "expand_home", homeless)
         codes = main(["up", "--resume"]), main(["up", "--resume", "--keep"])
 
     # then the records are enough to answer, but not to start a cluster

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored
-from cluster_reconciler.actors.store.first_state import Listing, first_state
+from cluster_reconciler.actors.store.first_state import ProviderListing, build_takeover_state
 from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts
@@ -14,7 +14,9 @@ def test_an_unrecorded_machine_of_a_stopped_node_is_removed_with_the_settings_of
     stopped = replace(shape(), stopped=("g-0",)).canonical()
     machine = ListedLease(AttemptIdentity(stopped.run_id, "g-0", 1), LeaseFacts("memory", "m-1"))
 
-    first = first_state(Stored(stopped), {"memory": Listing((machine,), None)}, stopped)
+    first = build_takeover_state(
+        Stored(stopped), {"memory": ProviderListing((machine,), None)}, stopped
+    )
 
     assert first.found.removed == ("g-0",)
     assert [node.spec for node in first.inherited.nodes] == [stopped.expand()["g-0"]]
@@ -41,6 +43,8 @@ def test_attempt_ids_are_skipped_only_if_the_state_file_may_not_know_them_all(
         for attempt in listed
     )
 
-    first = first_state(stored, {"memory": Listing(machines, None)}, wanted, refused=refused)
+    first = build_takeover_state(
+        stored, {"memory": ProviderListing(machines, None)}, wanted, refused=refused
+    )
 
     assert first.first_attempt == expected

@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.start_cluster import store_of
+from cluster_reconciler.actors.service.start_cluster import state_store_for_run
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.testing.words import shape
 from tests.kits.decider.lives_kit import job
@@ -26,7 +26,7 @@ def test_a_pass_sits_out_the_pause_before_a_retry_but_another_takeover_ends_it(
     tmp_path, keys, starts
 ):
     def reconciler():
-        store = store_of(load(str(file)).loaded, RunFolder(tmp_path))
+        store = state_store_for_run(load(str(file)).loaded, RunFolder(tmp_path))
         retry = RetryPolicy(initial_delay=HOUR, max_delay=HOUR)
         return Cluster.start(shape(job()), providers=[provider], retry=retry, store=store)
 

@@ -10,29 +10,31 @@ import pytest
 
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store import writer
-from cluster_reconciler.actors.store.file import RESTING_MANY, RunStore
-from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.file import APPEND_THRESHOLD, RunStore
+from cluster_reconciler.actors.store.first_state import build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
-RUNNING = [f"g-{RESTING_MANY + number}" for number in range(4)]
+pytestmark = pytest.mark.slow
+
+RUNNING = [f"g-{APPEND_THRESHOLD + number}" for number in range(4)]
 
 
 class Sweep:
     """A sweep with enough results for its state to be appended, and with the tasks `RUNNING`."""
 
     def __init__(self, folder):
-        self.world = World(job(count=RESTING_MANY + len(RUNNING)))
-        self.world.exit(*(f"g-{number}" for number in range(RESTING_MANY)))
+        self.world = World(job(count=APPEND_THRESHOLD + len(RUNNING)))
+        self.world.exit(*(f"g-{number}" for number in range(APPEND_THRESHOLD)))
         cluster = self.world.cluster
         self.record = StoredStateTracker(
-            DriverView(cluster._driver), first_state(None, {}, cluster.desired)
+            DriverView(cluster._driver), build_takeover_state(None, {}, cluster.desired)
         )
         self.store = RunStore(folder / "store.json")
         self.writer = StoreWriter(self.store, self.record, None, Mock())
-        cluster._actor.changed = self.writer.look
+        cluster._actor.changed = self.writer.schedule_write_if_changed
         self.writer.start()
 
     def results_on_disk(self):
@@ -41,8 +43,8 @@ class Sweep:
 
 @pytest.fixture
 def sweep(tmp_path, monkeypatch):
-    monkeypatch.setattr(writer, "GATHER_S", NEVER_S)
-    monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
+    monkeypatch.setattr(writer, "BATCH_S", NEVER_S)
+    monkeypatch.setattr(writer, "WRITE_TIMEOUT_S", NEVER_S)
     sweep = Sweep(tmp_path)
     yield sweep
     sweep.writer.close(DEADLINE_S)
@@ -97,7 +99,7 @@ def test_a_write_handles_only_the_new_results(sweep):
         sweep.writer.flush()
 
     assert [entry.node for stored in written for entry in stored.resting] == RUNNING
-    assert len(sweep.results_on_disk()) == RESTING_MANY + len(RUNNING)
+    assert len(sweep.results_on_disk()) == APPEND_THRESHOLD + len(RUNNING)
 
 
 def test_a_result_whose_write_has_failed_is_stored_by_the_next_write(sweep, monkeypatch):
@@ -109,8 +111,8 @@ def test_a_result_whose_write_has_failed_is_stored_by_the_next_write(sweep, monk
 
     sweep.world.exit(RUNNING[1])
 
-    assert sweep.writer.is_stored_within(DEADLINE_S)
-    assert len(sweep.results_on_disk()) == RESTING_MANY + 2
+    assert sweep.writer.flush_within(DEADLINE_S)
+    assert len(sweep.results_on_disk()) == APPEND_THRESHOLD + 2
 
 
 def test_the_result_of_a_task_that_runs_again_leaves_the_state_file(sweep):

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import RunLocked, StartFailed
 from cluster_reconciler.actors.store import writer
-from cluster_reconciler.actors.store.file import RunStore, StoreRefused, decoded
+from cluster_reconciler.actors.store.file import RunStore, StoreRefused, decode_state
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import JobResult, Life
 from cluster_reconciler.messages import ClusterShape
@@ -20,7 +20,7 @@ from tests.kits.runtime.cluster_kit import identity, nodes, start, started
 from tests.kits.runtime.keeping import Keeping
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 GOLDEN = Path(__file__).with_name("store_version_1.json")
 
 
@@ -54,21 +54,21 @@ def test_a_truncated_or_corrupted_state_file_is_refused():
             content[:at] + bytes([content[at] ^ bit]) + content[at + 1 :],
         ):
             with pytest.raises(StoreRefused):
-                decoded(damaged, "it")
+                decode_state(damaged, "it")
 
 
 def test_the_state_file_is_saved_before_a_machine_is_created_or_started_or_destroyed(
     store, monkeypatch
 ):
-    monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
+    monkeypatch.setattr(writer, "WRITE_TIMEOUT_S", NEVER_S)
     provider, seen = Keeping(), []
 
-    def look(_call, effect):
+    def record_attempts(_call, effect):
         seen.extend((one.lease is not None, one.ending) for one in store.read().attempts)
         return effect()
 
     for calls in (provider.script.create, provider.script.start, provider.script.destroy):
-        calls().play(look)
+        calls().play(record_attempts)
     started(provider, store=store).close()
 
     assert seen == [(False, False), (True, False), (True, True)]
@@ -95,7 +95,7 @@ def test_the_cluster_warns_but_keeps_working_while_its_state_file_is_on_a_full_o
             raise OSError(errno.ENOSPC, "No space left on device")
 
     with started(Keeping(), store=store) as cluster:
-        monkeypatch.setattr(writer, "WAIT_S", 0.1)
+        monkeypatch.setattr(writer, "WRITE_TIMEOUT_S", 0.1)
         monkeypatch.setattr(writer, "RETRY_S", 0.01)
         monkeypatch.setattr(os, "fsync", fsync)
 
@@ -114,7 +114,7 @@ def test_starting_a_cluster_with_an_unusable_state_file_raises_an_error_with_the
         start(store=store.path)
     with pytest.raises(StartFailed, match="belongs to run 7"):
         start(shape=shape(group(run=8), run=8), store=store)
-    with pytest.raises(StartFailed, match="no regular file"):
+    with pytest.raises(StartFailed, match="not a regular file"):
         start(store=store.path.parent)
 
 
@@ -130,7 +130,7 @@ def test_starting_a_cluster_fails_if_it_has_no_state_file_yet_and_cannot_list_it
 
 def sweep(count):
     """What is stored when so many tasks have ended."""
-    stored = decoded(GOLDEN.read_bytes(), "it")
+    stored = decode_state(GOLDEN.read_bytes(), "it")
     ended = (replace(stored.attempts[0], node=f"task-{n}", attempt=n + 9) for n in range(count))
     return replace(stored, next_attempt=count + 9, resting=tuple(ended))
 
@@ -270,4 +270,4 @@ def test_the_whole_state_file_is_rewritten_when_an_update_cannot_be_appended_to_
 
     save(store, wanted)
 
-    assert decoded(store.path.read_bytes(), "it") == store.read() == wanted
+    assert decode_state(store.path.read_bytes(), "it") == store.read() == wanted

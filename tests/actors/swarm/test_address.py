@@ -16,14 +16,14 @@ NODE = AttemptIdentity(7, "worker-0", 1)
     [
         ("0.0.0.0:0", False, "can be reached from other machines"),
         ("[::]:0", False, "can be reached from other machines"),
-        ("0.0.0.0:0", True, "say which one nodes are to use"),
+        ("0.0.0.0:0", True, "specify the address that nodes should use"),
         # an address for documentation, which no machine has
-        ("192.0.2.1:0", True, "no address of this machine; listen on 127"),
+        ("192.0.2.1:0", True, "not an address of this machine; listen on 127"),
         ("127.0.0.1", False, "expected host:port"),
         ("127.0.0.1:x", False, "expected host:port"),
         ("127.0.0.1:65536", False, "port from 0 to 65535"),
         (":0", False, "expected host:port"),
-        ("::1:0", False, "stands in brackets"),
+        ("::1:0", False, "must be in brackets"),
         ("no.such.host.invalid:0", False, "no such host"),
     ],
 )

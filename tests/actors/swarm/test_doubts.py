@@ -103,6 +103,6 @@ def test_the_not_converged_error_says_when_a_node_waits_for_the_provider_to_chec
         hang = provider.script.lookup().hang()
         world.sockets[0].close()
         assert hang.wait_until_reached()
-        with pytest.raises(NotConverged, match="g-0 is running; waits for a direct look"):
+        with pytest.raises(NotConverged, match="g-0 is running; waits for a direct check"):
             cluster.wait_converged(timeout=0)
         hang.release()

@@ -60,7 +60,7 @@ def test_the_heartbeat_decoder_raises_only_its_own_error_type_on_arbitrary_bytes
 def test_a_heartbeat_protocol_message_is_rejected_as_soon_as_its_length_prefix_is_zero_or_too_large(
     length,
 ):
-    with pytest.raises(FrameError, match=f"a frame of {length} bytes is announced"):
+    with pytest.raises(FrameError, match=f"invalid frame length {length};"):
         list(FrameBuffer().feed(length.to_bytes(4, "big")))
 
 

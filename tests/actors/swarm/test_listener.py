@@ -128,7 +128,7 @@ def test_the_heartbeat_listener_resets_node_timeouts_after_its_own_process_was_s
     with logged("WARNING") as lines:
         clock.advance(timedelta(hours=1))
         listener._loop.wake()
-        until(lambda: "held up; every grace begins anew" in "".join(lines), "a warning")
+        until(lambda: "every node's heartbeat timeout starts again" in "".join(lines), "a warning")
     assert listener.is_alive(NODE)
 
     # a member that stays silent is lost 60 s later, in steps that are no delay
@@ -153,7 +153,7 @@ def test_the_heartbeat_listener_resets_node_timeouts_after_its_own_process_was_s
         ({"node": "worker-1"}, "wrong token for run 7, node worker-1, attempt 1"),
         ({"version": 2}, "it speaks version 2"),
         ({"session_id": "five"}, "not a message of the swarm"),
-        ({"type": "heartbeat"}, "expected a hello, found a Heartbeat"),
+        ({"type": "heartbeat"}, "expected a hello as the node's first message, found a Heartbeat"),
     ],
 )
 def test_an_invalid_hello_message_is_refused_with_the_reason_and_logged_with_the_senders_address(
@@ -185,7 +185,9 @@ def test_the_heartbeat_listener_rejects_a_client_that_skips_the_initial_hello_me
 
     stranger.sendall(KEEPERS_HEARTBEAT)
 
-    assert receive(stranger) == refused("expected a hello, found a Heartbeat")
+    assert receive(stranger) == refused(
+        "expected a hello as the node's first message, found a Heartbeat"
+    )
 
 
 @pytest.mark.parametrize("frame", [KEEPERS_HEARTBEAT, encode(Heartbeat())], ids=["keeper", "other"])

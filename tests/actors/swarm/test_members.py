@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster_reconciler.actors.swarm.members import (
-    Admitted,
+    JoinAcceptance,
     Joined,
+    JoinRefusal,
     Lost,
-    NotAdmitted,
-    Suspected,
+    NodeSuspected,
     SwarmMembers,
 )
 from cluster_reconciler.messages import AttemptIdentity
@@ -48,29 +48,36 @@ def members():
     assert "is not known here" in members.hello(1).reason
     members.expect(NODE)
     assert not members.is_alive(NODE)
-    assert members.process_dead(NODE, "never joined") is None
-    assert members.hello(1) == Admitted(Joined(NODE, 5, "me"), None)
+    assert members.handle_process_exit(NODE, "never joined") is None
+    assert members.hello(1) == JoinAcceptance(Joined(NODE, 5, "me"), None)
     return members
 
 
 def test_a_node_is_reported_lost_once_and_exactly_when_its_heartbeat_grace_period_ends(members):
     for second in range(1, 60):
         heard = START + timedelta(seconds=second)
-        members.heard(1, heard)
-        assert members.judge(heard) == []
-    assert members.judge(heard + GRACE - MOMENT) == []
+        members.record_heartbeat(1, heard)
+        assert members.check_timeouts(heard) == []
+    assert members.check_timeouts(heard + GRACE - MOMENT) == []
     assert members.is_alive(NODE)
-    assert members.judge(heard + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 1)]
-    later = members.judge(heard + 2 * GRACE), members.left(1, ""), members.process_dead(NODE, "")
+    assert members.check_timeouts(heard + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 1)]
+    later = (
+        members.check_timeouts(heard + 2 * GRACE),
+        members.handle_leave(1, ""),
+        members.handle_process_exit(NODE, ""),
+    )
     assert (later, members.is_alive(NODE)) == (([], None, None), False)
 
 
 @pytest.mark.parametrize(
     ("end", "reason"),
     [
-        (lambda members: members.left(1, "exit 3"), "exit 3"),
-        (lambda members: members.left(1, ""), "it left"),
-        (lambda members: members.process_dead(NODE, "killed by signal 9"), "killed by signal 9"),
+        (lambda members: members.handle_leave(1, "exit 3"), "exit 3"),
+        (lambda members: members.handle_leave(1, ""), "it left"),
+        (
+            lambda members: members.handle_process_exit(NODE, "killed by signal 9"),
+            "killed by signal 9",
+        ),
     ],
     ids=["leave", "leave without a reason", "death"],
 )
@@ -78,45 +85,45 @@ def test_a_node_that_has_left_or_died_can_rejoin_only_with_a_newer_session_id(me
     assert end(members) == Lost(NODE, reason, 1)
     assert not members.is_alive(NODE)
     ended = f"session 5 of run 7, node worker-0, attempt 1 has ended: {reason}"
-    assert members.hello(2) == NotAdmitted(ended)
-    assert members.hello(3, session=6) == Admitted(Joined(NODE, 6, "me"), None)
+    assert members.hello(2) == JoinRefusal(ended)
+    assert members.hello(3, session=6) == JoinAcceptance(Joined(NODE, 6, "me"), None)
 
 
 def test_a_disconnected_node_counts_as_alive_until_exactly_the_end_of_the_reconnect_timeout(
     members,
 ):
-    members.disconnected(1, START)
+    members.record_disconnect(1, START)
     assert members.is_alive(NODE)
-    assert members.judge(START + RECONNECT - MOMENT) == []
+    assert members.check_timeouts(START + RECONNECT - MOMENT) == []
     reason = "its connection ended and did not come back within 2 s"
-    assert members.judge(START + RECONNECT) == [Lost(NODE, reason, None)]
+    assert members.check_timeouts(START + RECONNECT) == [Lost(NODE, reason, None)]
 
 
 def test_a_node_that_reconnects_in_time_is_reported_neither_as_lost_nor_as_newly_joined(members):
-    members.disconnected(1, START)
-    assert members.hello(2, at=START + RECONNECT - MOMENT) == Admitted(None, None)
-    assert members.judge(START + RECONNECT) == []
+    members.record_disconnect(1, START)
+    assert members.hello(2, at=START + RECONNECT - MOMENT) == JoinAcceptance(None, None)
+    assert members.check_timeouts(START + RECONNECT) == []
 
 
 def test_after_a_node_opens_a_second_heartbeat_connection_messages_on_its_first_are_ignored(
     members,
 ):
-    assert members.hello(2) == Admitted(None, replaced=1)
-    members.heard(1, START + GRACE)
-    members.disconnected(1, START)
-    assert members.left(1, "old") is None
-    assert members.judge(START + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 2)]
+    assert members.hello(2) == JoinAcceptance(None, replaced=1)
+    members.record_heartbeat(1, START + GRACE)
+    members.record_disconnect(1, START)
+    assert members.handle_leave(1, "old") is None
+    assert members.check_timeouts(START + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 2)]
 
 
 def test_a_second_process_joining_with_the_session_id_of_a_live_node_is_refused(members):
     assert members.hello(2, swactor="twin").reason.endswith("is alive as another swactor")
-    assert members.left(1, "") == Lost(NODE, "it left", 1)
+    assert members.handle_leave(1, "") == Lost(NODE, "it left", 1)
 
 
 def test_a_node_joining_with_a_newer_session_replaces_its_old_session_without_being_reported_lost(
     members,
 ):
-    assert members.hello(2, session=6, swactor="new") == Admitted(Joined(NODE, 6, "new"), 1)
+    assert members.hello(2, session=6, swactor="new") == JoinAcceptance(Joined(NODE, 6, "new"), 1)
     assert "has given way to session 6" in members.hello(3).reason
 
 
@@ -124,13 +131,13 @@ def test_a_deliberately_stopped_node_is_not_reported_lost_and_only_its_replaceme
     members,
 ):
     assert (members.retire(NODE), members.retire(NODE)) == (1, None)
-    assert (members.is_alive(NODE), members.judge(START + GRACE)) == (False, [])
-    assert members.process_dead(NODE, "late") is None
+    assert (members.is_alive(NODE), members.check_timeouts(START + GRACE)) == (False, [])
+    assert members.handle_process_exit(NODE, "late") is None
     for old in (NODE, attempt(0)):
         members.expect(old)
         assert "is over: its token is stale" in members.hello(2, old).reason
     members.expect(attempt(2))
-    assert isinstance(members.hello(3, attempt(2)), Admitted)
+    assert isinstance(members.hello(3, attempt(2)), JoinAcceptance)
 
 
 def test_resetting_the_heartbeat_timers_gives_every_node_a_full_grace_period_before_it_counts_as_lost(
@@ -140,11 +147,11 @@ def test_resetting_the_heartbeat_timers_gives_every_node_a_full_grace_period_bef
     gone = attempt(2, "worker-1")
     members.expect(gone)
     members.hello(2, gone)
-    members.disconnected(2, START)
+    members.record_disconnect(2, START)
     woken = START + timedelta(hours=1)
-    members.begin_anew(woken)
+    members.reset_timeouts(woken)
     spans = (timedelta(0), RECONNECT, GRACE)
-    lost = [[one.identity for one in members.judge(woken + span)] for span in spans]
+    lost = [[one.identity for one in members.check_timeouts(woken + span)] for span in spans]
     assert lost == [[], [gone], [NODE]]
 
 
@@ -155,8 +162,10 @@ def test_thousands_of_nodes_that_miss_their_heartbeats_are_all_reported_lost_in_
         members.expect(identity)
         members.hello(number, identity)
     for number in range(0, count, 2):
-        members.heard(number, START + timedelta(seconds=1))
-    assert [lost.identity for lost in members.judge(START + GRACE)] == sorted(everyone[1::2])
+        members.record_heartbeat(number, START + timedelta(seconds=1))
+    assert [lost.identity for lost in members.check_timeouts(START + GRACE)] == sorted(
+        everyone[1::2]
+    )
     assert len(members) == count // 2
     for identity in everyone:
         members.retire(identity)
@@ -168,7 +177,7 @@ def test_heartbeat_tracking_keeps_only_one_record_for_a_node_replaced_thousands_
     for number in range(1, 10_000):
         members.expect(attempt(number))
         members.hello(number, attempt(number))
-        members.left(number, "exit")
+        members.handle_leave(number, "exit")
         members.retire(attempt(number))
     assert (members.is_empty(), len(members._retired)) == (True, 1)
 
@@ -181,6 +190,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(STEPS, max_size=40))
 def test_heartbeat_tracking_never_reports_the_same_node_process_as_joined_twice_or_lost_twice(
     history,
@@ -200,26 +210,26 @@ def test_heartbeat_tracking_never_reports_the_same_node_process_as_joined_twice_
             case ("admit", who, session, extra_machine):
                 connections += 1
                 answer = members.hello(connections, nodes[who], session, str(extra_machine), now)
-                if isinstance(answer, Admitted) and answer.joined is not None:
+                if isinstance(answer, JoinAcceptance) and answer.joined is not None:
                     joined.append((who, session))
                     alive.add(nodes[who])
             case ("heard", connection):
-                members.heard(connection, now)
+                members.record_heartbeat(connection, now)
             case ("left", connection):
-                lose(members.left(connection, ""))
+                lose(members.handle_leave(connection, ""))
             case ("cut", connection):
-                members.disconnected(connection, now)
+                members.record_disconnect(connection, now)
             case ("dead", who):
-                lose(members.process_dead(nodes[who], "dead"))
+                lose(members.handle_process_exit(nodes[who], "dead"))
             case ("retire", who):
                 members.retire(nodes[who])
                 alive.discard(nodes[who])
             case ("wait", seconds):
                 now += timedelta(seconds=seconds)
-                lose(*members.judge(now))
+                lose(*members.check_timeouts(now))
         assert {node for node in nodes if members.is_alive(node)} == alive
     assert len(joined) == len(set(joined))
-    lose(*members.judge(now + GRACE))
+    lose(*members.check_timeouts(now + GRACE))
     assert alive == set()
 
 
@@ -241,15 +251,17 @@ def patient(count, *, local):
 
 def test_a_remote_node_without_heartbeats_is_first_suspected_dead_and_declared_lost_only_later():
     members, back = patient(1, local=False), START + PATIENCE
-    assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
-    assert (members.judge(back), members.is_alive(NODE)) == ([], False)
+    assert members.check_timeouts(START + GRACE) == [NodeSuspected(NODE, SILENT)]
+    assert (members.check_timeouts(back), members.is_alive(NODE)) == ([], False)
 
-    members.heard(0, back)
+    members.record_heartbeat(0, back)
     assert members.is_alive(NODE)
 
-    assert members.judge(back + GRACE) == [Suspected(NODE, SILENT)]
-    assert members.judge(back + GRACE + PATIENCE - MOMENT) == []
-    assert members.judge(back + GRACE + PATIENCE) == [Lost(NODE, "no heartbeat for 30 s", 0)]
+    assert members.check_timeouts(back + GRACE) == [NodeSuspected(NODE, SILENT)]
+    assert members.check_timeouts(back + GRACE + PATIENCE - MOMENT) == []
+    assert members.check_timeouts(back + GRACE + PATIENCE) == [
+        Lost(NODE, "no heartbeat for 30 s", 0)
+    ]
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
@@ -258,17 +270,20 @@ def test_a_silent_local_node_is_declared_lost_promptly_while_other_nodes_send_he
 ):
     members = patient(count, local=True)
     for other in range(1, count):
-        members.heard(other, START + GRACE)
-    assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
+        members.record_heartbeat(other, START + GRACE)
+    assert members.check_timeouts(START + GRACE) == [Lost(NODE, SILENT, 0)]
 
 
 def test_local_nodes_whose_heartbeats_all_stop_together_are_marked_suspect_instead_of_lost():
     members = patient(2, local=True)
-    members.heard(1, START + timedelta(seconds=1))
-    assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
-    assert members.judge(START + 2 * GRACE) == [Suspected(attempt(1, "worker-1"), SILENT)]
+    members.record_heartbeat(1, START + timedelta(seconds=1))
+    assert members.check_timeouts(START + GRACE) == [NodeSuspected(NODE, SILENT)]
+    assert members.check_timeouts(START + 2 * GRACE) == [
+        NodeSuspected(attempt(1, "worker-1"), SILENT)
+    ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_heartbeat_tracking_finds_all_dead_nodes_in_a_network_outage_with_at_most_one_false_positive(
     seed,
@@ -289,15 +304,17 @@ def test_heartbeat_tracking_finds_all_dead_nodes_in_a_network_outage_with_at_mos
         now = START + timedelta(seconds=second)
         for node, connection in nodes.items():
             if second < begin or node not in back:
-                members.heard(connection, now)
+                members.record_heartbeat(connection, now)
             elif second < back[node] or node in dead:
                 if node in broken:
-                    members.disconnected(connection, now)
+                    members.record_disconnect(connection, now)
             elif second == back[node] and node in broken:
                 members.admit(node, 5, "me", connection, now)
             else:
-                members.heard(connection, now)
-        for gone in [event.identity for event in members.judge(now) if isinstance(event, Lost)]:
+                members.record_heartbeat(connection, now)
+        for gone in [
+            event.identity for event in members.check_timeouts(now) if isinstance(event, Lost)
+        ]:
             lost.add(gone)
             members.retire(gone)
             successor = attempt(gone.attempt + 1, gone.node)
@@ -308,4 +325,4 @@ def test_heartbeat_tracking_finds_all_dead_nodes_in_a_network_outage_with_at_mos
 
     assert len(lost - dead) <= 1
     assert dead <= lost
-    assert not members.is_outage()
+    assert not members.is_network_outage_suspected()

@@ -68,13 +68,13 @@ def test_an_actor_logs_a_handler_exception_without_local_variables_and_continues
     actor = Recorder(system, "driver")
     actor.tell(fail)
     actor.tell("after")
-    assert [actor.pump_one() for _ in range(3)] == [True, True, False]
+    assert [actor.handle_one_message() for _ in range(3)] == [True, True, False]
     assert (actor.seen, actor.failures) == (["after"], [(fail, "1 bad message")])
     written = "".join(log)
     for line in (
-        "actor driver: handling function failed, it goes on",
+        "internal error in actor driver: handling function failed; the actor keeps running",
         "ValueError: 1 bad message",
-        "on_contained failed",
+        "`on_contained` failed",
     ):
         assert line in written
     assert SECRET not in written
@@ -106,7 +106,7 @@ def test_system_exit_in_an_actor_stops_only_that_actor_and_tells_its_watchers_wh
 
     # and the other actor goes on
     other.tell("alive?")
-    assert is_handled(other) if threaded else other.pump_one()
+    assert is_handled(other) if threaded else other.handle_one_message()
     assert other.seen == ["alive?"]
 
 
@@ -120,7 +120,7 @@ def test_ctrl_c_in_an_actor_without_its_own_thread_ends_the_actor_and_propagates
 
     actor.tell(interrupted)
     with pytest.raises(KeyboardInterrupt):
-        actor.pump_one()
+        actor.handle_one_message()
     assert actor.ended.is_set()
 
 
@@ -131,7 +131,9 @@ def test_an_actor_that_gets_no_thread_fails_to_start_and_releases_its_name(syste
     actor = Recorder(system, "driver")
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", no_thread)
-        with pytest.raises(ActorStartFailed, match="actor driver got no thread: can't start new"):
+        with pytest.raises(
+            ActorStartFailed, match="actor driver could not start its thread: can't start new"
+        ):
             actor.start_contained()
     assert actor.deaths == ["actor driver died: it got no thread: can't start new thread"]
     Recorder(system, "driver").start_contained()
@@ -183,7 +185,7 @@ def test_a_mailbox_backlog_logs_a_warning_each_time_it_doubles(system, log, monk
         return sum("messages wait in its mailbox" in line for line in log)
 
     assert (warnings_after(45), actor.depth) == (3, 45)  # At 10, 20 and 40.
-    while actor.pump_one():
+    while actor.handle_one_message():
         pass
     assert warnings_after(10) == 4
 
@@ -194,7 +196,7 @@ def test_each_actor_message_is_recorded_with_its_sender_the_mailbox_length_and_i
     first, second = Recorder(system, "first"), Recorder(system, "second")
     first.tell(lambda: second.tell(NodeObserved("w-0", 3, NodeLost("gone"))))
     first.tell("behind")
-    assert (first.pump_one(), second.pump_one()) == (True, True)
+    assert (first.handle_one_message(), second.handle_one_message()) == (True, True)
     mine, its = first.delivery.record(), second.delivery.record()
     assert (mine.sequence, mine.sender, mine.depth, mine.latency) == (1, "", 1, 0.25)
     assert (its.sequence, its.sender, its.depth, its.latency) == (2, "first", 0, 0.5)

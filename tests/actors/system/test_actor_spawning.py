@@ -165,9 +165,9 @@ def test_the_actor_system_stops_its_newest_actor_first_and_returns_the_names_of_
     ended, entered, release = [], threading.Event(), threading.Event()
 
     class Ends(ContainedActor):
-        def _end(self, death):
+        def _shut_down(self, death):
             ended.append(self.name)
-            super()._end(death)
+            super()._shut_down(death)
 
     class Blocked:
         def handle(self, _message):
@@ -194,7 +194,7 @@ def test_a_second_live_actor_with_the_same_name_is_refused(system):
 
 def test_the_thread_pool_reuses_idle_threads_and_does_not_wait_for_busy_threads(monkeypatch):
     monkeypatch.setattr(threads, "LINGER_S", NEVER_S)
-    pool, ran, go = threads.ReusedThreads(), SimpleQueue(), threading.Event()
+    pool, ran, go = threads.UnboundedThreadPool(), SimpleQueue(), threading.Event()
 
     def run(name, then=bool):
         pool.run(name, lambda: (ran.put(threading.current_thread()), then()), THREAD_STACK_BYTES)

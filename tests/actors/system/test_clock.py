@@ -30,9 +30,9 @@ def test_the_manual_clock_moves_only_by_advance_or_set():
 
 def test_the_manual_clock_refuses_to_go_back():
     clock = ManualClock(START)
-    with pytest.raises(ValueError, match="cannot go back: advance by at least 0"):
+    with pytest.raises(ValueError, match="cannot advance the clock by a negative duration"):
         clock.advance(timedelta(seconds=-1))
-    with pytest.raises(ValueError, match=r"it is 2026-01-01T12:00:00\+00:00, asked for 2025"):
+    with pytest.raises(ValueError, match=r"back from 2026-01-01T12:00:00\+00:00 to 2025"):
         clock.set(START - timedelta(days=1))
     assert clock.now() == START
 
@@ -43,5 +43,5 @@ def test_the_manual_clock_refuses_to_go_back():
     ids=["manual", "system", "set"],
 )
 def test_clocks_refuse_a_datetime_without_a_time_zone(use):
-    with pytest.raises(ValueError, match="needs an aware time"):
+    with pytest.raises(ValueError, match="needs a timezone-aware datetime"):
         use(NAIVE)

@@ -33,9 +33,11 @@ def test_a_logout_that_kills_has_a_remedy(tmp_path, monkeypatch, unit, policy, l
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(logout, "CGROUP", tmp_path / "cgroup")
     monkeypatch.setattr(logout, "LINGERING", tmp_path)
-    monkeypatch.setattr(logout, "_user", lambda: "ann")
-    monkeypatch.setattr(logout, "_kills_sessions", logout._kills_sessions.__wrapped__)
+    monkeypatch.setattr(logout, "_current_user_name", lambda: "ann")
+    monkeypatch.setattr(
+        logout, "_logout_kills_processes", logout._logout_kills_processes.__wrapped__
+    )
 
-    said = logout.logout_remedy()
+    said = logout.logout_survival_advice()
 
     assert (remedy in said, bool(said)) == (True, bool(remedy))

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.runtime import driver_actor
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.system.describe import describe
-from cluster_reconciler.actors.system.mailbox import Correlation, correlate
+from cluster_reconciler.actors.system.mailbox import MessageIds, message_ids
 from cluster_reconciler.actors.system.text import one_line
 
 NOW = datetime(2026, 1, 1, 12, 30, 1, 234_000, tzinfo=UTC)
@@ -54,7 +54,7 @@ def actor_after(*messages):
     actor = driver_actor.DriverActor(ActorSystem("test", ManualClock(NOW)), driver, None)
     for message in messages:
         actor.tell(message)
-        assert actor.pump_one()
+        assert actor.handle_one_message()
     return actor
 
 
@@ -76,7 +76,7 @@ def actor_after(*messages):
 def test_the_correlate_function_returns_the_node_and_attempt_and_operation_ids_of_a_message(
     message, expected
 ):
-    assert correlate(message) == Correlation(*expected)
+    assert message_ids(message) == MessageIds(*expected)
 
 
 def test_node_history_lists_the_nodes_messages_and_events_along_with_any_handler_errors():

@@ -91,7 +91,7 @@ def test_rescheduling_a_timer_many_times_leaves_one_pending_timer(timers):
 
 
 def test_timers_refuse_a_datetime_without_a_time_zone(timers):
-    with pytest.raises(ValueError, match="timer 'key' needs an aware time"):
+    with pytest.raises(ValueError, match="timer 'key' needs a timezone-aware datetime"):
         timers.schedule("key", START.replace(tzinfo=None), nothing)
 
 

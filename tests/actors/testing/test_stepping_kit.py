@@ -12,9 +12,11 @@ from tests.kits.driver.driver_kit import Stepped
 CHECKS = "cluster_reconciler.decider.invariants"
 
 
+STATE_CHECKS = ["observation_is_current", "driver_is_only_writer"]
+
+
 @pytest.mark.parametrize(
-    "check",
-    ["change", "converged", "correlation", "dispatch", "node", "owner", "plan", "state"],
+    "check", ["change", "converged", "dispatch", "node", "plan", "state", *STATE_CHECKS]
 )
 def test_the_simulated_cluster_raises_on_a_broken_invariant_only_if_invariant_checks_are_enabled(
     check, monkeypatch
@@ -22,7 +24,7 @@ def test_the_simulated_cluster_raises_on_a_broken_invariant_only_if_invariant_ch
     def finds(*_values, **_named):
         raise AssertionError("g-0: two leases")
 
-    module = f"{CHECKS}.state" if check in {"correlation", "owner"} else CHECKS
+    module = f"{CHECKS}.state" if check in STATE_CHECKS else CHECKS
     monkeypatch.setattr(f"{module}.check_{check}", finds)
     with pytest.raises(InvariantBroken, match="g-0: two leases"):
         Stepped().ready()
@@ -64,7 +66,10 @@ def test_the_simulated_cluster_refuses_to_advance_its_clock_by_a_negative_durati
     [
         ({"safety_tick": timedelta(-1)}, r"above 0, found datetime.timedelta\(days=-1\)"),
         ({"first_attempt": 0}, "first_attempt must be at least 1, found 0"),
-        ({"start": datetime(2026, 1, 1)}, "start must be an aware time, found the naive 2026"),
+        (
+            {"start": datetime(2026, 1, 1)},
+            "start must be a timezone-aware datetime, found the naive 2026",
+        ),
     ],
 )
 def test_the_simulated_cluster_refuses_invalid_constructor_arguments(wrong, said):

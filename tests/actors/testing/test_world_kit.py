@@ -97,5 +97,5 @@ def test_the_cluster_simulator_raises_when_a_machine_reported_as_destroyed_still
 
 def test_the_cluster_simulator_allows_injecting_faults_only_into_the_in_memory_provider():
     world, _ = a_world_without_an_account()
-    with pytest.raises(ValueError, match="can be scripted"):
+    with pytest.raises(ValueError, match="cannot script"):
         _ = world.provider

@@ -15,6 +15,8 @@ from tests.kits.seeds import SEED
 from tests.kits.trace.replay_kit import replay, report, sealed
 from tests.kits.trace.trace_kit import POLICY, Recording
 
+pytestmark = pytest.mark.slow
+
 EARLIER = "2026-01-02T03:04:05+00:00"
 
 LINES = {
@@ -111,7 +113,7 @@ def test_replay_detects_removed_duplicated_or_swapped_lines_in_a_trace(log, what
     assert (found.exit_code, found.equal, found.altered_line, found.difference) == (
         1, False, place, None,
     )  # fmt: skip
-    assert "the file as it was written" in found.advice
+    assert "the unedited trace" in found.advice
     assert said.code == 1
     assert f"ALTERED: line {place} is not as it was written" in said.out
 

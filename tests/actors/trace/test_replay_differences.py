@@ -9,17 +9,17 @@ from cluster_reconciler.actors.trace import checksums
 from cluster_reconciler.actors.trace.checksums import (
     NAMED_MAX,
     PlanChecksum,
-    effect_mark,
-    plan_mark,
+    effect_checksum,
+    plan_checksum,
     state_checksums,
 )
 from cluster_reconciler.actors.trace.differences import (
-    Unlike,
-    unlike_calls,
-    unlike_effects,
-    unlike_plan,
-    unlike_raised,
-    unlike_state,
+    Mismatch,
+    compare_calls,
+    compare_effects,
+    compare_exceptions,
+    compare_plan,
+    compare_state,
 )
 from cluster_reconciler.actors.trace.format import (
     ExecutorCall,
@@ -57,7 +57,7 @@ def with_node(**changes):
 
 
 def test_replay_treats_exceptions_of_the_same_type_as_equal():
-    assert unlike_raised("KeyError: 'a'", "KeyError: 'b'") is None
+    assert compare_exceptions("KeyError: 'a'", "KeyError: 'b'") is None
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_replay_treats_exceptions_of_the_same_type_as_equal():
 def test_a_node_that_differs_between_run_and_replay_is_reported_with_the_field_and_both_values(
     run, replayed, field, expected, found, words
 ):
-    unlike = unlike_state(line_of(run, NODE), replayed, [NODE])
+    unlike = compare_state(line_of(run, NODE), replayed, [NODE])
     *_, told = unlike.reason.partition("the replay changed n-0; ")
     assert (unlike.node, unlike.field, unlike.expected, unlike.found, told) == (
         NODE, field, expected, found, words,
@@ -99,25 +99,25 @@ def test_a_node_that_differs_between_run_and_replay_is_reported_with_the_field_a
 def test_replay_reports_when_it_disagrees_with_the_trace_about_whether_a_node_changed(
     in_run, in_replay, end
 ):
-    unlike = unlike_state(line_of(STATE, *in_run), STATE, in_replay)
+    unlike = compare_state(line_of(STATE, *in_run), STATE, in_replay)
     words = {True: "changed", False: "not changed"}
-    assert unlike == Unlike(
+    assert unlike == Mismatch(
         unlike.reason, NODE, "changed", words[bool(in_run)], words[bool(in_replay)]
     )
     assert unlike.reason.endswith(end)
 
 
 def test_replay_explains_each_kind_of_cluster_state_mismatch_in_words():
-    allocator = unlike_state(line_of(STATE), replace(STATE, next_attempt_id=10), [])
+    allocator = compare_state(line_of(STATE), replace(STATE, next_attempt_id=10), [])
     assert (allocator.field, allocator.found) == ("next_attempt_id", "10")
     assert "the replay has 10 and 1" in allocator.reason
 
     opaque = replace(line_of(STATE, NODE), message=OpaqueMessage("Strange"))
-    assert unlike_state(opaque, STATE, []).reason.endswith(
+    assert compare_state(opaque, STATE, []).reason.endswith(
         "the message could not be written into the trace, it was a Strange"
     )
 
-    many = unlike_state(replace(line_of(STATE), digest="0"), STATE, [f"n-{n}" for n in range(8)])
+    many = compare_state(replace(line_of(STATE), digest="0"), STATE, [f"n-{n}" for n in range(8)])
     assert "the replay changed n-0, n-1, n-2, n-3, n-4 and 3 more; " in many.reason
 
 
@@ -139,34 +139,36 @@ def test_replay_explains_each_kind_of_cluster_state_mismatch_in_words():
 def test_replay_explains_how_its_executor_calls_differ_from_those_of_the_recorded_run(
     calls, answers, reason
 ):
-    unlike = unlike_calls(calls, answers)
+    unlike = compare_calls(calls, answers)
     assert (unlike.reason, unlike.node, unlike.field) == (reason, None, "calls")
 
 
 def test_replay_explains_a_mismatch_in_a_provider_call_or_a_plan_in_words():
     other = replace(EFFECT, command=replace(CREATE, adopt_only=True))
-    assert unlike_effects([other], [SubmitAnswer(ONE, effect=effect_mark(EFFECT).sum)]).reason == (
+    assert compare_effects(
+        [other], [SubmitAnswer(ONE, effect=effect_checksum(EFFECT).sum)]
+    ).reason == (
         "the effect op(1,1) of n-0, a create_lease, is not the one that the run submitted under "
         "that name"
     )
-    assert unlike_plan(PlanChecksum(0), None).reason == "the run had a plan, the replay has none"
+    assert compare_plan(PlanChecksum(0), None).reason == "the run had a plan, the replay has none"
 
 
 def test_the_plan_checksum_covers_every_field_of_the_plan():
     plan = ReconcilePlan((Dispatch(EFFECT), Dispatch(EFFECT)), 4, NOW, (), True)
-    mark = plan_mark(plan, [], LATER, ["n-1"])
+    mark = plan_checksum(plan, [], LATER, ["n-1"])
     sums = mark.actions_sum, mark.held_back_sum
     assert mark == PlanChecksum(sums[0], {"Dispatch": 2}, NOW, LATER, 4, 1, sums[1], True)
     assert 0 not in sums
-    submitted = plan_mark(plan, [effect_mark(EFFECT)], LATER, {"n-1"})
+    submitted = plan_checksum(plan, [effect_checksum(EFFECT)], LATER, {"n-1"})
     assert submitted == mark
 
 
 def test_the_plan_checksum_uses_the_count_of_waiting_nodes_instead_of_their_names_when_there_are_many():
     plan = ReconcilePlan((), 1)
     names = [f"n-{number}" for number in range(NAMED_MAX + 1)]
-    few = [plan_mark(plan, [], None, some) for some in (names[1:], set(names[1:]), names[:-1])]
-    many = [plan_mark(plan, [], None, some) for some in (names, {*names[1:], "m"})]
+    few = [plan_checksum(plan, [], None, some) for some in (names[1:], set(names[1:]), names[:-1])]
+    many = [plan_checksum(plan, [], None, some) for some in (names, {*names[1:], "m"})]
     assert few[0] == few[1] != few[2]
     assert many == [PlanChecksum(0, observed_generation=1, held_back=NAMED_MAX + 1)] * 2
 

@@ -7,10 +7,10 @@ import pytest
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.trace.format import (
+    BadLineChecksum,
     ChecksumChain,
+    IncompleteLastLine,
     OpaqueMessage,
-    TraceAltered,
-    TraceTorn,
 )
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.decider import RetryPolicy
@@ -68,9 +68,17 @@ def test_replaying_a_trace_reconstructs_the_runs_provider_calls_and_events(run):
 @pytest.mark.parametrize(
     ("name", "text", "missing"),
     [
-        ("effect_mark", "trace: the effect op(1,1) has no digest: TypeError('strange')", (0, 0, 1)),
-        ("change_checksums", "has no digest: TypeError('strange')", (3, 2, 0)),
-        ("plan_mark", "has no digest: TypeError('strange')", (0, 2, 0)),
+        (
+            "effect_checksum",
+            "trace: cannot compute the checksum of operation op(1,1): TypeError('strange')",
+            (0, 0, 1),
+        ),
+        (
+            "change_checksums",
+            "checksum of the state after message 2: TypeError('strange')",
+            (3, 2, 0),
+        ),
+        ("plan_checksum", "checksum of the state after message 2: TypeError('strange')", (0, 2, 0)),
     ],
 )
 def test_a_trace_still_replays_when_computing_a_checksum_raised_an_exception_during_the_run(
@@ -123,13 +131,13 @@ def test_trace_lines_pass_checksum_verification_only_in_their_original_order(ord
     chain = ChecksumChain()
     lines = [closed(chain, b'{"n":%d}' % number) for number in range(3)]
     reader, bare = ChecksumChain(), ChecksumChain()
-    assert tuple(reader.fits(lines[number]) for number in order) == fit
-    assert tuple(bare.fits(lines[number].rstrip()) for number in order) == fit
+    assert tuple(reader.verify_line(lines[number]) for number in order) == fit
+    assert tuple(bare.verify_line(lines[number].rstrip()) for number in order) == fit
 
 
 @pytest.mark.parametrize("raw", [b"", b"\n", b"{}\n", b'{"n":1,"chain":"zzzzzzzz"}\n'])
 def test_a_trace_line_without_a_valid_checksum_fails_verification(raw):
-    assert not ChecksumChain().fits(raw)
+    assert not ChecksumChain().verify_line(raw)
 
 
 def test_reading_a_trace_reports_an_edited_line_as_altered_but_not_the_lines_after_it(run):
@@ -139,6 +147,6 @@ def test_reading_a_trace_reports_an_edited_line_as_altered_but_not_the_lines_aft
     lines[2] = lines[2].replace(b'"actor":"driver"', b'"actor":"drover"')
     path.write_bytes(b"".join(lines) + b"{")
     items = list(read_trace(path))
-    assert items[3] == TraceAltered(3)
-    assert [type(item) for item in items[4:]].count(TraceAltered) == 0
-    assert isinstance(items[-1], TraceTorn)
+    assert items[3] == BadLineChecksum(3)
+    assert [type(item) for item in items[4:]].count(BadLineChecksum) == 0
+    assert isinstance(items[-1], IncompleteLastLine)

@@ -50,6 +50,7 @@ def run(tmp_path):
     return Recording(tmp_path / "life.jsonl", shape())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sorted({2, 5, SEED}))
 def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
     life, path = draw(seed), tmp_path / "life.jsonl"

@@ -14,14 +14,14 @@ from cluster_reconciler.actors.trace import writer
 from cluster_reconciler.actors.trace.checksums import state_checksums
 from cluster_reconciler.actors.trace.format import (
     TRACE_VERSION,
+    IncompleteLastLine,
     OpaqueMessage,
     SubmitAnswer,
     TraceLine,
-    TraceTorn,
     TraceVersionError,
 )
 from cluster_reconciler.actors.trace.reader import read_trace
-from cluster_reconciler.actors.trace.recording import Handled
+from cluster_reconciler.actors.trace.recording import HandledMessage
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import ClusterState, RetryPolicy
 from cluster_reconciler.messages import (
@@ -97,7 +97,7 @@ def starved(monkeypatch):
 
 
 def handled(sequence, calls=()):
-    return Handled(sequence, NOW, "driver", calls, next_attempt=1, generation=0, changed={})
+    return HandledMessage(sequence, NOW, "driver", calls, next_attempt=1, generation=0, changed={})
 
 
 def begin(path, *messages, calls=(), **options):
@@ -173,7 +173,7 @@ def test_the_traces_of_earlier_runs_are_kept(path, log):
 
 def test_the_trace_writer_refuses_to_overwrite_a_file_that_is_not_a_trace(path):
     path.write_text("[groups.worker]\n")
-    with pytest.raises(FileExistsError, match="is no trace; choose another name"):
+    with pytest.raises(FileExistsError, match="is not a trace; choose another name"):
         begin(path, Trigger())
     assert [file.read_text() for file in path.parent.iterdir()] == ["[groups.worker]\n"]
 
@@ -199,7 +199,7 @@ def test_the_trace_writer_redacts_the_cluster_definition_and_messages_before_wri
     header, update, trigger = written(path, UpdateDesired(SHAPE), Trigger(), redact=redact)
     assert (header.shape, update.message) == (bare, UpdateDesired(bare))
     assert trigger.message == OpaqueMessage("Trigger")  # The hook has raised.
-    with pytest.raises(TypeError, match="redact must answer a ClusterShape"):
+    with pytest.raises(TypeError, match="redact function must return a ClusterShape"):
         begin(path, redact=lambda _: None)
 
 
@@ -243,7 +243,13 @@ def test_tracing_stops_and_records_why_instead_of_blocking_when_the_disk_hangs(
 
     # when more is traced than there is room for
     traced = begin(pipe, *[LOST] * 2_000)
-    assert sum("ends here: its disk is too slow, or hangs" in line for line in log) == 1
+    assert (
+        sum(
+            "ends here: recording stopped because the disk is too slow or hangs" in line
+            for line in log
+        )
+        == 1
+    )
 
     # then, once the disk goes on, the trace has every line up to there, and says why it ends
     os.set_blocking(reader, True)
@@ -259,7 +265,7 @@ def test_tracing_stops_and_records_why_instead_of_blocking_when_the_disk_hangs(
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device here that is always full")
 def test_the_trace_writer_logs_once_and_stops_without_raising_when_the_disk_is_full(log):
     begin(Path("/dev/full"), Trigger()).close()
-    assert sum("ends here, it cannot be written" in line for line in log) == 1
+    assert sum("ends here, because the file cannot be written" in line for line in log) == 1
 
 
 def test_a_truncated_trace_is_readable_up_to_the_cut(path):
@@ -270,7 +276,7 @@ def test_a_truncated_trace_is_readable_up_to_the_cut(path):
     for length in sorted({*range(1, len(whole), 17), *near_ends}):
         path.write_bytes(whole[:length])
         *read, last = read_trace(path)
-        if isinstance(last, TraceTorn):
+        if isinstance(last, IncompleteLastLine):
             assert (read, last.line) == (complete[: len(read)], len(read) + 1)
             assert "breaks off in" in last.reason
         else:  # Only a newline is missing, or nothing.

@@ -5,7 +5,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cluster_reconciler.actors.system.clock import ManualClock
-from cluster_reconciler.actors.system.log import FoldedLog, RepeatedFailureFilter, log_message
+from cluster_reconciler.actors.system.log import (
+    DeduplicatingLog,
+    RepeatedFailureFilter,
+    log_mailbox_record,
+)
 from cluster_reconciler.actors.system.mailbox import MailboxRecord
 from tests.kits.log_kit import logged
 
@@ -50,7 +54,7 @@ def test_the_log_filter_for_repeated_failures_forgets_the_least_recently_seen_fa
 
 
 def test_a_repeated_log_line_shows_its_occurrence_count(log):
-    folded = FoldedLog(ManualClock(START))
+    folded = DeduplicatingLog(ManualClock(START))
     counts = [folded.write("WARNING", "key", "no {capacity}", node="w-0") for _ in range(3)]
     assert counts == [1, 2, None]
     assert log == [
@@ -61,5 +65,5 @@ def test_a_repeated_log_line_shows_its_occurrence_count(log):
 
 def test_a_message_handled_by_an_actor_is_logged_at_trace_level_with_its_delivery_details(log):
     record = MailboxRecord(5, START, "driver", "Trigger", "", None, None, None, 0, 0.0)
-    log_message(record)
+    log_mailbox_record(record)
     assert log == [f"TRACE driver handles Trigger #5 {{'mailbox': {record!r}}}"]

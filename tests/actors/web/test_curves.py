@@ -5,7 +5,12 @@ from math import inf, nan
 from cluster_reconciler.actors.control.api.job_series import JobSeries
 from cluster_reconciler.actors.numbers.series import Series
 from cluster_reconciler.actors.web.api import NAMES_MAX
-from cluster_reconciler.actors.web.curves import POINTS_MAX, Curve, Curves, curves_of
+from cluster_reconciler.actors.web.curves import (
+    POINTS_MAX,
+    MetricPlotData,
+    PlotCurve,
+    downsampled_curves,
+)
 
 
 def job(**numbers):
@@ -16,12 +21,12 @@ def job(**numbers):
 def test_only_the_chosen_number_is_sent_and_series_without_points_are_not_offered():
     jobs = job(loss=[1, nan, inf], recorded=[]), job(accuracy=[1], loss=[])
 
-    curve = Curve("t-0", (0, 1, 2), (1, "NaN", "Infinity"))
-    assert curves_of(jobs, "loss") == Curves("loss", ["loss", "accuracy"], [curve])
+    curve = PlotCurve("t-0", (0, 1, 2), (1, "NaN", "Infinity"))
+    assert downsampled_curves(jobs, "loss") == MetricPlotData("loss", ["loss", "accuracy"], [curve])
 
 
 def test_many_curves_are_thinned_and_keep_both_ends():
-    curves = curves_of([job(loss=range(500))] * NAMES_MAX, "loss").curves
+    curves = downsampled_curves([job(loss=range(500))] * NAMES_MAX, "loss").curves
 
     assert sum(len(curve.steps) - 1 for curve in curves) <= POINTS_MAX
     assert curves[0].steps == curves[0].values

@@ -10,10 +10,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.control.api.reports import UsageView
 from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 from tests.kits.runtime import cluster_kit
 from tests.kits.waiting import until
 from tests.kits.web.page_kit import Desk, chromium, expect, own_network, tab
@@ -352,6 +355,32 @@ def test_curves_show_nan_divergence_single_points_and_stale_results(page, desk, 
     assert page.evaluate("document.documentElement.scrollWidth") == 375
 
 
+def test_kept_results_have_their_own_provider_and_the_colours_of_their_group(page, desk, address):
+    # given two groups with different settings, which are resumed on another provider
+    shape = (
+        '[providers.lab]\nkind = "process"\n'
+        '[groups.a]\nmatrix.part = [1, 2]\ncommand = "true"\n'
+        '[groups.t]\nmatrix = { lr = [1, 2], seed = [1, 2, 3, 4] }\nscalars.loss = "loss {}"\n'
+        'command = "echo loss 3; echo loss $lr"\n'
+    )
+    desk.up("mixed", shape + 'provider = "lab"')
+    desk.run("mixed", "wait")
+    [file] = (desk.folder / "mixed").glob("*.toml")
+    file.write_text(file.read_text().replace('"lab"', '"process"').replace("2]\n", "2, 3]\n"))
+    desk.run("mixed", "up", "-d", "--keep", "--resume")
+
+    visit(page, address, "mixed")
+
+    expect(page.get_by_text("8 jobs · lab")).to_be_visible()
+    page.get_by_role("link", name="Results").click()
+    expect(page.locator(".all g[data-node]")).to_have_count(8)
+    expect(page.get_by_label("colour of the plot")).to_have_value("lr")
+    expect(page.locator(".all g.faint")).to_have_count(0)
+    desk.run("mixed", "down")
+    nodes = json.loads(desk.run("mixed", "status", "--json"))["nodes"]
+    assert {node["provider"] for node in nodes if node["group"] == "t"} == {"lab"}
+
+
 def test_of_ten_thousand_jobs_the_plot_has_the_running_the_selected_and_the_first(page, address):
     # given the server's real answers, with a job repeated
     jobs = [{"node": f"trial-{n}", "state": "succeeded", "loss": n} for n in range(10_000)]
@@ -496,6 +525,25 @@ def test_different_values_of_a_setting_never_get_the_same_label(page, address):
     assert labels == cases
 
 
+def test_the_failover_of_a_service_is_described_as_in_status(page, address):
+    cases = [
+        FailoverStatus(("my lab",)),
+        FailoverStatus(("lab",), awaits=("spot",)),
+        FailoverStatus(("lab",), capped_on=("spot",)),
+        FailoverStatus(("lab",), needs_key_on=("spot",)),
+        FailoverStatus(("lab", "spot"), needs_key_on=("demand",)),
+    ]
+    visit(page, address, "sweep")
+
+    texts = page.evaluate(
+        """(cases) => import('/assets/health.js').then(({ failoverOf }) =>
+            cases.map((failover) => failoverOf({ failover, is_job: false })))""",
+        to_builtins(cases),
+    )
+
+    assert texts == [failover_text(case, is_job=False) for case in cases]
+
+
 def test_the_median_is_that_of_the_sweep_and_not_of_a_step_before_or_after_it(page, address):
     def jobs(group, count, duration=None, state="succeeded"):
         job = {"group": group, "state": state, "duration": duration}
@@ -519,6 +567,27 @@ def test_the_median_is_that_of_the_sweep_and_not_of_a_step_before_or_after_it(pa
     for status["nodes"], notes in cases:
         next_update(page)
         expect(page.get_by_role("region", name="Jobs").locator(".note")).to_have_text(notes)
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_only_a_trial_that_was_not_pruned_is_said_to_lack_outputs(page, address):
+    def cancelled(route):
+        status = route.fetch().json()
+        for node in status["nodes"]:
+            node |= {"state": "cancelled", "result": "cancelled", "missing_outputs": ["model"]}
+            if node["node"] == "trial-0":
+                node["pruned"] = {"number": "loss", "step": 1, "value": 1, "rank": 2, "among": 2}
+        route.fulfill(json=status)
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), cancelled)
+    visit(page, address, "sweep")
+    page.get_by_role("link", name="Nodes").click()
+
+    page.locator("#row-trial-1 .name").click()
+    expect(page.get_by_text("Missing outputs", exact=True)).to_be_visible()
+    page.locator("#row-trial-0 .name").click()
+    expect(page.get_by_text("Missing outputs", exact=True)).to_have_count(0)
+    expect(page.locator("#row-trial-0")).not_to_contain_text("missing outputs")
     page.unroute_all(behavior="ignoreErrors")
 
 

@@ -21,6 +21,8 @@ from tests.kits.control.customer import shop
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 from tests.kits.web.web_kit import simulated
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["shop"]
 
 SECRET = "hunter2-9f8e7d6c5b4a"
@@ -73,7 +75,9 @@ def test_concurrent_status_requests_share_a_cached_reply(site, monkeypatch, inte
     monkeypatch.setattr(runs, "PAUSE_FACTOR", factor)
     monkeypatch.setattr(runs, "TIMEOUT_S", NEVER_S)
     with simulated(2), ThreadPoolExecutor(8) as tabs:
-        monkeypatch.setattr(ssh_agents, "offer", lambda _: pytest.fail("it displaces the user's"))
+        monkeypatch.setattr(
+            ssh_agents, "share_agent", lambda _: pytest.fail("it displaces the user's")
+        )
         run = site.run("sim")
         assert len({status["at"] for status in tabs.map(site.get, [run] * 40)}) == 1
 
@@ -165,7 +169,7 @@ def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
 
     # when it is paused, its output and other runs are still shown
     monkeypatch.setattr(connection.protocol, "receive", receive_patiently)
-    monkeypatch.setattr(connection, "HELLO_S", 1.0)
+    monkeypatch.setattr(connection, "HELLO_TIMEOUT_S", 1.0)
     os.kill(pid, signal.SIGSTOP)
     status = site.until(run, state_is("not answering"))
     assert "paused" in status["warnings"][0] and status["nodes"][0]["state"] == "unknown"
@@ -177,7 +181,7 @@ def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
     user.kill(name="job")
     assert "takes over" in site.until(run, state_is("unattended"))["warnings"][0]
     assert "no reconciler" in site.post(f"{run}/restart", 503, names=["w"])["error"]
-    monkeypatch.setattr(connection, "HELLO_S", DEADLINE_S)
+    monkeypatch.setattr(connection, "HELLO_TIMEOUT_S", DEADLINE_S)
     site.post(f"{run}/down")
     site.until(run, state_is("ended"))
     user.commands(0)

@@ -117,7 +117,7 @@ def test_a_full_dashboard_server_drops_idle_unauthenticated_connections_and_keep
     site, monkeypatch
 ):
     monkeypatch.setattr(access, "CONNECTIONS_MAX", 8)
-    monkeypatch.setattr(access, "STRANGER_S", 3600)
+    monkeypatch.setattr(access, "UNAUTHENTICATED_TIMEOUT_S", 3600)
     request = f"GET /api/runs HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {site.token}\r\n"
     with ExitStack() as stack:
         owner = stack.enter_context(connected(site))
@@ -133,7 +133,7 @@ def test_a_full_dashboard_server_drops_idle_unauthenticated_connections_and_keep
 
 
 def test_an_unfinished_http_request_is_disconnected_at_the_timeout(site, monkeypatch):
-    monkeypatch.setattr(access, "STRANGER_S", 0.05)
+    monkeypatch.setattr(access, "UNAUTHENTICATED_TIMEOUT_S", 0.05)
     with connected(site) as peer:
         peer.sendall(b"GET / HTTP/1.1\r\nHost: loc")
         assert until_closed(peer) == b""

@@ -158,7 +158,7 @@ def test_a_job_whose_command_exits_before_its_start_is_reported_has_run(kind, de
     at = datetime(2026, 1, 1, tzinfo=UTC)
     events = [RunEvent(at, "inserted", "w-0", 1, ""), RunEvent(at, kind, "w-0", 1, "", **details)]
 
-    spans = history.spans_of(events, is_job=True)
+    spans = history.build_node_timeline(events, is_job=True)
 
     assert [(span.phase, span.outcome) for span in spans if span.outcome] == [concluded]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler.decider import observe, refusal
-from cluster_reconciler.decider.folding.observe import KEPT_MAX
+from cluster_reconciler.decider.folding.observe import BUFFERED_REPORTS_MAX
 from cluster_reconciler.messages import (
     BootstrapAbsent,
     BootstrapClosed,
@@ -101,7 +101,7 @@ def test_a_full_buffer_of_startup_reports_drops_the_oldest_reports(
     for number in range(100):
         unknown = fold(unknown, BootstrapClosed(number))
 
-    assert [one.session_id for one in unknown.kept] == list(range(100 - KEPT_MAX, 100))
+    assert [one.session_id for one in unknown.kept] == list(range(100 - BUFFERED_REPORTS_MAX, 100))
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)

@@ -90,7 +90,7 @@ def test_the_check_for_duplicate_machine_ids_uses_bounded_memory():
     c.drive()
     for number in range(3_000):
         made = m.OperationSucceeded(op(1, 1), m.LeaseCreated(lease(f"m-{number}")))
-        assert machines.checked(c._driver.state.nodes, "g-0", made) is made
+        assert machines.reject_shared_machine(c._driver.state.nodes, "g-0", made) is made
     assert len(machines._given) <= 1_010
 
 
@@ -98,4 +98,4 @@ def test_a_machine_that_answers_no_create_is_left_to_the_fold():
     c, _ = two_nodes()
     unasked = m.OperationSucceeded(c.looked_up.operation, TAKEN)
 
-    assert MachineOwners().checked(c.state.nodes, "g-0", unasked) is unasked
+    assert MachineOwners().reject_shared_machine(c.state.nodes, "g-0", unasked) is unasked

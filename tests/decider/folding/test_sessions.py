@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import observe, refusal
-from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.allowances import join_deadline
 from cluster_reconciler.messages import (
     BootstrapFacts,
     NodeLost,
@@ -39,7 +39,7 @@ def refused(node, news):
 
 def test_a_node_that_joins_the_cluster_moves_to_the_joined_stage_unless_it_is_being_deleted():
     facts = SwactorFacts("swactor-1", at(3))
-    progress = join_progress(w.unsure_start(), at(3), w.POLICY)
+    progress = join_deadline(w.unsure_start(), at(3), w.POLICY)
 
     for before, moved in (
         (bootstrapping(), {"stage": NodeStage.SWACTOR_JOINED, "progress": progress}),
@@ -169,7 +169,7 @@ def test_a_nodes_startup_deadline_is_extended_only_by_reports_of_forward_progres
     after = fold(before, seen(later), at(2))
 
     assert after.record.bootstrap.last_stage is later
-    assert after.progress == join_progress(w.unsure_start(), at(2), w.POLICY)
+    assert after.progress == join_deadline(w.unsure_start(), at(2), w.POLICY)
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
@@ -197,7 +197,7 @@ def test_an_output_stream_error_during_node_startup_does_not_prevent_recording_l
 def test_a_nodes_startup_deadline_is_extended_as_long_as_copying_files_to_it_makes_progress():
     node = bootstrapping()
     for second in 3, 5:
-        progress = join_progress(node, at(second), w.POLICY)
+        progress = join_deadline(node, at(second), w.POLICY)
 
         after = fold(node, seen(Stage.COPYING), at(second))
 

@@ -23,6 +23,7 @@ from tests.kits.decider.decider_words import (
 from tests.kits.decider.invariants_kit import assert_reported
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("says", "check"), BROKEN_STEPS)
 def test_invariant_checks_report_each_invalid_state_change(says, check):
     assert_reported(says, check)

@@ -3,6 +3,8 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 from cluster_reconciler.decider.invariants import state as invariants
 from tests.kits.decider.broken.addresses import BROKEN_ADDRESSES
 from tests.kits.decider.broken.budget import BROKEN_BUDGET
@@ -29,6 +31,7 @@ def raised_at(check):
     raise AssertionError(f"nothing was raised by {check}")
 
 
+@pytest.mark.slow
 def test_every_invariant_assertion_is_triggered_by_some_test_case():
     can_raise = {
         (path.name, node.lineno)

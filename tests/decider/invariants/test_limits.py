@@ -13,7 +13,7 @@ from cluster_reconciler.decider import (
     expand_shape,
     reconcile,
 )
-from cluster_reconciler.decider.invariants.state import check_owner
+from cluster_reconciler.decider.invariants.state import check_driver_is_only_writer
 from cluster_reconciler.messages import CreateLease, OperationId, OperationSucceeded
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.broken.limits import (
@@ -37,7 +37,7 @@ def test_each_invariant_violation_is_reported_with_its_expected_message(says, ch
 
 
 def test_unchanged_nodes_pass_the_check_for_unexpected_modifications():
-    check_owner(ALIKE, dict(ALIKE.nodes))
+    check_driver_is_only_writer(ALIKE, dict(ALIKE.nodes))
 
 
 SOUND = [
@@ -77,6 +77,7 @@ def test_plans_pass_the_invariant_checks_when_concurrent_provider_calls_are_limi
 PAIRED = [node() for node in (*HEALTHY[:18], cancel_failed, looking)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("next_attempt", [100, ATTEMPT_ID_MAX])
 @pytest.mark.parametrize("seconds", [0, 9, 100])

@@ -9,6 +9,7 @@ from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
 from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("says", "check"), BROKEN_LIVES, ids=[says for says, _ in BROKEN_LIVES])
 def test_invariant_checks_catch_each_broken_rule_about_starting_and_stopping_a_nodes_command(
     says, check
@@ -38,4 +39,4 @@ def test_invariant_checks_catch_each_broken_rule_about_a_list_of_providers(says,
     ],
 )
 def test_stopping_or_restarting_a_nodes_command_is_refused_in_the_wrong_state(make, action, why):
-    assert why in transitions.refusal(ClusterState(nodes={"g-0": make()}), action)
+    assert why in transitions.why_action_is_stale(ClusterState(nodes={"g-0": make()}), action)

@@ -19,7 +19,7 @@ from tests.kits.decider.lives_kit import job
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.trace.replay_kit import proved, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def test_tasks_fill_the_providers_in_order_and_the_rest_stay_queued():

@@ -2,11 +2,11 @@
 
 import pytest
 
-from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.messages import OrderNodes
 from tests.kits.decider.lives_kit import World, gang, grid, job, service
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 BEST = job("best", after=("t",))
 
 
@@ -137,11 +137,11 @@ def test_a_new_matrix_does_not_inherit_the_cancellation_of_a_job_with_the_same_n
 
 def test_only_a_store_with_a_cancelled_job_is_refused_by_older_releases():
     world = World(trials())
-    assert version_of(world.stored()) == 5
+    assert required_format_version(world.stored()) == 5
 
     world.order("cancel", "t-1")
 
-    assert version_of(world.stored()) == 6
+    assert required_format_version(world.stored()) == 6
 
 
 def test_naming_a_service_cancels_nothing():
@@ -149,7 +149,7 @@ def test_naming_a_service_cancels_nothing():
 
     world.order("cancel", "t", "web")
 
-    assert "web is no job; use `stop web`" in world.told("refused")[-1]
+    assert "web is not a job; use `stop web`" in world.told("refused")[-1]
     assert {*world.states.values()} == {"running"}
 
 

@@ -20,7 +20,7 @@ from tests.kits.decider.lives_kit import World, gang, job
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 KEYS = {"outputs": ("ckpt", "log"), "checkpoints": ("ckpt",)}
 SHARING = {**KEYS, "restart_on": "new-machine"}
@@ -261,7 +261,7 @@ def test_a_repeatedly_preempted_job_resumes_from_its_last_completely_fetched_che
 def test_a_job_whose_saved_work_is_discarded_does_not_get_its_checkpoint_back(result):
     life = Life(1, result=result, fetch=GONE, saved_to="copy", is_discarded=True)
 
-    assert life.goes_on_from == ""
+    assert life.resume_folder == ""
 
 
 def fail(world, code):
@@ -352,6 +352,24 @@ def test_a_gang_is_told_of_its_copy_but_keeps_its_files():
 
     assert [fail(world, 137), fail(world, 1)] == [(1, "")] * 2
     assert "/copy by hand" in str(world.told("warning"))
+
+
+@pytest.mark.parametrize(("saved_files", "resumes"), [(1, "/displaced"), (0, "")])
+def test_after_a_fetch_of_empty_folders_a_job_resumes_only_from_its_own_work(saved_files, resumes):
+    world = World(job(retries=9, **KEYS))
+    preempt(world, Fetched(saved_files))
+
+    preempt(world, Fetched(0, earlier="/displaced", has_only_folders=True))
+
+    assert world.running["g-0"].life.resumes == resumes
+
+
+def test_a_fetch_of_empty_folders_as_version_0_8_reported_it_keeps_its_meaning():
+    world = World(job(retries=9, **KEYS))
+
+    preempt(world, Fetched(0, earlier="/displaced"))
+
+    assert world.running["g-0"].life.resumes == "/displaced"
 
 
 def test_fetched_outputs_are_followed_to_the_earlier_folder_and_serve_as_copies():
@@ -452,7 +470,7 @@ def test_a_preemption_uses_no_try_if_the_job_continues_from_a_new_save_in_doubt(
 
     life = world.running["g-0"].life
     assert (life.resumes, life.variables["CLUSTER_RECONCILER_TRY"]) == ("/results/g-0", "1")
-    assert "without a new save" not in str(world.told("warning"))
+    assert "without saving a new checkpoint" not in str(world.told("warning"))
 
 
 @pytest.mark.parametrize("answer", [DOUBTED, Fetched(2, is_cut=True, has_new_save=True)])

@@ -7,7 +7,7 @@ from cluster_reconciler.messages import Budget, CommandEnded, EndCause, LifeEnd
 from cluster_reconciler.messages.money import RENTALS_MAX
 from tests.kits.decider.several_providers import Several, entry, sweep
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def with_desk_set_aside():
@@ -178,6 +178,20 @@ def test_unusable_rentals_fail_a_task_only_when_no_provider_is_left():
         take_back(world)
 
     assert world.states == {"g-0": "failed"}
+
+
+def test_each_copy_of_the_state_names_the_providers_that_were_unusable_at_its_time():
+    world = Several(sweep(1, entry("spot", 1), "lab", setup="x"))
+    world.run(1)
+    states = [world.cluster.state.copied()]
+
+    for _ in range(RENTALS_MAX):
+        take_back(world)
+    states.append(world.cluster.state.copied())
+    world.order("resume", "spot")
+    states.append(world.cluster.state.copied())
+
+    assert [state.faults_of("g").unusable for state in states] == [set(), {"spot"}, set()]
 
 
 def test_a_success_clears_a_provider_of_its_unusable_rentals():

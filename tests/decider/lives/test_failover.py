@@ -8,7 +8,7 @@ from tests.kits.decider import unfit_providers as scenes
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.decider.unfit_providers import Working, desk_is_broken, too_large
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 LAB = entry("lab", failover=True)
 

@@ -42,7 +42,7 @@ def test_a_gang_scheduled_job_is_not_rerun_if_a_node_believed_lost_turns_out_to_
     # Given a gang in which one member has succeeded, and the other has too, unreported
     world = World(gang(count=2, restart_on="new-machine"))
     world.exit("g-1")
-    world.provider.lives._finish(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
+    world.provider.lives._record_end(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
     world.provider.script.stop("g-0").refuse(times=2)
 
     # When the second one is believed lost, and its stop takes some tries

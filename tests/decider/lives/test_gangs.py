@@ -46,7 +46,9 @@ def test_a_gang_restarts_as_a_whole_and_uses_a_single_retry_when_several_members
     world.run(1)
     assert set(world.running) == set(RANKS) and epochs(world) == {2}
 
-    world.provider.lives._finish(world.identity("g-2"), EndCause.EXIT, "was ended by SIGKILL", 137)
+    world.provider.lives._record_end(
+        world.identity("g-2"), EndCause.EXIT, "was ended by SIGKILL", 137
+    )
     world.run(1)
     world.exit("g-0", code=1)
 
@@ -264,7 +266,7 @@ def test_an_edited_job_stays_queued_while_a_job_it_depends_on_is_running_again()
 @pytest.mark.parametrize(
     ("groups", "cause"),
     [
-        ([service(parallel=2)], "never make room"),
+        ([service(parallel=2)], "never finish"),
         ([gang(parallel=2)], "remove parallel or together"),
         ([job(parallel=0)], "at least 1"),
         ([job(max_unavailable=1)], "no rolling update"),

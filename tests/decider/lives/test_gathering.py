@@ -23,7 +23,7 @@ from tests.kits.decider.lives_kit import World, gang, job, refuses
 from tests.kits.decider.queueing import SLOW_RETRIES, Queue
 from tests.kits.decider.renting import RentingProvider
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def machines(world):
@@ -40,18 +40,19 @@ def test_a_gang_still_missing_a_machine_after_15_minutes_releases_the_machines_i
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3}
     waiting = world.status("g-0")
     assert (waiting.waits_for, waiting.until) == (
-        "its gang: g-2 must get a machine, or it gives its own back (gather_timeout)",
+        "its gang: g-2 must get a machine, or else this node releases its machine (gather_timeout)",
         after(900),
     )
     [told] = world.told("progress")
-    assert "lacks machines for g-2, and gives back those of g-0, g-1 in 14m30s" in told
+    assert "lacks machines for g-2, and releases the machines of g-0, g-1 in 14m30s" in told
 
     world.provider.slots = 0
     world.run(1)
 
     assert machines(world) == {"g-2": 3}
     assert (
-        "so it gives back those of g-0, g-1, and asks for them again in" in world.told("warning")[0]
+        "so it releases the machines of g-0, g-1, and asks for them again in"
+        in world.told("warning")[0]
     )
     assert "lower count if 3 machines at once are more" in world.status().warnings[0]
     paused = world.status("g-0")
@@ -154,14 +155,14 @@ def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_s
     for age, (name, size) in enumerate({"train.py": 1, "new": 6, "old": 6, "restored": 1}.items()):
         (work / name).write_bytes(bytes(size))
         os.utime(work / name, (0, 2**32 - age))
-    files.note_start(str(tmp_path), ["model.pt"])
+    files.mark_outputs_unfetched(str(tmp_path), ["model.pt"])
     monkeypatch.setattr(files, "CARRIED_MAX", 10)
 
-    paths = files.with_made(str(tmp_path), str(work), ["model.pt", ALL_MADE])
-    files.note_fetched(str(tmp_path), ["model.pt", ALL_MADE])
+    paths = files.with_created_files(str(tmp_path), str(work), ["model.pt", ALL_MADE])
+    files.mark_outputs_fetched(str(tmp_path), ["model.pt", ALL_MADE])
 
     assert paths == ["model.pt", "new", "restored"]
-    assert files.left_behind(str(tmp_path), str(work)) == ["old"]
+    assert files.files_outside_outputs(str(tmp_path), str(work)) == ["old"]
 
 
 def test_files_restored_from_an_earlier_try_count_as_outputs_but_inputs_do_not(
@@ -169,11 +170,11 @@ def test_files_restored_from_an_earlier_try_count_as_outputs_but_inputs_do_not(
 ):
     (tmp_path / "data").mkdir()
     (tmp_path / "inputs.list").write_text("restored\0data\0data/set\0")
-    files.note_start(str(tmp_path), [])
+    files.mark_outputs_unfetched(str(tmp_path), [])
     for name in ("restored", "data/set", "data/cache"):
         (tmp_path / name).touch()
 
-    paths = files.with_made(str(tmp_path), str(tmp_path), [ALL_MADE, f"{ALL_MADE}/data"])
+    paths = files.with_created_files(str(tmp_path), str(tmp_path), [ALL_MADE, f"{ALL_MADE}/data"])
 
     assert "restored" in paths
     assert not [path for path in paths if "data" in path]
@@ -187,7 +188,7 @@ def test_a_gang_scheduled_job_keeps_machines_that_cost_nothing_while_it_waits_to
     world.run(5 * LIMIT)
 
     assert machines(world) == {"g-0": 1}
-    assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
+    assert world.status("g-0").waits_for.endswith("keeps its machine and files until `stop g`")
 
 
 def test_a_gang_scheduled_job_frees_its_hosts_after_waiting_too_long_for_the_rest():
@@ -292,7 +293,7 @@ def test_a_restarted_reconciler_gives_an_overdue_gang_scheduled_job_30_more_seco
     world.take_over(down=1)
 
     assert (
-        "could not get all its machines, and gave the others back (once)"
+        "could not get all its machines, and released those that it had (once)"
         in world.status().warnings[0]
     )
 

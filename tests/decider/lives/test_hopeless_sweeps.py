@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.store.file import version_of
-from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.decider.lives.presumed import is_decided
+from cluster_reconciler.actors.store.file import required_format_version
+from cluster_reconciler.decider.lives.groups import GroupCounts
+from cluster_reconciler.decider.lives.presumed import is_rerun_decided
 from cluster_reconciler.messages import CommandEnded, EndCause, Fetched, Lifecycle, LifeEnd
-from cluster_reconciler.messages.conflicts import conflicts_in
+from cluster_reconciler.messages.conflicts import find_conflicts
 from tests.kits.decider.fleet import Fleet
 from tests.kits.decider.lives_kit import World, gang, job, service
 
@@ -68,7 +68,7 @@ def test_a_failure_for_lack_of_outputs_outlasts_the_key():
 
     world.change(job(outputs=("a",)))
 
-    assert (states(world), version_of(world.stored())) == ("failed", 8)
+    assert (states(world), required_format_version(world.stored())) == ("failed", 8)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted, ve
     world.take_over(down=600)
 
     assert (states(world), world.status("g-0").unwritten_outputs) == (state, noted)
-    assert (len(world.commands()), version_of(world.stored())) == (1, version)
+    assert (len(world.commands()), required_format_version(world.stored())) == (1, version)
 
 
 def test_adding_the_keys_restarts_nothing():
@@ -96,7 +96,7 @@ def test_adding_the_keys_restarts_nothing():
 
     assert states(world) == "succeeded succeeded"
     assert len(world.provider.lives.started) == len(world.told(EventKind.SUCCEEDED)) == 2
-    assert version_of(world.stored()) == 8
+    assert required_format_version(world.stored()) == 8
 
 
 @pytest.mark.parametrize("reuse", [False, True])
@@ -185,10 +185,10 @@ def test_no_later_step_waits_for_the_files_of_a_skipped_repeat():
     world.exit("g-0", code=1)
     driver = world.cluster._driver
 
-    groups = Groups.of(driver.state, driver.desired, world.now)
+    groups = GroupCounts.of(driver.state, driver.desired, world.now)
 
-    assert is_decided("g-3", driver.state.nodes, driver.desired, groups)
-    assert not groups.is_halted("s", driver.desired)
+    assert is_rerun_decided("g-3", driver.state.nodes, driver.desired, groups)
+    assert not groups.has_reached_max_failures("s", driver.desired)
 
 
 @pytest.mark.parametrize(
@@ -203,4 +203,4 @@ def test_no_later_step_waits_for_the_files_of_a_skipped_repeat():
     ],
 )
 def test_a_key_that_cannot_work_is_refused(group, key):
-    assert [conflict.key for conflict in conflicts_in([group])] == [key]
+    assert [conflict.key for conflict in find_conflicts([group])] == [key]

@@ -6,14 +6,14 @@ from cluster_reconciler import EventKind
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
-from cluster_reconciler.decider.lives.hosts import Judge, Standing
+from cluster_reconciler.decider.lives.hosts import FaultyHostDetector, HostAvoidanceReason
 from cluster_reconciler.messages import EndCause
 from tests.kits.decider.fleet import Fleet, Rack
 from tests.kits.decider.lives_kit import gang, job
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def on(*hosts):
@@ -34,7 +34,7 @@ def test_a_failing_host_is_reported_and_avoided_and_every_job_succeeds(restart_o
     assert len(world.jobs_on("a")) <= 3
     [warning] = world.status().warnings
     assert warning.startswith("host a gets no more jobs of g: g-")
-    assert warning.endswith("succeeded on another host; `hosts resume a` lets it back in")
+    assert warning.endswith("succeeded on another host; `hosts resume a` puts it back into use")
     assert blamed(world) == [f"None {warning}"]
 
 
@@ -61,7 +61,6 @@ def test_two_failing_hosts_are_both_reported():
     assert [text.split()[1] for text in world.status().warnings] == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_a_host_that_starts_failing_jobs_is_avoided_even_if_a_job_succeeded_there_earlier():
     world = Fleet(job(count=12, retries=1), fails=lambda index, host: host == "a" and index > 0)
 
@@ -71,7 +70,6 @@ def test_a_host_that_starts_failing_jobs_is_avoided_even_if_a_job_succeeded_ther
     assert len(blamed(world)) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
 def test_no_host_is_blamed_when_all_jobs_fail_on_every_host(restart_on):
     world = Fleet(job(count=10, retries=1, restart_on=restart_on), fails=on(*"abc"))
@@ -83,7 +81,6 @@ def test_no_host_is_blamed_when_all_jobs_fail_on_every_host(restart_on):
     assert not [event for event in world.cluster.events if "host" in event.text]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "most"), [({"retries": 1}, 4), ({"restart": "never"}, 1)])
 def test_tasks_that_fail_on_every_host_end_without_a_host_being_blamed(keys, most):
     world = Fleet(job(count=12, **keys), fails=lambda index, _host: 2 <= index < 8, hosts="abc")
@@ -194,7 +191,6 @@ def test_a_job_runs_on_a_known_bad_host_if_it_is_the_only_host_and_fails_after_l
     assert (world.states["g-2"], world.starts("g-2")) == ("failed", "a" * 3 * 3)
 
 
-@pytest.mark.slow
 def test_a_new_reconciler_keeps_avoiding_a_host_that_was_found_to_be_bad():
     world = Fleet(job(count=8), fails=lambda index, host: host == "a" or index == 0, seconds=30)
     world.work(until=lambda: blamed(world))
@@ -231,7 +227,7 @@ def test_status_says_how_to_let_a_waiting_job_retry_on_the_host_where_it_failed(
         world.exit("g-0", code=1)
         world.run(60)
     [warning] = world.status().warnings
-    assert warning.startswith("the next try of g-0 waits for another host than a; `hosts resume a`")
+    assert warning.startswith("the next try of g-0 waits for a host other than a; `hosts resume a`")
 
     world.order("resume", "a")
     world.run(60)
@@ -263,29 +259,29 @@ def test_gangs_and_manually_stopped_jobs_get_no_extra_retries_after_failing_on_a
 def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail_elsewhere():
     here, there = Setback("a", T0, 1), Setback("b", T0, 1)
     lives = {f"g-{n}": Life(host="a", setbacks=(here,)) for n in range(4)}
-    judge = Judge(lives | {"g-4": Life(host="c")})
+    judge = FaultyHostDetector(lives | {"g-4": Life(host="c")})
 
-    judge.note("g-0", lives["g-0"], Life(host="b", setbacks=(here, there)))
-    assert judge.standings() == {"a": Standing.FAILING}
-    judge.note("g-1", lives["g-1"], Life(host="b", setbacks=(here, there)))
+    judge.record_job_change("g-0", lives["g-0"], Life(host="b", setbacks=(here, there)))
+    assert judge.faulty_hosts() == {"a": HostAvoidanceReason.FAILING}
+    judge.record_job_change("g-1", lives["g-1"], Life(host="b", setbacks=(here, there)))
 
-    assert not judge.standings()
+    assert not judge.faulty_hosts()
 
 
 def test_a_host_is_doubted_but_not_avoided_while_no_other_is_known():
     lives = {f"g-{n}": Life(host="a", setbacks=(Setback("a", T0, 1),)) for n in range(3)}
 
-    judge = Judge(lives)
+    judge = FaultyHostDetector(lives)
 
-    assert (judge.doubted(), judge.standings()) == ({"a"}, {})
+    assert (judge.failing_hosts(), judge.faulty_hosts()) == ({"a"}, {})
 
 
 def test_blaming_a_host_requires_proof_that_the_job_succeeded_on_another_host():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 
-    judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})
+    judge = FaultyHostDetector({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})
 
-    assert not judge.standings()
+    assert not judge.faulty_hosts()
 
 
 @pytest.mark.parametrize("reuse", [False, True])

@@ -2,7 +2,10 @@
 
 import pytest
 
-from cluster_reconciler.messages import EndCause, LifeEnd, NodeLost, NodeObserved
+from cluster_reconciler.actors.testing.words import NO_JITTER
+from cluster_reconciler.decider import observe
+from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.messages import CommandEnded, EndCause, LifeEnd, NodeLost, NodeObserved
 from tests.kits.decider.broken.budget import MINUTE, Rented
 from tests.kits.decider.lives_kit import World, gang, job, service
 
@@ -73,7 +76,7 @@ def take_back(world, ran=None):
     life = world.provider.lives.running[-1]
     life.end = LifeEnd(life.number, EndCause.STOPPED, "taken back", ran=ran, is_last=True)
     life.ended_at = life.began_at
-    world.provider.lives.repeat_end(life.identity)
+    world.provider.lives.report_end_again(life.identity)
     world.run(MINUTE)
 
 
@@ -94,7 +97,10 @@ def test_a_service_waits_an_hour_to_rent_again_after_three_machines_are_preempte
         take_back(world)
 
     assert (len(world.provider.ledger), world.live) == (3, frozenset())
-    assert "unusable: `setup` taken back; the next is rented in an hour" in world.told("blocked")[0]
+    assert (
+        "unusable: `setup` taken back; the next machine is rented in an hour"
+        in world.told("blocked")[0]
+    )
 
 
 def test_a_successful_setup_resets_the_count_of_machines_preempted_during_setup():
@@ -107,3 +113,55 @@ def test_a_successful_setup_resets_the_count_of_machines_preempted_during_setup(
     take_back(world)
 
     assert (len(world.provider.ledger), world.node("g-0").failed_rentals) == (5, 1)
+
+
+UNFIT_LOSS = NodeLost("no Python", is_unfit=True)
+
+
+def starting_gang():
+    return World(
+        gang(count=2, retries=0), providers=lambda now: [MemoryProvider(now=now, auto_join=False)]
+    )
+
+
+def unfit_end(node):
+    end = LifeEnd(node.life.number, EndCause.START, "no Python", is_unfit=True, is_last=True)
+    return CommandEnded(node.active_bootstrap, end)
+
+
+@pytest.mark.parametrize("reporters", [(0, 0, 0), (0, 1, 0), (0, 1, 1), (0, 0, 1)])
+def test_a_gang_fails_after_three_unfit_hosts_whichever_member_reports_each(reporters):
+    world = starting_gang()
+
+    for index in reporters:
+        first, other = world.node(f"g-{index}"), world.node(f"g-{1 - index}")
+        assert len(world.live) == 2
+        world.cluster.tell(NodeObserved(f"g-{index}", first.attempt, unfit_end(first)))
+        world.settle()
+        world.cluster.tell(NodeObserved(f"g-{1 - index}", other.attempt, UNFIT_LOSS))
+        world.run(10)
+
+    assert (world.states, world.live) == ({"g-0": "failed", "g-1": "failed"}, frozenset())
+
+
+def test_a_stopped_member_fails_its_gang_at_its_own_third_unfit_machine():
+    world = starting_gang()
+
+    for _ in range(3):
+        first, other = world.node("g-0"), world.node("g-1")
+        end = LifeEnd(first.life.number, EndCause.STOPPED, is_last=True)
+        world.cluster.observe("g-0", first.attempt, CommandEnded(first.active_bootstrap, end))
+        world.settle()
+        world.cluster.observe("g-1", other.attempt, UNFIT_LOSS)
+        world.run(10)
+
+    assert (world.states, world.live) == ({"g-0": "failed", "g-1": "failed"}, frozenset())
+
+
+def test_an_unfit_machine_counts_once_if_both_its_commands_end_and_its_loss_are_reported():
+    node = starting_gang().node("g-0")
+
+    for news in unfit_end(node), UNFIT_LOSS:
+        node = observe(node, news, node.started_at, NO_JITTER)
+
+    assert (node.failed_rentals, node.record.failed_reason) == (1, "the node is lost: no Python")

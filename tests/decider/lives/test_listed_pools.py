@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
-from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
@@ -19,7 +19,7 @@ from tests.kits.decider.listed_pools import RETRY, Pools, machines_at, reusing
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.several_providers import entry
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 DESK = entry("desk", 1)
 LAB = entry("lab", 2)
@@ -72,9 +72,12 @@ def test_tasks_leave_a_sold_out_entry_whose_line_has_the_providers_reason():
 
     world.run(20)
     assert world.entry("spot").state == "full"
-    assert entry_text(world.entry("spot")).endswith("last error: sold out")
+    assert listed_provider_text(world.entry("spot")).endswith("last error: sold out")
     notices.waits(world.identity("g.pool@spot-0"), Wait("an offer"))
-    assert entry_text(notices.added_to(world.status()).entries[0]) == "full: g-0 waits for an offer"
+    assert (
+        listed_provider_text(notices.with_wait_reasons(world.status()).entries[0])
+        == "full: g-0 waits for an offer"
+    )
     assert world.status("g-0").waits_for == "a machine of g.pool@spot"
 
     assert world.finish() == {"demand": 4}
@@ -154,7 +157,9 @@ def test_an_idle_rental_shows_in_its_entrys_line_and_ends_after_idle_timeout():
     world = kept_warm()
 
     world.run(590)
-    assert entry_text(world.entry("spot")).startswith("still pays for the machines of g.pool@spot")
+    assert listed_provider_text(world.entry("spot")).startswith(
+        "still pays for the machines of g.pool@spot"
+    )
 
     world.run(20)
     assert world.live == set()
@@ -210,7 +215,9 @@ def test_hosts_resume_lets_an_entry_set_machines_up_again():
     world = Pools(reusing(6, DESK, SPOT, retries=0))
     world.bad_setups = {"spot"}
     world.run(50)
-    assert entry_text(world.entry("spot")).startswith("set aside: its machines were unusable")
+    assert listed_provider_text(world.entry("spot")).startswith(
+        "set aside: its machines were unusable"
+    )
 
     world.bad_setups = set()
     world.order("resume", "spot")
@@ -302,7 +309,7 @@ def test_tasks_finish_on_the_machines_of_a_removed_entry_and_their_results_count
     world.change(reusing(5, DESK))
 
     assert world.finish() == {"desk": 3, "spot": 2}
-    assert (world.live, version_of(world.stored())) == (set(), 8)
+    assert (world.live, required_format_version(world.stored())) == (set(), 8)
 
 
 def test_a_lower_parallel_gives_machines_back_as_their_tasks_end():
@@ -402,7 +409,7 @@ def test_the_trace_replays_to_the_same_state(tmp_path):
 def test_a_takeover_keeps_the_machines_and_repeats_no_task(after):
     world = Pools(reusing(7, DESK, entry("spot", 2, wait=1)), boot=30)
     world.run(after)
-    assert version_of(world.stored()) == 9
+    assert required_format_version(world.stored()) == 9
 
     world.take_over()
     world.finish()

@@ -6,30 +6,32 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
-from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
+from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrorMonitor
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.lives.pins import repinned
+from cluster_reconciler.decider.lives.pins import update_pins
 from cluster_reconciler.messages import Room, ShapeError
 from cluster_reconciler.messages.money import Budget
-from tests.kits.decider.listed_services import HOUR, MINUTE, RETRY, Workers, entry, workers
+from tests.kits.decider.listed_services import (
+    HOUR,
+    MINUTE,
+    RETRY,
+    Workers,
+    crashes_after,
+    entry,
+    running,
+    until_whole,
+    workers,
+)
 from tests.kits.decider.lives_kit import job, refuses, service
+
+pytestmark = pytest.mark.slow
 
 SPOT = entry("spot", 4, wait=5 * MINUTE)
 DEMAND = entry("demand", 4, wait=10 * MINUTE)
 SPOT_FOR_AN_HOUR = entry("spot", 4, wait=5 * MINUTE, stay=HOUR)
-
-
-def running(spec, **keys):
-    world = Workers(spec, **keys)
-    world.run_until(lambda: world.cluster.converged, HOUR)
-    return world
-
-
-def until_whole(world):
-    return world.run_until(lambda: world.cluster.converged, 2 * HOUR)
 
 
 # -- starts and losses ----------------------------------------------------------------------------
@@ -51,8 +53,8 @@ def test_a_service_has_not_converged_while_a_node_waits_for_room():
     world.run(MINUTE)
 
     assert not world.cluster.converged
-    assert world.status("g-2").waits_for == "room on lab, or later on spot"
-    assert "if nodes still wait; a lower wait" in entry_text(world.entry_status("spot"))
+    assert world.status("g-2").waits_for == "capacity on lab, or later on spot"
+    assert "if nodes still wait; a lower wait" in listed_provider_text(world.entry_status("spot"))
 
 
 def test_a_service_after_a_job_starts_no_wait_before_that_has_succeeded():
@@ -304,29 +306,6 @@ def test_a_node_that_crashes_on_a_rental_begins_at_the_top():
 NEW_MACHINE = {"restart_on": "new-machine"}
 
 
-def crashes_after(seconds, world, provider):
-    """Make each command that starts there from now on exit with 1.  Return those that have."""
-    crashed = []
-    provider = world.at[provider]
-    start = provider.lives.start
-
-    def start_and_crash(session, context):
-        known = len(provider.lives.started)
-        answer = start(session, context)
-        if len(provider.lives.started) > known:
-            life = provider.lives.started[-1]
-            world.after(seconds, lambda: crash(life))
-        return answer
-
-    def crash(life):
-        if life in provider.lives.running:
-            provider.exit(life.identity, 1)
-            crashed.append(life)
-
-    provider.lives.start = start_and_crash
-    return crashed
-
-
 def test_a_crash_loop_on_a_slow_scheduler_rents_nothing():
     world = Workers(workers(3, entry("batch", 3), SPOT, **NEW_MACHINE), batch=9)
     world.at["batch"].queue_time = timedelta(seconds=45)
@@ -500,8 +479,8 @@ def test_an_entry_with_unusable_machines_pauses_and_the_node_goes_on():
     until_whole(world)
 
     assert (world.places, world.rentals) == ({"lab": 1}, 3)
-    text = entry_text(world.entry_status("spot"))
-    assert "its machines were unusable, and it gets one more in" in text
+    text = listed_provider_text(world.entry_status("spot"))
+    assert "its machines were unusable, and it gets one more node in" in text
     assert "`hosts resume spot`" in text
 
 
@@ -567,10 +546,10 @@ def test_a_pause_is_announced_as_blocked_if_no_entry_is_left(others, alarms):
     blocked = [event for event in world.cluster.events if event.kind == "blocked"]
     assert [event.node for event in blocked] == ["g-0"] * alarms
     assert all("after `restart g-0`" in event.text for event in blocked)
-    errors = ProvisioningErrors()
+    errors = ProvisioningErrorMonitor()
     errors.goes_on = True
     for event in blocked:
-        errors.hear(event, SimpleNamespace(internals=SimpleNamespace(generation=1)))
+        errors.record_event(event, SimpleNamespace(internals=SimpleNamespace(generation=1)))
     assert ("g-0 gets no machine" in (errors.why_stalled(world.status()) or "")) == bool(alarms)
 
 
@@ -603,12 +582,14 @@ def test_after_their_stay_nodes_return_one_at_a_time():
     world.at["lab"].endpoint_delay = timedelta(seconds=20)
     world.run(HOUR - MINUTE)
     assert world.places == {"spot": 3}
-    assert "may return to an earlier entry in 1m" in entry_text(world.entry_status("spot"))
+    assert "may return to an earlier provider in 1m" in listed_provider_text(
+        world.entry_status("spot")
+    )
 
     assert world.fewest_ready(5 * MINUTE) == 2
 
     assert (world.places, world.rentals) == ({"lab": 3}, 3)
-    assert sum("its stay on spot is over" in text for text in world.told("progress")) == 3
+    assert sum("its `stay` on spot has passed" in text for text in world.told("progress")) == 3
 
 
 def test_no_node_leaves_while_the_earlier_entries_are_seen_to_be_full():
@@ -617,7 +598,7 @@ def test_no_node_leaves_while_the_earlier_entries_are_seen_to_be_full():
 
     world.run(HOUR + 5 * MINUTE)
     assert world.live == before
-    assert "once that has room" in entry_text(world.entry_status("spot"))
+    assert "once that has capacity" in listed_provider_text(world.entry_status("spot"))
 
     world.at["lab"].slots = 2
     world.run(MINUTE)
@@ -824,9 +805,9 @@ def test_no_restart_refuses_an_edit_of_the_list_that_displaces_a_node(entries, i
 
     if is_refused:
         with pytest.raises(ShapeError, match="the service g would have to restart"):
-            repinned(*edit, pins_begun=True)
+            update_pins(*edit, pins_begun=True)
     else:
-        assert not repinned(*edit, pins_begun=True).shape.pinned
+        assert not update_pins(*edit, pins_begun=True).shape.pinned
 
 
 def test_no_restart_lets_a_service_without_a_list_grow():
@@ -834,7 +815,7 @@ def test_no_restart_lets_a_service_without_a_list_grow():
     world = running(plain)
     new = expand_shape(shape(replace(plain, count=2)))
 
-    edited = repinned(world.cluster.state.nodes, world.wanted, new, pins_begun=True)
+    edited = update_pins(world.cluster.state.nodes, world.wanted, new, pins_begun=True)
 
     assert edited.shape == new.shape
 
@@ -856,9 +837,9 @@ def test_no_restart_refuses_an_edit_that_ends_a_stay_sooner(had, first, stay, is
 
     if is_refused:
         with pytest.raises(ShapeError, match="the service g would have to restart"):
-            repinned(*edit, pins_begun=True)
+            update_pins(*edit, pins_begun=True)
     else:
-        assert not repinned(*edit, pins_begun=True).shape.pinned
+        assert not update_pins(*edit, pins_begun=True).shape.pinned
 
 
 @pytest.mark.parametrize("has_file", [True, False])

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Answered, Retire
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.first_state import build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
 from cluster_reconciler.decider import EndLife, transitions
@@ -32,7 +32,7 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.decider.lives_kit import World, job, refuses, service
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 OTHER_IMAGE = DesiredNodeShape(image="other")
 
@@ -256,7 +256,7 @@ def test_a_job_starts_over_from_setup_when_its_machine_reports_running_an_outdat
 @pytest.mark.parametrize("cause", ["stop", "loss", "change"])
 def test_a_job_that_succeeded_just_before_the_reconciler_stopped_it_is_recorded_as_succeeded(cause):
     world = World(job(outputs=("a",)))
-    world.provider.lives._finish(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
+    world.provider.lives._record_end(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
 
     if cause == "stop":
         world.order("stop", "g")
@@ -501,17 +501,17 @@ def test_a_fetch_that_completes_after_it_was_abandoned_says_that_the_outputs_are
     world.cluster.observe("g-0", 1, OutputsAbandoned())
     world.run(1)
     tracker = StoredStateTracker(
-        DriverView(world.cluster._driver), first_state(None, {}, world.cluster.desired)
+        DriverView(world.cluster._driver), build_takeover_state(None, {}, world.cluster.desired)
     )
-    assert "g-0" in tracker.stored().lost_outputs
+    assert "g-0" in tracker.file_content().lost_outputs
     world.provider.script.destroy("g-0").play(refuses("busy"), None)
     world.run(9)
-    tracker.look(["g-0"])
+    tracker.track_changes(["g-0"])
 
     [lost] = world.told("warning")
     [fetched] = world.told("fetched")
     assert "not fetched" in lost and fetched.endswith("after all")
-    assert tracker.stored().lost_outputs == {}
+    assert tracker.file_content().lost_outputs == {}
     world.close()
 
 

@@ -72,6 +72,7 @@ def test_a_task_runs_again_from_scratch_when_its_matrix_parameters_change():
     assert not any(session.life.resumes for session in world.running.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_matrix_edits_never_rerun_a_succeeded_task_or_change_a_tasks_node_name(seed):
     chance, successes, nodes = random.Random(seed), Counter(), {}

@@ -6,7 +6,7 @@ from cluster_reconciler.messages import Room, RoomSeen
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.decider.unfit_providers import minutes_to_start, sell_out
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def orders_at(world, provider):

@@ -15,9 +15,9 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.open_matrix import with_tasks
+from cluster_reconciler.decider.open_matrix import with_open_matrix_rows
 from cluster_reconciler.messages import OrderNodes, ShapeError
-from cluster_reconciler.messages.matrix import rows_from
+from cluster_reconciler.messages.matrix import normalize_rows
 from tests.kits.decider.lives_kit import World, grid, job, service
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -36,7 +36,7 @@ def ask(world, message):
 
 
 def add(world, *values):
-    return ask(world, AddRows("g", rows_from({"x": value} for value in values)))
+    return ask(world, AddRows("g", normalize_rows({"x": value} for value in values)))
 
 
 def work(world):
@@ -44,6 +44,7 @@ def work(world):
         world.exit(*world.running)
 
 
+@pytest.mark.slow
 def test_twelve_trials_in_turn_share_one_setup_and_the_close_ends_their_machine():
     world = World(trials(4, **POOL))
 
@@ -152,7 +153,7 @@ def test_a_status_query_uses_the_counts_of_the_planner(monkeypatch):
     add(world, 1, 2, 3)
     world.exit("g-0")
     recounted = world.status()
-    monkeypatch.delattr("cluster_reconciler.decider.lives.groups.Groups.of")
+    monkeypatch.delattr("cluster_reconciler.decider.lives.groups.GroupCounts.of")
 
     world.cluster.tell(Asked(StatusQuery(), reply := Future()))
     world.cluster.step()
@@ -176,7 +177,7 @@ def test_a_row_for_a_pool_whose_setup_has_failed_is_skipped_with_the_cause():
         (AddRows("other", ()), "no group 'other' with open_matrix"),
         (AddRows("g", ({"x": "1"}, {})), "has no values"),
         (AddRows("g", ({"x": "1"}, {"a b": "1"})), "cannot be a variable"),
-        (OrderNodes("withdraw", ("g",)), "g is no task"),
+        (OrderNodes("withdraw", ("g",)), "a single task, such as train-0, found g"),
     ],
 )
 def test_a_faulty_request_changes_nothing(message, cause):
@@ -191,7 +192,7 @@ def test_a_faulty_request_changes_nothing(message, cause):
 @pytest.mark.parametrize("rows", [{"x": 1}, [{"x": None}], [{"x": "\ud800"}]])
 def test_rows_hold_only_texts_and_numbers(rows):
     with pytest.raises(ValueError, match=r"row|surrogate"):
-        rows_from(rows)
+        normalize_rows(rows)
 
 
 @pytest.mark.parametrize(
@@ -215,19 +216,19 @@ def test_adding_tasks_gives_the_same_as_expanding_the_whole_shape(keys, cancelle
     first = shape(trials(**keys), service("db"))
     first = replace(first, rows={"g": ({"x": "old"},)}, cancelled=cancelled)
 
-    grown = with_tasks(expand_shape(first), "g", {0: {"x": "old"}, 1: {"x": "new"}})
+    grown = with_open_matrix_rows(expand_shape(first), "g", {0: {"x": "old"}, 1: {"x": "new"}})
 
     assert replace(grown, grown_from=None, added=()) == expand_shape(grown.shape)
 
 
 def test_added_rows_are_appended_to_the_store_and_keep_their_numbers_after_damage(tmp_path):
     store, desired = RunStore(tmp_path / "store"), expand_shape(shape(trials()))
-    desired = with_tasks(desired, "g", {n: {"x": str(n)} for n in range(200)})
+    desired = with_open_matrix_rows(desired, "g", {n: {"x": str(n)} for n in range(200)})
     store.write(Stored(desired.shape))
     whole, changes = store.path.read_bytes(), Path(f"{store.path}.changes")
 
     for number in 200, 201:
-        desired = with_tasks(desired, "g", {number: {"x": str(number)}})
+        desired = with_open_matrix_rows(desired, "g", {number: {"x": str(number)}})
         store.append(Stored(desired.shape))
 
     assert store.path.read_bytes() == whole and store.read() == Stored(desired.shape)

@@ -18,6 +18,7 @@ def finish(world):
         world.exit(*world.running)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_succeeded", [False, True])
 @pytest.mark.parametrize(
     ("first", "then", "due", "inputs"),

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes, UpdateDesired
@@ -14,7 +14,7 @@ from tests.kits.decider.lives_kit import World, gang, grid, job, service
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 LARGER = DesiredNodeShape(options={"memory": "8G"})
 BEST = job("best", after=("g",))
@@ -149,7 +149,7 @@ def test_each_job_keeps_its_own_version_through_several_edits():
     apply_no_restart(world, grid(*"abc", command="newer"))
 
     assert commands(world, 3) == ["run", "new", "newer"]
-    assert version_of(world.stored()) == 6
+    assert required_format_version(world.stored()) == 6
 
 
 def test_a_job_that_keeps_its_command_gets_more_retries_and_outputs_and_loses_no_output():
@@ -269,7 +269,6 @@ def test_a_running_job_gets_a_new_summary_unless_the_code_or_command_changes_wit
     assert world.node("g-0").record.desired.boot.lifecycle.summary == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_edits_without_restarts_interrupt_no_job_and_repeat_no_success(seed):
     dice = random.Random(seed)

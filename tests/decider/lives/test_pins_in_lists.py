@@ -5,19 +5,19 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.reports.versions import Versions
-from cluster_reconciler.actors.service.changes.no_restart import reverted
-from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.reports.versions import CodeVersionComparer
+from cluster_reconciler.actors.service.changes.no_restart import reverted_jobs
+from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.lives.pins import with_old_settings
+from cluster_reconciler.decider.lives.pins import jobs_with_old_settings
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape
 from cluster_reconciler.messages.shape import ShapeError
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def trials(providers, rows="abc", gpus=None, failover=False, **keys):
@@ -73,9 +73,9 @@ def gpu(world, node):
 
 
 def old_commands(world):
-    versions = Versions(expand_shape(world.cluster.desired))
+    versions = CodeVersionComparer(expand_shape(world.cluster.desired))
     nodes = world.cluster.state.nodes
-    return sorted(name for name in nodes if versions.fields(nodes[name])["has_old_command"])
+    return sorted(name for name in nodes if versions.version_fields(nodes[name])["has_old_command"])
 
 
 def retry_elsewhere(world, node, provider):
@@ -102,7 +102,7 @@ def test_begun_tasks_finish_as_they_began_and_the_others_get_the_edit(before, af
     running = {name: starts(world, name) for name in (*world.on("desk"), *world.on("lab"))}
 
     apply_no_restart(world, trials(after, "abcd", command="new"), "second")
-    assert version_of(world.stored()) == 9
+    assert required_format_version(world.stored()) == 9
     world.work()
     world.change(trials(after, "abcd", command="new"))
     world.work()
@@ -242,7 +242,7 @@ def test_a_takeover_keeps_the_pins_also_if_the_list_was_edited(edit):
 def test_a_plain_apply_restarts_only_the_task_whose_own_entry_was_edited():
     world = begun(trials("desk lab", "ab"))
     apply_no_restart(world, trials("desk lab", "ab", {"lab": "large"}))
-    assert with_old_settings(world.cluster.state.nodes, world.cluster.desired) == ["g-1"]
+    assert jobs_with_old_settings(world.cluster.state.nodes, world.cluster.desired) == ["g-1"]
 
     world.order("update", "g")
     world.work()
@@ -255,7 +255,7 @@ def test_undoing_the_edit_on_one_entry_restarts_only_the_task_on_the_other():
     world = begun(trials("desk lab", "ab"))
     apply_no_restart(world, trials("desk lab", "ab", {"desk": "large", "lab": "large"}))
     undone = trials("desk lab", "ab", {"desk": "huge"})
-    assert reverted(world.cluster.desired, shape(undone), world.cluster.state.nodes) == {"g-1"}
+    assert reverted_jobs(world.cluster.desired, shape(undone), world.cluster.state.nodes) == {"g-1"}
 
     world.change(undone)
     world.work()
@@ -319,7 +319,7 @@ def test_a_trace_with_such_an_edit_replays_by_the_rule_of_its_version(tmp_path, 
     if is_new:
         apply_no_restart(world, trials("desk lab", command="newest"))
     else:
-        with pytest.raises(ShapeError, match="does not work while a job lists providers"):
+        with pytest.raises(ShapeError, match="has a list of providers"):
             apply_no_restart(world, trials("desk lab", command="newest"))
     writer.close()
 

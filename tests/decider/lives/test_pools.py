@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.first_state import build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
@@ -20,7 +20,7 @@ from tests.kits.decider.broken.budget import HOUR, MINUTE, Rented
 from tests.kits.decider.fleet import Fleet
 from tests.kits.decider.lives_kit import World, job, service
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 FIRST, SECOND = "g.pool-0", "g.pool-1"
 
@@ -139,7 +139,7 @@ def test_an_idle_machine_is_kept_for_new_work_until_its_idle_timeout():
     world.exit("g-0")
     world.run(9 * MINUTE)
     assert world.status().finished and world.cluster.converged
-    assert waits(world) == {FIRST: "a task, or it is given back (idle_timeout)"}
+    assert waits(world) == {FIRST: "a task, or else its machine is released (idle_timeout)"}
 
     world.change(sweep(1, idle_timeout=10 * MINUTE, command="other"))
     world.exit("g-0")
@@ -246,11 +246,14 @@ def test_a_tasks_machine_is_not_released_until_its_success_has_been_saved_to_dis
 ):
     world = warm(sweep(1))
     record = StoredStateTracker(
-        DriverView(world.cluster._driver), first_state(None, {}, world.cluster.desired)
+        DriverView(world.cluster._driver), build_takeover_state(None, {}, world.cluster.desired)
     )
     (tmp_path / "disk").write_text("nothing can be written in here")
     writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, lambda _: None)
-    world.cluster._actor.changed, world.executors.before = writer.look, writer.before
+    world.cluster._actor.changed, world.executors.before = (
+        writer.schedule_write_if_changed,
+        writer.wait_until_stored,
+    )
     writer.start()
 
     world.exit("g-0")
@@ -422,7 +425,7 @@ def test_the_cost_of_a_pool_task_covers_only_its_own_time_on_the_shared_machine(
 
 def test_the_hourly_budget_limits_the_pool_size_and_all_tasks_still_run():
     world = warm(sweep(3, 2), kind=Rented, budget=msg.Budget(per_hour=1.5))
-    assert waits(world)[SECOND].startswith("room in budget.per_hour")
+    assert waits(world)[SECOND].startswith("enough budget.per_hour")
 
     finish(world)
 
@@ -489,7 +492,6 @@ def step(world):
     return world.pump() or any(world.provider.exit(world.identity(n)) for n in world.running)
 
 
-@pytest.mark.slow
 def test_restarting_the_reconciler_at_any_step_of_a_sweep_repeats_neither_machine_setup_nor_any_task():
     for steps in count():
         world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
@@ -561,7 +563,7 @@ def test_after_the_state_file_is_lost_no_task_starts_until_machines_with_unknown
     if not has_notes:
         world.provider.turns.clear()
     world.provider.script.destroy(FIRST).unfinished(times=None)
-    world.cluster._driver.offer(shape(then, generation=2), world.now)
+    world.cluster._driver.set_desired_shape(shape(then, generation=2), world.now)
     world.provider.close = lambda: None  # It would clear the script.
 
     world.take_over(has_file=False)

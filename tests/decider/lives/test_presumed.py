@@ -3,9 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    StateFileCompleteness,
+    decide_which_jobs_to_reuse,
+)
 from cluster_reconciler.actors.testing.words import shape
-from cluster_reconciler.decider.lives.presumed import settled
+from cluster_reconciler.decider.lives.presumed import check_rerun_outputs
 from cluster_reconciler.messages import Fetched
 from cluster_reconciler.messages.start_mode import Mode
 from tests.kits.decider.lives_kit import World, job
@@ -24,10 +28,10 @@ def repeating_prep():
         world.exit(node)
         world.run(60)
     grown = shape(PREP, TRAIN, NEW, generation=2).canonical()
-    facts = EarlierWork(world.stored(), StoreTrust.INTACT, grown, (), mode=Mode.STALE)
+    facts = EarlierWork(world.stored(), StateFileCompleteness.INTACT, grown, (), mode=Mode.STALE)
     presumed = {"train": (("prep-0", "files"),)}
     facts = replace(facts, afresh=frozenset({"prep-0"}), presumed=presumed)
-    world.take_over(old_file=keep(facts, world.now).stored, edited=grown)
+    world.take_over(old_file=decide_which_jobs_to_reuse(facts, world.now).stored, edited=grown)
     world.run(60)
     return world
 
@@ -52,7 +56,7 @@ def test_the_same_files_leave_the_later_result_alone():
     same = replace(nodes["train-0"].life, presumes=(), fetch=Fetched(result_id="files"))
     nodes["prep-0"] = replace(nodes["prep-0"], life=same)
 
-    ((train, runs_again),) = settled("prep-0", nodes, driver.desired)
+    ((train, runs_again),) = check_rerun_outputs("prep-0", nodes, driver.desired)
 
     assert not runs_again
     assert train.life == replace(nodes["train-0"].life, presumes=())
@@ -83,10 +87,10 @@ def test_a_skipped_repeat_holds_up_nothing_after_a_kept_result(is_killed):
         world.exit(node)
         world.run(60)
     grown = shape(*steps, NEW, generation=2).canonical()
-    facts = EarlierWork(world.stored(), StoreTrust.INTACT, grown, (), mode=Mode.STALE)
+    facts = EarlierWork(world.stored(), StateFileCompleteness.INTACT, grown, (), mode=Mode.STALE)
     presumed = {"train": (("raw-0", "files"), ("prep-0", "files"))}
     facts = replace(facts, afresh=frozenset({"raw-0", "prep-0"}), presumed=presumed)
-    world.take_over(old_file=keep(facts, world.now).stored, edited=grown)
+    world.take_over(old_file=decide_which_jobs_to_reuse(facts, world.now).stored, edited=grown)
     world.run(60)
 
     # when the first of them fails

@@ -13,7 +13,7 @@ from tests.kits.decider.older_rules import follow_rules
 from tests.kits.decider.renting import RentingProvider
 from tests.kits.trace.replay_kit import replayed, trace_world
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 def lose(world, node):

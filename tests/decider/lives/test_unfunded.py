@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
-from cluster_reconciler.actors.store.file import version_of
-from cluster_reconciler.actors.store.first_state import rents_nothing
+from cluster_reconciler.actors.store.file import required_format_version
+from cluster_reconciler.actors.store.first_state import is_rental_budget_spent
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.provider import ProviderError
@@ -19,6 +19,8 @@ from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.decider.broken.budget import HOUR, MINUTE, Rented
 from tests.kits.decider.lives_kit import gang, job, service
 from tests.kits.decider.renting import RentingProvider
+
+pytestmark = pytest.mark.slow
 
 
 def total(dollars):
@@ -157,7 +159,7 @@ def test_a_rented_service_and_its_clients_stop_until_the_total_is_raised(server,
     assert (world.places, world.cloud.per_hour) == ({"g-0": "memory"}, 0)
     assert world.status("db-0").wait_kind == "budget"
     world.order("start", "db")
-    assert "budget.total is spent; raise it" in world.told("refused")[-1]
+    assert "budget.total is spent; raise budget.total" in world.told("refused")[-1]
 
     world.order("restart", "g-0")  # An order must not make the stop of the service lasting.
     world.change(*groups, budget=budget)
@@ -182,7 +184,7 @@ def test_removing_the_last_list_after_the_budget_stops_no_free_work_even_at_a_ta
     world.run(2 * HOUR)
 
     world.change(job(count=2), budget=total(1))
-    assert version_of(world.stored()) == 8
+    assert required_format_version(world.stored()) == 8
     world.take_over()
     world.run(HOUR)
 
@@ -192,10 +194,10 @@ def test_removing_the_last_list_after_the_budget_stops_no_free_work_even_at_a_ta
 
 def test_a_takeover_with_the_same_total_rents_nothing_and_keeps_the_spend():
     world = Mixed(sweep(3))
-    assert not rents_nothing(world.stored(), world.cluster.desired)
+    assert not is_rental_budget_spent(world.stored(), world.cluster.desired)
     world.run(2 * HOUR)
     before = world.spend
-    assert rents_nothing(world.stored(), world.cluster.desired)
+    assert is_rental_budget_spent(world.stored(), world.cluster.desired)
 
     world.take_over()
     world.run(HOUR)

@@ -3,10 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider.notices import Ordered
-from cluster_reconciler.decider.orders.nodes import begin_anew, obey, withdraw
+from cluster_reconciler.decider.orders.nodes import (
+    apply_node_request,
+    cancel_unstarted_jobs,
+    reset_nodes_for_rerun,
+)
 from cluster_reconciler.decider.revision import UNCHANGED
+from cluster_reconciler.decider.state import is_asked_to_move
 from cluster_reconciler.messages import OrderNodes, ShapeError
 from tests.kits.decider.lives_kit import World, grid, job, service
 from tests.kits.decider.situations import empty, revised, situation_of
@@ -15,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 def after(situation, verb, *names):
-    return obey(situation, OrderNodes(verb, names)).offer.desired
+    return apply_node_request(situation, OrderNodes(verb, names)).offer.desired
 
 
 def test_removing_a_node_leaves_a_gap_and_raises_the_generation():
@@ -42,7 +48,7 @@ def test_a_node_beyond_those_whose_addresses_are_used_can_be_removed():
         (("g",), "g is a group"),
         (("g-3",), "there is no node 'g-3'"),
         (("train-0",), "it is a job; cancel it instead"),
-        (("g-1",), "env DB of group client asks for its address"),
+        (("g-1",), "env DB of group client refers to its address"),
         (("g-0", "g-2"), "the count of g must stay above 1"),
     ],
 )
@@ -54,7 +60,7 @@ def test_a_removal_that_the_shape_cannot_express_is_refused(names, says):
 def test_a_setting_starts_the_cancelled_tasks_that_have_it():
     cancelled = after(empty(shape(grid("a", "b"))), "cancel", "g")
 
-    offer = obey(empty(cancelled.shape), OrderNodes("start", ("x=b",))).offer
+    offer = apply_node_request(empty(cancelled.shape), OrderNodes("start", ("x=b",))).offer
 
     assert [*offer.desired.nodes] == ["g-1"]
     assert [*offer.notices] == [Ordered(OrderNodes("start", ("g-1",)))]
@@ -63,7 +69,7 @@ def test_a_setting_starts_the_cancelled_tasks_that_have_it():
 def test_a_job_that_has_begun_is_not_withdrawn():
     world = World(job())
 
-    assert withdraw(situation_of(world), ("g-0",)) == (UNCHANGED, [])
+    assert cancel_unstarted_jobs(situation_of(world), ("g-0",)) == (UNCHANGED, [])
 
 
 def test_a_group_that_has_reached_max_failures_does_not_keep_another_from_restarting():
@@ -92,7 +98,40 @@ def test_running_anew_forgets_the_finished_jobs_and_repeats_a_stale_setup():
     order = replace(OrderNodes("anew", ("g",)), stale=("server-0",))
     assert world.node("server-0").life.set_up
 
-    revision = begin_anew(situation_of(world), order)
+    revision = reset_nodes_for_rerun(situation_of(world), order)
 
     assert revision.forgotten == ["g-0"]
     assert revised(revision)["server-0"].life.set_up == ""
+
+
+NEW_MACHINES = OrderNodes("restart", ("g",), new_machine=True)
+
+
+@pytest.mark.parametrize("later", [("restart", "g"), ("move",)], ids=["restart", "end of a drain"])
+def test_a_request_for_new_machines_outlasts_a_later_order(later):
+    situation = situation_of(World(service(count=2)))
+    asked = situation._replace(desired=apply_node_request(situation, NEW_MACHINES).offer.desired)
+
+    desired = after(asked, *later)
+
+    nodes = situation.state.nodes.values()
+    assert [is_asked_to_move(node, desired.shape) for node in nodes] == [True, True]
+
+
+def test_a_request_for_new_machines_is_refused_for_a_job():
+    with pytest.raises(ShapeError, match="only for services, and g-0 belongs to a job"):
+        apply_node_request(situation_of(World(job())), NEW_MACHINES)
+
+
+def test_only_a_restart_on_new_machines_is_stored_so_that_earlier_releases_refuse_it():
+    situation = situation_of(World(service()))
+
+    plain, replacing = (
+        after(situation, "restart", "g"),
+        apply_node_request(situation, NEW_MACHINES).offer.desired,
+    )
+
+    assert [required_format_version(Stored(desired.shape)) for desired in (plain, replacing)] == [
+        2,
+        10,
+    ]

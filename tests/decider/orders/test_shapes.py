@@ -20,7 +20,7 @@ PRESENT = shape(generation=2)
 
 
 def offer(wanted, **fields):
-    return shapes.offer(empty(PRESENT, **fields), wanted, {"memory"}, {})
+    return shapes.propose_shape(empty(PRESENT, **fields), wanted, {"memory"}, {})
 
 
 def test_a_later_generation_is_offered_with_its_notice():
@@ -38,11 +38,15 @@ def test_the_present_shape_changes_nothing():
     ("wanted", "error", "says"),
     [
         ("cluster.toml", ShapeError, "expected a ClusterShape, found str"),
-        (shape(group(run=8), generation=3, run=8), RunMismatch, "this is run 7"),
+        (shape(group(run=8), generation=3, run=8), RunMismatch, "this cluster is run 7"),
         (replace(PRESENT, generation="3"), ShapeError, "must be a whole number"),
-        (shape(generation=1), GenerationRegressed, "generation 2 is accepted already"),
+        (shape(generation=1), GenerationRegressed, "than the current generation 2"),
         (shape(group(count=2), generation=2), ContentChanged, "count the generation up"),
-        (shape(replace(group(), provider="lab"), generation=3), ShapeError, "has memory"),
+        (
+            shape(replace(group(), provider="lab"), generation=3),
+            ShapeError,
+            "providers are: memory",
+        ),
     ],
     ids=["no shape", "other run", "text", "older", "same generation", "unknown provider"],
 )

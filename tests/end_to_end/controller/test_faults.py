@@ -107,7 +107,7 @@ def test_a_run_from_a_remote_controller_cannot_be_started_locally_until_its_outp
     edit(laptop, 'controller = "h0"', "")
     laptop.write("outputs", "in the way")
 
-    assert "`fetch -r train` goes on" in laptop("down", code=1).stderr
+    assert "`fetch -r train` continues the download" in laptop("down", code=1).stderr
     assert "a run cannot move" in laptop("up", code=2).stderr
 
     (laptop.project / "outputs").unlink()
@@ -136,7 +136,7 @@ def test_gc_command_with_the_forget_flag_drops_the_controllers_record_of_a_dead_
 
     # when, then
     assert "is forgotten, with w-0" in laptop("gc", "--forget", worker.name).said
-    assert "no node was given up" in laptop("gc", "--forget", worker.name, code=2).said
+    assert "nothing to forget" in laptop("gc", "--forget", worker.name, code=2).said
 
 
 def test_a_run_that_is_up_locally_is_not_also_started_on_a_controller(laptop, go):
@@ -180,7 +180,7 @@ def test_up_command_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, 
 
         said = laptop("up", code=1 if megabytes == 2 else 2, TOKEN="t").stderr
 
-        assert "No space left on device" in said and "make room" in said
+        assert "No space left on device" in said and "free some disk space" in said
         if megabytes > 2:
             (laptop.project / "large").unlink()
             laptop("up", TOKEN="t")

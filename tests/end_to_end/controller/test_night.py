@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.node.machine import descendants, read_proc
 from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
@@ -74,7 +74,7 @@ def run_sweep_without_the_laptop(laptop, tmp_path):
         lambda: up.errors,
     )
     assert up.process.poll() is None, up.errors
-    lines = b"".join(read(pid, "cmdline") for pid in laptop.host.processes())
+    lines = b"".join(read_proc(pid, "cmdline") for pid in laptop.host.processes())
 
     # A task fails only after all processes of the laptop have been killed.
     subprocess.run(
@@ -167,7 +167,7 @@ class TestSweepThatEndedWithoutTheLaptop:
         self, sweep
     ):
         assert sweep.outputs_before_wait == {}
-        assert "`fetch -r sweep` brings its outputs home" in sweep.ps.stderr
+        assert "`fetch -r sweep` downloads its outputs" in sweep.ps.stderr
 
     def test_results_command_shows_each_tasks_summary_values_before_the_outputs_are_downloaded(
         self, sweep
@@ -254,7 +254,7 @@ def test_the_controller_stops_a_cloud_job_and_notifies_the_user_when_the_budget_
         with controller_using(clock, laptop):
             laptop("up", "-d", "-y", VAST_API_KEY=KEY, HOOK=hook.url)
         assert fake.existing() and files_with(laptop, KEY, hook.url) == []
-        lines = b"".join(read(pid, "cmdline") for pid in laptop.host.processes())
+        lines = b"".join(read_proc(pid, "cmdline") for pid in laptop.host.processes())
         [rental] = fake.existing()
         until(lambda: rental.box and rental.box.read("/run/began"), "the job runs")
         clock.advance_with_renewals(rental.box, 15 * CENT_S)

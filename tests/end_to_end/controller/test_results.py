@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.logs.journal import OutputReader
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.executors.node.machine import descendants
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import REGION, SECRET
@@ -51,19 +51,23 @@ def await_end(laptop):
 
 def test_result_records_and_logs_of_every_run_are_downloaded_from_the_controller(laptop, go):
     go.touch()
-    edit(laptop, "cp input", "cat input; cp input")
+    edit(laptop, "cp input", "cat input; [ ! -e notes ] && cp input")
+    edit(laptop, 'copy = "."', 'copy = "."\ncopy_exclude = ["notes"]')
+    laptop.write("notes", "The job fails if it gets this file.")
     laptop("up")
     laptop.write("input", "second")
 
     laptop("up")
 
-    records = read([f"{laptop.project}/outputs"])
+    records = read_records([f"{laptop.project}/outputs"])
     assert records.faults == [] and all(start.record.ended_at for start in records.starts)
     assert {start.file for start in records.starts} == {f"{laptop.project}/cluster.toml"}
     jobs = [job for start in records.starts for job in start.jobs.values()]
     for job, text in zip(jobs, ("one", "second"), strict=True):
-        assert Path(records.outputs_of(job), "result").read_text() == text
+        assert Path(records.outputs_folder_of(job), "result").read_text() == text
         assert [line.text for line in OutputReader(records.logs_of(job)).read(job.node)] == [text]
+    # The controller has the shape file under another path, but it still stands for the run.
+    laptop("status", f"{laptop.project}/cluster.toml", "job-0")
 
 
 def test_uploading_the_project_for_another_run_does_not_overwrite_unfetched_outputs_on_the_controller(
@@ -83,7 +87,7 @@ def test_uploading_the_project_for_another_run_does_not_overwrite_unfetched_outp
     laptop.write("data.toml", other + 'inputs = { model = "runs/job-0" }')
 
     laptop("doctor", "code.toml")
-    assert "`fetch` brings that home" in laptop("up", "data.toml", code=2).stderr
+    assert "`fetch` downloads the controller's version" in laptop("up", "data.toml", code=2).stderr
     laptop("doctor")
     laptop("wait")
 
@@ -181,7 +185,7 @@ def test_up_command_fetches_the_results_left_by_a_finished_run_instead_of_repeat
 
     said = laptop("up", "-d", code=2).stderr
 
-    assert "nothing was started" in said and "a further `up` runs all jobs again" in said
+    assert "nothing was started" in said and "repeat `up` to run all jobs again" in said
     assert laptop.outputs("result") == ({} if case == "no outputs" else {"job-0": "one"})
     assert starts.read_text() == "\n"
     laptop("up")
@@ -306,7 +310,7 @@ def test_wait_command_starts_a_new_reconciler_and_fetches_the_outputs_after_the_
     try:
         laptop("up", "-d")
         until(lambda: json.loads(laptop("status", "--json").stdout)["nodes"][0].get("checkpoint"))
-        assert "on the controller h0; `fetch` brings home" in laptop("status").stderr
+        assert "on the controller h0; `fetch` downloads" in laptop("status").stderr
         laptop("fetch")
         steps = laptop.project.glob("outputs/checkpoints/job-0/*/ckpt/step")
         assert [one.read_text() for one in steps] == ["7\n"]
@@ -357,7 +361,7 @@ def test_a_job_on_the_controller_is_cancelled_and_runs_again_only_when_that_is_u
 
     assert not (laptop.project / "outputs/job-0/result").exists()
     laptop("start", "job")
-    [job] = read([f"{laptop.project}/outputs"]).starts[-1].latest().values()
+    [job] = read_records([f"{laptop.project}/outputs"]).starts[-1].latest_job_records().values()
     assert job.outcome == "stopped"
     laptop("up", "--resume")
     assert (laptop.project / "outputs/job-0/result").read_text() == "one"

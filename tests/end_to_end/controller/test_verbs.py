@@ -166,7 +166,7 @@ def test_apply_on_a_remote_run_asks_for_confirmation_locally_and_deploys_the_new
     laptop.write("app/page", "second")
     laptop.write("app/.env", "WORD=two")
 
-    assert "no terminal to ask on" in laptop("apply", code=2).stderr
+    assert "confirmation without a terminal" in laptop("apply", code=2).stderr
     for answer, code in ("n", 2), ("y", 0):
         asking = laptop.on_terminal("apply")
         asking.type_after("[y/N] ", f"{answer}\n")
@@ -344,7 +344,7 @@ def test_a_controller_with_older_results_resumes_from_the_laptops_newer_ones(lap
 
     # when the first upload fails
     (laptop.mirror / "outputs/earlier").touch()
-    assert "a file is in the way" in laptop("up", "--resume", code=2).said
+    assert "move the file that blocks the path" in laptop("up", "--resume", code=2).said
     (laptop.mirror / "outputs/earlier").unlink()
     laptop("up", "--resume")
 

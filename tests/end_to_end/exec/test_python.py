@@ -16,7 +16,7 @@ from cluster_reconciler import (
     Run,
     connect,
 )
-from cluster_reconciler.actors.cli.exec.terminal import HungUp, with_escape
+from cluster_reconciler.actors.cli.exec.terminal import HungUp, handle_escape_keys
 from cluster_reconciler.actors.control import server
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -55,7 +55,7 @@ def test_exec_streams_binary_data_from_and_to_file_objects(run):
 def test_exec_raises_if_its_input_cannot_be_read(run):
     (closed := io.BytesIO()).close()
 
-    with pytest.raises(NodeError, match="w-0: the input cannot be read"):
+    with pytest.raises(NodeError, match="w-0: the command's input cannot be read"):
         run.exec("w-0", ["cat"], input=closed)
 
 
@@ -63,7 +63,7 @@ def test_exec_raises_if_its_input_cannot_be_read(run):
 def test_a_failed_or_timed_out_command_raises_an_error_that_holds_the_result(run):
     with pytest.raises(CommandFailed, match="w-0: sh has ended with exit code 1: why") as failed:
         run.exec("w-0", ["sh", "-c", "echo why >&2; false"], check=True)
-    with pytest.raises(CommandFailed, match="w-0: stopped after 50ms") as late:
+    with pytest.raises(CommandFailed, match="w-0: the command was stopped after 50ms") as late:
         run.exec("w-0", ["sleep", "300"], timeout=0.05)
 
     assert (failed.value.result.exit_code, late.value.result.timed_out) == (1, True)
@@ -80,7 +80,7 @@ def test_exec_all_returns_a_result_for_each_node(run):
     [
         ("w-0", "ls -l", ValueError, r'use \["sh", "-c", LINE\]'),
         ("w-0", [], ValueError, "expected a program"),
-        ("w-0", ["a\0b"], RequestRefused, "no argument or file name can have"),
+        ("w-0", ["a\0b"], RequestRefused, "invalid argument or file name"),
         ("w", ["true"], RequestRefused, "w is a group"),
     ],
 )
@@ -142,6 +142,6 @@ def test_an_interactive_exec_disconnects_on_tilde_dot_only_when_typed_at_the_sta
 ):
     if passed is None:
         with pytest.raises(HungUp):
-            list(with_escape(typed))
+            list(handle_escape_keys(typed))
     else:
-        assert b"".join(with_escape(typed)) == passed
+        assert b"".join(handle_escape_keys(typed)) == passed

@@ -51,7 +51,7 @@ def hint_in(text):
 @pytest.mark.parametrize(
     ("line", "code", "told"),
     [
-        ("exec", 125, "a node or group is missing"),
+        ("exec", 125, "missing node or group name"),
         ("exec w-9 -- true", 125, "there is no node or group w-9; the groups are: "),
         ("exec job-0 -- true", 125, "job-0 has succeeded, and its machine is gone; `logs -r lab job-0`"),
         ("exec job-2 -- true", 125, "job-2 is queued and has no machine: it waits for"),
@@ -62,18 +62,18 @@ def hint_in(text):
         ("exec w-0 ls -l", 2, "put `--` before the command"),
         ("exec other w-0 -- true", 125, "there is no run other"),
         ("exec w --parallel 0 -- true", 2, "--parallel"),
-        ("exec w-0 --json", 125, "--json takes a command"),
+        ("exec w-0 --json", 125, "--json needs a command"),
         (f"exec w-0 -- {'long ' * 30_000}", 125, "longer than 128 KiB"),
-        ("cp cluster.toml", 2, "a source or the target is missing"),
+        ("cp cluster.toml", 2, "missing source or target"),
         ("cp cluster.toml copy", 2, "must be NODE:PATH"),
         ("cp 12:30.log w-0:", 2, "for a local name with a colon, write ./12:30.log"),
         ("cp absent w:", 2, "absent cannot be copied: No such file or directory"),
         ("cp -r lab w-0:mark .", 2, "to name a run, write --run=lab"),
         ("cp --run other w-0:mark .", 2, "there is no run other"),
         ("cp job-0:x .", 2, "its machine is gone"),
-        ("cp w-0:*.pt .", 1, "a path in a node is no pattern"),
+        ("cp w-0:*.pt .", 1, "wildcards are not supported in a path on a node"),
         ("cp w-0:mark - ", 2, "`exec NODE -- cat FILE`"),
-        ("port-forward w-0", 2, "a node or a port is missing"),
+        ("port-forward w-0", 2, "missing node or port"),
         ("port-forward w 80", 2, "name one of its nodes, such as w-0"),
         ("port-forward w-0 http", 2, "expected [LOCAL:]PORT"),
         ("port-forward w-0 0.0.0.0:80:80", 2, "expected [LOCAL:]PORT"),
@@ -178,7 +178,7 @@ def test_exec_json_reports_each_nodes_result_when_one_node_times_out(
     found = [(one["exit_code"], one["stdout"], one["timed_out"]) for one in report["results"]]
     assert (found, report["exit_code"]) == ([(0, "w-0\n", False), (None, "w-1\n", True)], 125)
     assert code == 125
-    assert "w-1: stopped after 1h" in errors
+    assert "w-1: the command was stopped after 1h" in errors
     assert all(3600 - DEADLINE_S < timer.interval <= 3600 for timer in timers)
 
 
@@ -226,7 +226,9 @@ def test_an_interrupted_cp_keeps_the_old_file_and_can_be_repeated(user):
     connect().exec("w-0", ["sh", "-c", "echo new >huge"], check=True)
     (target := user.folder / "kept").mkdir()
     (target / "huge").write_text("old")
-    another_copy = sync._lock(str(target / (sync.PARTIAL + sync._hashed("huge")[:12])))
+    another_copy = sync._lock_staging_folder(
+        str(target / (sync.PARTIAL + sync._short_hash("huge")[:12]))
+    )
     with user.at_terminal("cp w-0:huge kept") as terminal:
         terminal.shows("B/s")
 
@@ -312,7 +314,7 @@ def test_port_forward_reports_a_dead_reconciler_and_recovers_when_a_new_reconcil
 
     os.kill(connect().status(details=False).run.pid, signal.SIGKILL)
     until(lambda: connect().status(details=False).run.pid is None)
-    forward.assert_fails_with("no reconciler keeps run lab")
+    forward.assert_fails_with("no reconciler manages run lab")
     assert "`up -d " in forward.user("exec w-0 -- true", code=125).said
 
     forward.user("up -d")

@@ -134,7 +134,7 @@ def test_a_job_keeps_its_place_beside_a_sold_out_cloud_until_its_own_gpu_is_free
         place = until(lambda: busy_slurm.jobs("PENDING"), lambda: user("status"))
 
         await_first_chance_to_leave(busy_slurm, place.keys())
-        until(lambda: "until it is seen to have room" in line_of_cloud(user), lambda: user.out)
+        until(lambda: "until a check finds capacity here" in line_of_cloud(user), lambda: user.out)
         home.set(0, processes=[])
         user("wait")
 

@@ -313,13 +313,13 @@ def test_queued_slurm_jobs_are_resubmitted_when_their_group_becomes_or_stops_bei
 
 DELAYS_ONE_MEMBER = """
 import asyncio
-from cluster_reconciler.executors.providers.remote.batch.stored_starts import StoredStarts
-store = StoredStarts._store
+from cluster_reconciler.executors.providers.remote.batch.stored_starts import UnattendedStarts
+store = UnattendedStarts._write_start_request
 async def store_late(starts, record, awaiting, session):
     if record.identity.attempt == 1 and awaiting.asked.boot.lifecycle.together:
         await asyncio.Event().wait()
     await store(starts, record, awaiting, session)
-StoredStarts._store = store_late
+UnattendedStarts._write_start_request = store_late
 """
 
 

@@ -73,7 +73,7 @@ def test_a_sweep_that_takes_turns_can_be_left_only_if_slurm_runs_the_reconciler(
         assert "you can leave now: Slurm" in alice("status")
     else:
         assert 'to leave sooner, set reconciler = "job"' in alice("status")
-        until(lambda: "job-0 would finish" in alice("status"), "the queued job can start alone")
+        until(lambda: "job-0 would finish" in alice("status -v"), "the queued job can start alone")
         alice("cancel job-1")
         until(lambda: "you can leave now, but" in alice("status"), "only wall times are in the way")
     alice("down")
@@ -371,7 +371,7 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
     else:
         alice.run("mv", "away", "lab")
         assert state == "FAILED"
-        assert "no folder that it can enter" in results(alice, code=5)[0]["error"]
+        assert "is not an accessible folder" in results(alice, code=5)[0]["error"]
 
 
 def test_a_command_that_exits_0_just_as_its_slurm_job_is_cancelled_counts_as_failed(alice):
@@ -545,10 +545,10 @@ def test_a_failed_job_whose_folder_has_become_unwritable_still_releases_its_slur
 OVERTAKEN = """
 import subprocess, sys
 from cluster_reconciler.actors.cli.up import detached
-def launch_late(*words, launch=detached.launch_in):
+def launch_late(*words, launch=detached.launch_reconciler):
     subprocess.run([sys.executable, "-m", "cluster_reconciler", "up"], check=True)
     return launch(*words)
-detached.launch_in = launch_late
+detached.launch_reconciler = launch_late
 """
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.clouds.fake_vast import FakeVast
+from tests.kits.clouds.fake_vast import FakeVast, offer
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.vast_kit import environment
 from tests.kits.gpus.kit import A100, Machine
@@ -43,6 +43,22 @@ command = "echo up; exec sleep 1000"
 ready.output = "up"
 replace_after = "2s"
 """
+DRAINED = """
+name = "job"
+budget = { per_hour = 2 }
+providers.lab = { kind = "ssh", hosts = ["h0"], ssh_config = "lab/config", state_dir = "~/n" }
+[groups.w]
+count = 1
+provider = ["lab", { name = "vast", parallel = 1 }]
+command = "echo x >>state; echo start $(wc -l <state); exec sleep 1000"
+ready.output = "start"
+outputs = ["state"]
+"""
+THREE_PROVIDERS = """[
+  { name = "lab", parallel = 1 },
+  { name = "spot", parallel = 2, gpu = "RTX 4090", max_price = 0.35 },
+  { name = "vast", parallel = 1, gpu = "RTX 3090", max_price = 2, stay = "1s" },
+]"""
 SWEEP = """
 name = "job"
 budget = { total = 1 }
@@ -96,6 +112,11 @@ def await_running(user, **expected):
     until(lambda: places() == expected, lambda: user("status") + user("events"))
 
 
+def with_long_wait(text):
+    """Return the shape with a `wait` on the cloud, so that a slow login causes no rental."""
+    return text.replace('name = "vast"', 'name = "vast", wait = "1h"')
+
+
 def crash(user, host, count):
     """Kill so many of the host's two workers, and wait until it has two again."""
     killed = set(host.processes("sleep")[:count])
@@ -143,11 +164,85 @@ def test_workers_outlast_crashes_the_loss_of_their_host_and_a_kill(user, machine
     reconnect()
     await_running(user, lab=2)
     until(lambda: not cloud.existing())
-    assert len(host.processes("sleep")) == 2
+    until(lambda: len(host.processes("sleep")) == 2)  # A worker is ready before its `exec`.
     assert old_workers.isdisjoint(host.processes("sleep"))
     assert (len(cloud.rentals), most_at_once(cloud)) == (3, 2), user("events")
     user("down")
     assert not host.processes("sleep")
+
+
+def test_draining_the_only_host_moves_its_worker_and_outputs_to_a_rental(user, lab, cloud):
+    text = DRAINED + VAST + cloud.table()
+    Path("cluster.toml").write_text(with_long_wait(text))
+    user("up -d -y")
+    Path("cluster.toml").write_text(text)
+    user("apply -y")
+    await_running(user, lab=1)
+
+    # given a drain that release 0.8.0 has left unfinished, which moves nothing
+    user.kill()
+    user("hosts drain h0 --no-wait")
+    [marks] = Path(os.environ["XDG_STATE_HOME"]).rglob("hosts-*")
+    marks.write_text('{"h0":["drained"]}')
+    user("up -d -y")
+    until(lambda: "`hosts drain -r job h0` lets the nodes" in user("status"), lambda: user.out)
+    assert not cloud.rentals
+
+    # when
+    printed = user("hosts drain h0 --timeout 5m")
+
+    # then
+    assert "w-0 has rented a machine on vast for $" in printed
+    assert "h0 is empty" in printed
+    await_running(user, vast=1)
+    until(lambda: "start 2" in user("logs w"), lambda: user.out)
+    assert not lab.hosts[0].processes("sleep")
+    user("down")
+    assert (len(cloud.rentals), cloud.existing()) == (1, [])
+
+
+def test_a_worker_leaves_a_broken_lab_once_it_has_the_key_and_through_a_kill(user, lab, cloud):
+    # given a worker that crashes only in the lab, and is told which key would help
+    text = WORKERS.replace("count = 3", "count = 1").replace("gpu = 1", "env.CRASH = 'exit 1'")
+    text = text.replace("echo up", "$CRASH; echo up") + VAST + cloud.table()
+    Path("cluster.toml").write_text(with_long_wait(text))
+    user("up -d -y --no-wait")
+    until(lambda: "`failover = true` for vast" in user("status"), lambda: user("events"))
+    user("hosts resume lab")
+    assert not cloud.rentals
+
+    # when the key is added, and the reconciler is killed once the worker has failed over
+    Path("cluster.toml").write_text(text.replace("parallel = 2", "parallel = 2, failover = true"))
+    assert "up to 3 rentals" in user("apply -y --no-wait")
+    await_running(user, vast=1)
+    user.kill()
+    user("up -d -y --no-wait")
+
+    # then the worker keeps its rental, and its failures in the lab are remembered
+    await_running(user, vast=1)
+    assert "has failed repeatedly on lab" in user("status")
+    assert len(cloud.rentals) == 1
+    user("down")
+    assert not cloud.existing()
+
+
+def test_an_expensive_rental_makes_way_for_two_cheap_ones_after_an_outage(user, lab, cloud):
+    # given one rental that uses up the budget, since the cheap machines are sold out
+    cloud.offers = [offer(0, gpu_name="RTX 3090", dph_base=1.9)]
+    text = re.sub("provider = .*", f"provider = {THREE_PROVIDERS}", WORKERS)
+    vast = VAST + cloud.table()
+    spot = vast.replace("vast]", "spot]\nkind = 'vast'")
+    Path("cluster.toml").write_text(text + spot + vast)
+    user("up -d -y --no-wait")
+    await_running(user, lab=1, vast=1)
+
+    # when they return, then the worker that lacked money runs too
+    cloud.offers += [offer(1), offer(2)]
+    until(lambda: len(cloud.rentals) > 1, lambda: user("status") + user("events"), takes_s=60)
+    await_running(user, lab=1, spot=2)
+    assert [rental.offer["gpu_name"] for rental in cloud.existing()] == ["RTX 4090"] * 2
+    user("down")
+    assert not cloud.existing()
 
 
 def setups(user):

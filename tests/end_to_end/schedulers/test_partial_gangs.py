@@ -54,7 +54,7 @@ def test_two_gangs_deadlocked_over_machines_both_finish_after_one_releases_its_m
         # then both get their turn, and go on from what they had saved, although it is no output
         assert up.outer.wait(400) == 0 and not alice.left()
         log = alice.log.read_text()
-        assert "so it gives back those of" in log
+        assert "so it releases the machines of" in log
         for name in "ab":
             # The checkpoint is named as removed at the end, and not when a machine is given back.
             # One of the gangs may give none back.

@@ -11,7 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, FAILURES_MAX, Chain
+from cluster_reconciler.executors.providers.slurm.chain import (
+    FAILURES_FILE,
+    FAILURES_MAX,
+    ReconcilerJobChain,
+)
+from tests.kits.documents import script
 from tests.kits.lab_project import TRAIN, write_lab, write_wheels
 from tests.kits.schedulers.alice import PROGRAM, Alice
 from tests.kits.schedulers.box import HOME, HOST_LOCAL, UID
@@ -80,6 +85,15 @@ def finish(alice):
 
 def has_secret(alice):
     return alice.run("grep", "-rlsD", "skip", SECRET, HOME, code=None)
+
+
+def test_the_slurm_guide_runs_its_sweep(alice):
+    (alice.own_programs / PROGRAM.name).symlink_to(PROGRAM)
+
+    printed = alice.run(*script("docs/guides/slurm.md", "bash"))
+
+    assert "training with 0.01" in printed and "2 of 2 jobs succeeded" in printed
+    assert [file.read_text() for file in alice.folder.glob("outputs/*/model.pt")] == ["weights"] * 2
 
 
 def test_passes_finish_a_run_with_the_shape_and_environment_of_up(alice):
@@ -156,14 +170,14 @@ def test_status_names_unapplied_edits_between_passes_and_restart_brings_the_code
 
 def test_the_trial_job_finds_a_lock_that_it_cannot_see(slurm):
     # given a lock that looks free on the compute nodes
-    with closing(Chain("trial", {})) as chain:
-        chain.define([], Path(HOME), ["true"], "")
+    with closing(ReconcilerJobChain("trial", {})) as chain:
+        chain.configure_passes([], Path(HOME), ["true"], "")
 
         # when
-        chain.probe(sys.executable, Path(CONFIG), [HOME])
+        chain.submit_probe(sys.executable, Path(CONFIG), [HOME])
 
         # then
-        fault = until(lambda: chain.fault(has_tasks=False), "the trial has failed")
+        fault = until(lambda: chain.probe_failure(has_tasks=False), "the trial has failed")
     assert "does not see this host's file locks" in fault
 
 

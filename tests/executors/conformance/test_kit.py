@@ -142,6 +142,7 @@ def test_conformance_check_fails_and_names_a_machine_that_survives_its_destroy()
         check(ADOPTED, Cloud().subject(Lying))
 
 
+@pytest.mark.slow
 def test_conformance_check_never_destroys_another_runs_machine_even_if_wrongly_listed():
     class Lax(Lawful):
         def list_leases(self, run):
@@ -162,14 +163,14 @@ def test_a_conformance_check_that_cannot_run_is_skipped_with_the_reason():
 
     with pytest.raises(SkipTest, match="not today"):
         check(ADOPTED, subject)
-    with pytest.raises(SkipTest, match="cannot be seen"):
+    with pytest.raises(SkipTest, match="cannot see the node"):
         check("cancel_ends_every_process", replace(subject, has_process=lambda text: False))
-    with pytest.raises(SkipTest, match="gives one object"):
+    with pytest.raises(SkipTest, match="requires a second provider object"):
         check("a_new_object_finds_the_old_machines", replace(subject, make=lambda: one))
 
 
 def test_conformance_kit_rejects_an_unknown_check_name_or_a_provider_factory_that_returns_none():
-    with pytest.raises(ValueError, match="there is no law 'typo'"):
+    with pytest.raises(ValueError, match="there is no conformance check 'typo'"):
         check(ADOPTED, Cloud().subject(Lawful, skip={"typo": "why"}))
-    with pytest.raises(TypeError, match="has made a NoneType"):
+    with pytest.raises(TypeError, match=r"must supply .*; found NoneType"):
         check(ADOPTED, lambda: None)

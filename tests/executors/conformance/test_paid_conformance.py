@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.conformance_file import anonymous
+from cluster_reconciler.actors.cli.conformance_file import anonymize
 from cluster_reconciler.executors.conformance import LAWS
-from cluster_reconciler.executors.conformance.meter import Meter
+from cluster_reconciler.executors.conformance.meter import CostMeter
 from cluster_reconciler.executors.conformance.paid_run import (
     ACCOUNT_LAWS,
     SKIPPED,
@@ -35,11 +35,11 @@ GROUP = "image = 'pytorch/pytorch'\ngpu = 'RTX 4090:1'\ncommand = 'echo started;
 KIT = ("doctor", "--conformance", "--spend")
 SKIP_ENDPOINT_WAIT = f"""
 from cluster_reconciler.executors.conformance.trial import Trial
-def until(trial, look, otherwise, limit=None, until=Trial.until):
+def until(trial, look, otherwise, limit=None, until=Trial.poll_until):
     if "gives no endpoint" in otherwise:
         limit = trial.subject.time_limit - {DEADLINE_S}
     return until(trial, look, otherwise, limit)
-Trial.until = until
+Trial.poll_until = until
 """
 """Takes `DEADLINE_S` off the wait for an endpoint.  Renting and destroying keep their timeout."""
 TIME_OUT_AT_CONSOLE = """
@@ -48,12 +48,12 @@ seen = []
 def waits(notices, identity, wait, waits=CollectedNotices.waits):
     waits(notices, identity, wait)
     seen.append(wait)
-def until(trial, look, otherwise, limit=None, until=Trial.until):
+def until(trial, look, otherwise, limit=None, until=Trial.poll_until):
     if "gives no endpoint" in otherwise:
         until(trial, lambda: look() or "console" in str(seen), otherwise)
         limit = 0
     return until(trial, look, otherwise, limit)
-CollectedNotices.waits, Trial.until = waits, until
+CollectedNotices.waits, Trial.poll_until = waits, until
 """
 """Lets the wait for an endpoint time out once the provider waits for the machine's console."""
 NO_WIND_DOWN = """
@@ -65,7 +65,7 @@ TIME_OUT_ON_REQUEST = """
 from pathlib import Path
 from cluster_reconciler.executors.conformance.trial import Trial
 request = Path("time-out")
-def until(trial, look, otherwise, limit=None, until=Trial.until):
+def until(trial, look, otherwise, limit=None, until=Trial.poll_until):
     if "after its deadline" in otherwise:
         until(trial, lambda: request.exists() or look(), otherwise)
         if not request.exists():
@@ -73,7 +73,7 @@ def until(trial, look, otherwise, limit=None, until=Trial.until):
         request.unlink()
         limit = 2 * trial.settle  # A listing may lag by the settle time.
     return until(trial, look, otherwise, limit)
-Trial.until = until
+Trial.poll_until = until
 """
 """Lets the wait for a machine's shutdown time out once the project has the file `time-out`."""
 
@@ -122,19 +122,19 @@ def test_a_conformance_run_on_rented_machines_schedules_every_check_exactly_once
 
 def test_shutdown_timers_keep_an_abandoned_provider_test_within_its_spend_limit():
     now, ends = [0.0], []
-    meter = Meter(1.00, 0.50, lambda: now[0])
+    meter = CostMeter(1.00, 0.50, lambda: now[0])
 
     for machine, (at, price) in enumerate([(0, 0.4), (600, 0.5), (900, 0.5)]):
         now[0] = at
-        meter.open(machine, price, 9)
+        meter.start_billing(machine, price, 9)
         ends.append(price * meter.seconds_left() / 3600)
 
     assert 0.8 < sum(ends) <= 1.00
 
 
 def test_spend_meter_accepts_a_machines_price_rise_only_within_the_hourly_limit():
-    meter = Meter(1.00, 0.50)
-    assert meter.open(0, 0.25, 1.00) and meter.open(1, 0.25, 1.00)
+    meter = CostMeter(1.00, 0.50)
+    assert meter.start_billing(0, 0.25, 1.00) and meter.start_billing(1, 0.25, 1.00)
 
     assert [meter.affords(0, price) for price in (0.75, 0.80)] == [True, False]
 
@@ -149,7 +149,7 @@ def test_a_conformance_run_stops_within_its_spend_limit_without_touching_other_r
     code, said = project.run(*KIT, "0.06")
 
     assert code == 6, said
-    assert "for $0.30" in said and "it stops before $0.06" in said
+    assert "for $0.30" in said and "the test stops before it costs $0.06" in said
     assert "held     outputs_are_fetched" in said and "broken" not in said
     assert "not run  a_node_joins" in said and "no machine is left" in said
     assert project.fake.existing() == [real] and project.said().count("| started") == 1
@@ -233,7 +233,10 @@ def test_a_conformance_run_warns_of_further_charges_if_it_cannot_destroy_its_ren
         process.wait(DEADLINE_S)
 
     assert process.returncode == 1
-    assert re.search(r"may be left, and billed: .* of run \d+; run `.* gc cluster.toml`", said)
+    assert re.search(
+        r"these machines may still exist and be billed: .* of run \d+; run `.* gc cluster.toml`",
+        said,
+    )
 
 
 @pytest.mark.server
@@ -254,7 +257,7 @@ def test_an_interactive_conformance_run_asks_for_confirmation_before_renting_mac
     [
         (("0.001",), "give --spend 0.04 or more"),
         (("nan",), "--spend must be an amount"),
-        (("1", "--law", "none"), "there is no law 'none'"),
+        (("1", "--law", "none"), "there is no conformance check 'none'"),
     ],
 )
 def test_a_conformance_run_rejects_an_invalid_spend_limit_or_check_name_before_renting(
@@ -277,7 +280,7 @@ def test_a_conformance_run_refuses_to_rent_from_a_provider_that_reports_no_price
 
     code, said = project.run(*KIT, "1")
 
-    assert code == 2 and "does not tell what the machines of a cost" in said, said
+    assert code == 2 and "does not report what the machines of a cost" in said, said
 
 
 def only(*laws):
@@ -311,7 +314,7 @@ def test_a_conformance_run_on_vast_ai_verifies_cuda_and_the_machines_shutdown_ti
     code, said = project.run(*KIT, "1", *only(*ACCOUNT_LAWS))
 
     assert code == 0 and "4 held" in said, said
-    assert "CUDA finds 1x RTX 4090" in said and "tells no host key" in said
+    assert "CUDA finds 1x RTX 4090" in said and "reports no host key" in said
     assert "its disk is then billed until you run `gc`" in said
     _, _, destroyed, stopped = project.fake.rentals.values()
     assert destroyed.destroyed_by == "itself"
@@ -324,8 +327,8 @@ def test_a_conformance_run_on_vast_ai_verifies_cuda_and_the_machines_shutdown_ti
     ("law", "result", "finding"),
     [
         ("a_new_machine_accepts_a_login", "held", "has checked the host key"),
-        ("the_command_sees_its_gpus", "skipped", "the group has no `gpu`"),
-        ("the_timer_destroys_its_machine", "held", "it was gone"),
+        ("the_command_sees_its_gpus", "skipped", "the group does not set `gpu`"),
+        ("the_timer_destroys_its_machine", "held", "the machine was gone"),
         (STOPS_A_MACHINE, "held", "gave its result after a start"),
     ],
     ids=["login", "gpus", "destroy", "stop"],
@@ -441,7 +444,7 @@ def test_a_conformance_run_ended_by_ctrl_c_destroys_its_powered_off_machine_and_
     ],
 )
 def test_conformance_report_redacts_addresses_accounts_paths_and_keys(line, shown):
-    assert anonymous(line) == shown
+    assert anonymize(line) == shown
 
 
 def test_redacting_a_conformance_report_leaves_check_names_times_and_prices_unchanged():
@@ -449,4 +452,4 @@ def test_redacting_a_conformance_report_leaves_check_names_times_and_prices_unch
         "  held  outputs_are_fetched (12 s, $0.01) at 10:20:30; Ec2Machines.list; budget.per_hour"
     )
 
-    assert anonymous(line) == line
+    assert anonymize(line) == line

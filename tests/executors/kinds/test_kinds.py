@@ -11,15 +11,15 @@ import pytest
 
 from cluster_reconciler import Group, MachinesProvider, ProviderError
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.shapes.comparison import plan_report
+from cluster_reconciler.actors.shapes.comparison import plan_shape_file_changes
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.key import Key, declared
+from cluster_reconciler.executors.kinds.key import Key, declared_keys
 from cluster_reconciler.messages import Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
-from cluster_reconciler.messages.spec_changes import OF_THE_NEXT_MACHINE
+from cluster_reconciler.messages.spec_changes import NEXT_RENTAL_OPTIONS
 from tests.kits.cli.shape_file_kit import read, told
 
 
@@ -50,12 +50,12 @@ class RefusingCloud:
 
 
 class Toy(login.MachinesKind):
-    settings = declared(Settings) | login.SETTINGS
-    group_keys = declared(GroupKeys) | login.GROUP_KEYS
+    settings = declared_keys(Settings) | login.SETTINGS
+    group_keys = declared_keys(GroupKeys) | login.GROUP_KEYS
 
     def make(self, request):
         self.cloud = RefusingCloud(request.settings)
-        return login.provider_of(self.cloud, request)
+        return login.provider_from_machines(self.cloud, request)
 
 
 FILE = """groups.w.provider = "toy"
@@ -133,14 +133,19 @@ def test_settings_of_a_custom_provider_type_show_in_plan_diffs_and_round_trip_th
     old, new = read(FILE), read(FILE.replace("north", "south").replace("= 2", "= 3"))
     entry = old.loaded.providers["toy"]
 
-    plan, stored = plan_report(old, new), json.dumps(run_identity.plain(entry))
+    plan, stored = (
+        plan_shape_file_changes(old, new),
+        json.dumps(run_identity.to_json_without_webhook_urls(entry)),
+    )
 
     assert (plan.counts.replaced, [each.path for each in plan.settings]) == (
         1,
         ["providers.toy.zone"],
     )
-    assert msgspec.json.decode(stored, type=ProviderEntry, dec_hook=ProviderEntry.restored) == entry
-    assert entry.whereabouts() != new.loaded.providers["toy"].whereabouts()
+    assert (
+        msgspec.json.decode(stored, type=ProviderEntry, dec_hook=ProviderEntry.from_stored) == entry
+    )
+    assert entry.location_settings() != new.loaded.providers["toy"].location_settings()
     assert Group("w", provider="toy", bid=2).shape == old.loaded.shape.groups[0].shape
 
 
@@ -148,7 +153,7 @@ def test_provider_settings_saved_by_version_0_2_still_match_an_unchanged_shape_f
     stored = {"kind": "ssh", "hosts": ["a"], "lost_after": "PT9S", "python": "", "image": None}
     loaded = read('groups = []\n[providers.ssh]\nhosts = ["a"]\nlost_after = 9\npython = ""').loaded
 
-    assert ProviderEntry.restored(ProviderEntry, stored) == loaded.providers["ssh"]
+    assert ProviderEntry.from_stored(ProviderEntry, stored) == loaded.providers["ssh"]
 
 
 def test_each_group_setting_correctly_declares_whether_changing_it_replaces_nodes():
@@ -156,17 +161,20 @@ def test_each_group_setting_correctly_declares_whether_changing_it_replaces_node
     marked = msgspec.structs.replace(named, matrix_files=None).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
     in_place.remove("requirements")  # Not its path counts, but the digest of its files.
-    of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
+    in_place.add("copy_exclude")  # Only the files that it selects count.
+    of_next = {name.removeprefix("rent_") for name in NEXT_RENTAL_OPTIONS}
 
     # A file gives `providers` as a list under the key `provider`.
     assert {*RunNodeGroupSpec.__struct_fields__} - GROUP_KEYS.keys() == {"providers"}
     for key in (GROUP_KEYS | kinds.all_group_keys()).values():
         assert key.help
-        is_of_nodes = key.destination[0] in LogicalNodeSpec.__struct_fields__
+        is_of_nodes = key.path_in_spec[0] in LogicalNodeSpec.__struct_fields__
         assert key.replaces == (is_of_nodes and key.name not in {*in_place, *of_next}), key.name
 
 
 def test_the_table_of_variables_has_those_of_every_built_in_kind():
-    declared = {name: kind.variables for name, kind in kinds.built_in().items() if kind.variables}
+    declared = {
+        name: kind.variables for name, kind in kinds.built_in_kinds().items() if kind.variables
+    }
 
     assert declared == kinds.VARIABLES

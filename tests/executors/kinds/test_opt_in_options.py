@@ -11,8 +11,8 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
-from cluster_reconciler.executors.providers.gpus.choice import requirement_of
-from cluster_reconciler.executors.providers.kubernetes.manifest import manifest_of
+from cluster_reconciler.executors.providers.gpus.choice import gpu_requirement_of
+from cluster_reconciler.executors.providers.kubernetes.manifest import build_pod_manifest
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.process.working_folder import ProcessOptions
 from cluster_reconciler.executors.providers.ssh.placement import SshOptions
@@ -61,7 +61,7 @@ def in_a_project(tmp_path, monkeypatch):
 @pytest.fixture(autouse=True)
 def no_scan_of_copied_folders(monkeypatch):
     """A recorded digest includes the path /tmp, and a scan of that would outlast the test."""
-    monkeypatch.setattr(jobs, "_search", lambda *_: ([], {}, [], []))
+    monkeypatch.setattr(jobs, "_find_copy_folder_surprises", lambda *_: ([], {}, [], []))
 
 
 def written(text, name="cluster.toml"):
@@ -78,9 +78,9 @@ def test_a_shape_file_written_for_version_0_2_still_produces_the_same_node_specs
     specs = nodes(RELEASED)
 
     assert {name: digest_of(spec) for name, spec in specs.items()} == DIGESTS
-    assert [requirement_of(spec) for spec in specs.values()] == [None] * 3
+    assert [gpu_requirement_of(spec) for spec in specs.values()] == [None] * 3
     assert SshOptions.of(specs["there-0"].shape.options).hosts == ""
-    request = containers.describe(specs["boxed-0"], {}, (), {}, {}, 1)
+    request = containers.container_creation_request(specs["boxed-0"], {}, (), {}, {}, 1)
     assert not request["HostConfig"].get("Devices")
     assert containers.COPY_OF not in request["Labels"]
 
@@ -130,14 +130,14 @@ def test_all_ways_of_requesting_gpus_in_a_shape_file_are_equivalent(provider, gr
     [spec] = nodes(f"[providers.process]\n{provider}\n[groups.w]\ncommand = 'a'\n{group}").values()
 
     assert spec.shape.options == {"gpu": "2", "enable": "gpu"}
-    assert requirement_of(spec).count == 2
+    assert gpu_requirement_of(spec).count == 2
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_setting_a_workdir_does_not_opt_a_group_in_to_the_gpu_option():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
-    assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (
+    assert (ProcessOptions.of(spec.shape.options).workdir, gpu_requirement_of(spec)) == (
         str(Path.cwd()),
         None,
     )
@@ -180,7 +180,7 @@ def test_a_slurm_job_honors_workdir_as_a_group_setting_but_ignores_it_in_the_opt
     assert RemoteOptions.of(spec.shape.options).workdir == folder
     assert main(["validate", "cluster.toml"]) == 0
     assert (
-        "is no folder on this machine" if folder else "write workdir"
+        "is not a folder on this machine" if folder else "write workdir"
     ) in capsys.readouterr().out
 
 
@@ -215,7 +215,7 @@ def test_a_pods_ephemeral_storage_limit_is_set_by_the_disk_key_but_not_by_the_di
     text = f'[groups.w]\nprovider = "kubernetes"\nimage = "a"\ncommand = "true"\n{key}'
     [group] = load_shape(written(text)).shape.groups
 
-    [container] = manifest_of("w", {}, group.shape, ["sh"], [])["spec"]["containers"]
+    [container] = build_pod_manifest("w", {}, group.shape, ["sh"], [])["spec"]["containers"]
 
     assert container["resources"]["limits"].get("ephemeral-storage") == limit
 

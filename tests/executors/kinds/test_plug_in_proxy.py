@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.provider import MachineOff, ProviderError
 
 
@@ -17,6 +17,6 @@ def test_a_provider_error_raised_by_a_plug_in_reaches_the_caller_with_its_type_a
             raise error
 
     with pytest.raises(ProviderError) as raised:
-        proxy_of(PlugIn(), "mine", []).stop_command()
+        wrap_plug_in(PlugIn(), "mine", []).stop_command()
 
     assert (type(raised.value), raised.value.error) == (type(error), error.error)

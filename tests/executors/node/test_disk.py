@@ -11,10 +11,16 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.disk import main
-from cluster_reconciler.executors.node.disk.verdict import Item, Kind, Reason, Uses, judge
-from cluster_reconciler.executors.node.environments.marker import is_complete
-from cluster_reconciler.executors.node.environments.once import build_once
-from cluster_reconciler.executors.node.reasons import not_built
+from cluster_reconciler.executors.node.disk.verdict import (
+    FoundDiskItem,
+    ItemKind,
+    KeepReason,
+    StateDirectoryUses,
+    decide_keep_or_remove,
+)
+from cluster_reconciler.executors.node.environments.marker import is_environment_intact
+from cluster_reconciler.executors.node.environments.once import build_environment_once
+from cluster_reconciler.executors.node.reasons import failed_build_message
 
 pytestmark = pytest.mark.process
 
@@ -50,7 +56,7 @@ class State:
     def environment(self, digest=OLD):
         link = self.root / f"environments/{digest}-01234567"
         link.parent.mkdir(exist_ok=True)
-        build_once(str(link), lambda folder: self.write(f"{folder}/bin/python"), [])
+        build_environment_once(str(link), lambda folder: self.write(f"{folder}/bin/python"), [])
         return link.resolve()
 
     def node(self, folder, run=OWN_RUN, environment=None):
@@ -60,7 +66,9 @@ class State:
 
     def ask(self, *, removes=True, digests=(), other_runs=()):
         request = {"state_dir": str(self.root), "removes": removes, "digests": digests}
-        said = main.answer({**request, "runs": [OWN_RUN, "run-7"], "other_runs": other_runs})
+        said = main.run_disk_gc_request(
+            {**request, "runs": [OWN_RUN, "run-7"], "other_runs": other_runs}
+        )
         self.errors = said["errors"]
         self.rows = {Path(row["path"]): row for row in said["items"]}
         return {at: "removed" if row["removed"] else row["reason"] for at, row in self.rows.items()}
@@ -93,7 +101,7 @@ def test_an_unused_environment_is_listed_and_goes_only_when_asked(state):
 
     assert state.ask() == {environment: "removed"}
     assert [path.suffix for path in environment.parent.iterdir()] == [".lock"]
-    assert is_complete(str(state.environment()))
+    assert is_environment_intact(str(state.environment()))
 
 
 @pytest.mark.parametrize(
@@ -115,7 +123,7 @@ def test_the_folder_of_a_node_keeps_its_environment_without_any_process(state, f
     verdicts = state.ask()
 
     assert (verdicts[used], verdicts[unused]) == ("in_use", "removed")
-    assert is_complete(str(link_of(used)))
+    assert is_environment_intact(str(link_of(used)))
 
 
 def test_a_run_keeps_the_environment_of_a_step_that_has_no_node_yet(state):
@@ -155,7 +163,7 @@ def test_no_environment_goes_while_a_user_cannot_be_ruled_out(state, trace, reas
     trace(state)
 
     assert state.ask()[environment] == reason
-    assert is_complete(str(link_of(environment)))
+    assert is_environment_intact(str(link_of(environment)))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc")
@@ -208,20 +216,22 @@ def test_an_unfinished_build_goes_only_on_its_host_and_once_its_lock_is_free(sta
 @pytest.mark.parametrize("file", ["build-environment.py", "environment"])
 def test_a_node_that_starts_during_the_removal_keeps_a_whole_environment(state, monkeypatch, file):
     environment = state.environment()
-    withdraw = main._withdraw
+    withdraw = main._hide_from_new_nodes
 
     def after_a_start(item, aside):
         state.write(f"run-7/w-0/{file}", str(environment))
         withdraw(item, aside)
-        assert (environment / "bin/python").exists() and not is_complete(str(link_of(environment)))
+        assert (environment / "bin/python").exists() and not is_environment_intact(
+            str(link_of(environment))
+        )
 
-    monkeypatch.setattr(main, "_withdraw", after_a_start)
+    monkeypatch.setattr(main, "_hide_from_new_nodes", after_a_start)
 
     assert state.ask()[environment] in {"starting", "in_use"}
-    assert is_complete(str(link_of(environment)))
+    assert is_environment_intact(str(link_of(environment)))
 
 
-@pytest.mark.parametrize("step", ["main._unlink_and_move", "main.shutil.rmtree"])
+@pytest.mark.parametrize("step", ["main._move_environment_aside", "main.shutil.rmtree"])
 def test_an_interrupted_removal_leaves_no_environment_and_is_finished_later(state, step):
     environment = state.environment()
     with pytest.MonkeyPatch.context() as patch:
@@ -229,7 +239,7 @@ def test_an_interrupted_removal_leaves_no_environment_and_is_finished_later(stat
         with pytest.raises(SystemExit):
             state.ask()
 
-    assert not any(is_complete(str(path)) for path in environment.parent.iterdir())
+    assert not any(is_environment_intact(str(path)) for path in environment.parent.iterdir())
     assert [*state.ask().values()] == ["removed"]
     assert [path.suffix for path in environment.parent.iterdir()] == [".lock"]
 
@@ -264,6 +274,17 @@ def test_a_cache_goes_once_its_run_is_gone(state, caches):
 
     assert state.ask()[other] == "removed"
     assert [*own.parent.iterdir()] == [own]
+
+
+def test_an_idle_kept_cache_of_a_host_that_shares_the_disk_holds_nothing_back(state):
+    record = json.dumps({"seconds": 60, "idle_since": 1, "bytes": 1})
+    own, other = (
+        state.write(f"host-{host}/cache/{OTHER_RUN}/keep.json", record).parent
+        for host in (HOST, "sharing-the-disk")
+    )
+    environment = state.environment()
+
+    assert state.ask() == {own: "removed", environment: "removed", other: "other_host"}
 
 
 def test_a_cache_stays_while_an_agent_holds_it(state):
@@ -315,9 +336,14 @@ def test_hard_links_count_once(state):
 
 
 def test_only_environments_and_caches_can_be_unused():
-    unused = {kind for kind in Kind if judge(Item(kind, "/a"), Uses()).reason is Reason.UNUSED}
+    unused = {
+        kind
+        for kind in ItemKind
+        if decide_keep_or_remove(FoundDiskItem(kind, "/a"), StateDirectoryUses()).reason
+        is KeepReason.UNUSED
+    }
 
-    assert unused == {Kind.ENVIRONMENT, Kind.CACHE, Kind.INSTALLER, Kind.LEFTOVER}
+    assert unused == {ItemKind.ENVIRONMENT, ItemKind.CACHE, ItemKind.INSTALLER, ItemKind.LEFTOVER}
 
 
 @pytest.mark.parametrize(
@@ -325,12 +351,14 @@ def test_only_environments_and_caches_can_be_unused():
     [
         ("No space left on device", True),
         ("Disk quota exceeded", True),
-        (OSError(errno.ENOSPC, "the disk has room for 3 of 50 files"), True),
+        (OSError(errno.ENOSPC, "the disk has free inodes for only 3 of 50 files"), True),
         ("No such file", False),
     ],
 )
 def test_a_build_on_a_full_disk_names_the_remedy(error, is_named):
-    text = not_built(1, f"{'long ' * 200}{error}", has_requirements=True, has_install=False)
+    text = failed_build_message(
+        1, f"{'long ' * 200}{error}", has_requirements=True, has_install=False
+    )
 
     assert ("`gc --disk`" in text) == is_named
 
@@ -339,7 +367,7 @@ def test_a_build_on_a_full_disk_names_the_remedy(error, is_named):
 def test_the_environment_below_the_layers_of_install_is_known_by_its_digest(state, settings):
     link = state.root / f"environments/own_{NEW}{settings}-01234567-0123456789ab"
     link.parent.mkdir()
-    build_once(str(link), lambda folder: state.write(f"{folder}/bin/python"), [])
+    build_environment_once(str(link), lambda folder: state.write(f"{folder}/bin/python"), [])
     environment = link.resolve()
 
     assert state.ask(digests=[[f"own_{NEW}", "train"]]) == {environment: "in_use"}

@@ -13,8 +13,11 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.environments import choice, limits
-from cluster_reconciler.executors.node.environments.declared import parsed
-from cluster_reconciler.executors.node.environments.pythons import clauses_of_poetry, fits
+from cluster_reconciler.executors.node.environments.declared import parse_dependency
+from cluster_reconciler.executors.node.environments.pythons import (
+    is_in_range,
+    poetry_python_constraints,
+)
 from tests.kits.layer_host import LayerHost, offer_quick_backend, offer_setuptools
 from tests.kits.node_python import node_python
 from tests.kits.variants import proofs
@@ -116,7 +119,7 @@ def test_a_dependency_on_an_unlisted_folder_of_the_copy_is_refused(host):
     about = "from pathlib import Path\nneeds = ['part @ ' + Path('part').absolute().as_uri()]"
     host.write({"about.py": f"{about}\nname, extras = 'lab', []"})
 
-    assert "lab needs part from the copy; add its folder" in host.build().error
+    assert "lab depends on the local package part; add that package's folder" in host.build().error
     assert host.build(".", "part").report["packages"] == {}
 
 
@@ -142,13 +145,13 @@ def test_a_declared_range_yields_only_in_a_conflict_which_the_log_names(debian, 
 
     assert task.report["packages"] == {"tiny": "1.0", "other": "1.0", "third": "1.0"}
     assert "third ==9 conflicts with `requirements`" in task.log
-    assert task.log.count("which wins") == 1
+    assert task.log.count("which takes precedence") == 1
 
 
 def test_only_a_pin_or_a_disjoint_range_contradicts_a_dependency():
     def contradicts(pair):
-        need, limit = (parsed(f"tiny{versions}") for versions in pair.split(" "))
-        return limits.contradicts(need, [limit])
+        need, limit = (parse_dependency(f"tiny{versions}") for versions in pair.split(" "))
+        return limits.conflicts_with_limits(need, [limit])
 
     disjoint = ">=2 <2", "==3.* ~=2.1", "==1 ==2", ">=3.0rc1 ==2.0+cpu", ">=2 "
     possible = ">2.0.1 <9", "==3.* <9", ">=3.0rc1 <9", ">=4.5.5.64 >=1", ">2 <2.1", "<3 ==2"
@@ -163,7 +166,7 @@ def test_a_range_that_the_file_allows_but_the_index_lacks_fails_the_build(host):
     task = host.build(files={"r.txt": "tiny<9"})
 
     assert "tiny>=3" in task.error
-    assert "which wins" not in task.log
+    assert "which takes precedence" not in task.log
 
 
 def test_a_version_that_cannot_be_had_is_no_conflict(host):
@@ -234,9 +237,9 @@ def test_conda_holds_only_the_versions_that_its_file_chooses(tmp_path, monkeypat
         json.dumps({"dependencies": ["pytorch=1.5", "pyranged >=1", "pybare"]})
     )
 
-    allowed = limits.of_files("e.yml", ".")
+    allowed = limits.read_version_limits("e.yml", ".")
 
-    assert limits.as_constraints(allowed, present) == "torch==1.5\nranged >=1\n"
+    assert limits.constraints_file_text(allowed, present) == "torch==1.5\nranged >=1\n"
 
 
 def test_a_file_that_pip_skips_still_chooses_pip_without_install(tmp_path, monkeypatch):
@@ -247,8 +250,8 @@ def test_a_file_that_pip_skips_still_chooses_pip_without_install(tmp_path, monke
     env |= {"PIP_CONFIG_FILE": f"{tmp_path}/named", "UV_NO_CONFIG": "1"}
     monkeypatch.setattr(os, "environ", env)
 
-    assert choice.configured("") == "pip"
-    assert "no-index" not in choice.settings_of_pip()
+    assert choice.configured_installer("") == "pip"
+    assert "no-index" not in choice.read_pip_settings()
 
 
 def test_a_lock_gives_its_versions_and_extras_and_its_members_go_into_the_layer(host):
@@ -367,7 +370,7 @@ def test_inputs_and_results_are_no_part_of_a_flat_package(debian, code, installe
     task.build()
 
     assert task.says("python -c 'import lab'; cat layer/lib/*/*/*/top_level.txt") == "new\nlab"
-    assert "trying again" not in task.log and "built first" not in task.log
+    assert "trying again" not in task.log and "dependencies first" not in task.log
 
 
 OLD_INSTALLS = {
@@ -482,7 +485,7 @@ def test_ranges_of_pythons_mean_what_they_do_for_pip():
     met = "", ">=3.9, <4", "~=3.8", "~=3.10.1", "==3.10.*", ">3.10", "!=3.1.*", ">=3.6.*"
     unmet = ">=3.11", "<3.10", "<=3.10", "==3.10", "~=3.9.0", ">=3,!=3.10.*"
 
-    assert tuple(wanted for wanted in met + unmet if fits((3, 10, 4), wanted)) == met
+    assert tuple(wanted for wanted in met + unmet if is_in_range((3, 10, 4), wanted)) == met
 
 
 def test_poetrys_ranges_of_pythons_are_understood():
@@ -490,8 +493,8 @@ def test_poetrys_ranges_of_pythons_are_understood():
     unmet = "^3.11", "~3.9", "~3.10.5", "3.9.*", "3.10.1", ">=3.8 <3.10", "==3.11.*"
 
     for wanted in met + unmet:
-        clauses = clauses_of_poetry(f"[tool.poetry.dependencies]\npython='{wanted}'")
-        assert fits((3, 10, 4), ",".join(clauses)) == (wanted in met), wanted
+        clauses = poetry_python_constraints(f"[tool.poetry.dependencies]\npython='{wanted}'")
+        assert is_in_range((3, 10, 4), ",".join(clauses)) == (wanted in met), wanted
 
 
 def test_a_keeper_of_an_earlier_release_is_refused(host):
@@ -499,4 +502,4 @@ def test_a_keeper_of_an_earlier_release_is_refused(host):
     task = host.task()
     task.words[-1] = "conda,"
 
-    assert "knows no `install`" in task.build().error
+    assert "does not support `install`" in task.build().error

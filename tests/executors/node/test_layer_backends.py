@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -144,3 +145,53 @@ def test_conda_keeps_its_packages_and_gets_the_missing_ones(host):
     assert task.says("lab; python -c 'import six, idna; print(six.__version__)'") == "new\n1.16.0"
     assert task.report["requested"] == ["conda:python", "conda:six", "idna"]
     assert len(host.environments()) == 1
+
+
+REBUILDING = {
+    "meson-python": {
+        "pyproject.toml": FROM_GIT.format(["meson-python"], "mesonpy"),
+        # The target of `vcs_tag` is always out of date, so each import runs meson too.
+        "meson.build": """project('lab', 'c', version: '1')
+py = import('python').find_installation(pure: false)
+vcs_tag(input: 'fast.c', output: 'tagged.c')
+py.extension_module('fast', 'fast.c', subdir: 'lab', install: true)
+py.install_sources('lab/__init__.py', subdir: 'lab')
+""",
+    },
+    "scikit-build-core": {
+        "pyproject.toml": FROM_GIT.format(["scikit-build-core"], "scikit_build_core.build").replace(
+            'dynamic = ["version"]', 'version = "1"'
+        )
+        + '[tool.scikit-build]\nbuild-dir = "build"\neditable = { rebuild = true, verbose = false }',
+        "CMakeLists.txt": """cmake_minimum_required(VERSION 3.18)
+project(lab C)
+find_package(Python COMPONENTS Interpreter Development.Module REQUIRED)
+python_add_library(fast MODULE fast.c WITH_SOABI)
+install(TARGETS fast DESTINATION lab)
+""",
+    },
+}
+
+
+@pytest.mark.parametrize(
+    ("backend", "settings"),
+    [
+        pytest.param("meson-python", {}, id="meson-uv"),
+        pytest.param("meson-python", ONLY_PIP, id="meson-pip", marks=pytest.mark.proof),
+        pytest.param("scikit-build-core", {}, id="cmake-uv", marks=pytest.mark.proof),
+    ],
+)
+def test_a_package_that_rebuilds_on_import_keeps_its_build_tools(host, backend, settings):
+    # given a host with a compiler but no build system, and a package beside the script
+    programs = host.folder / "image/bin"
+    for name in "sh", "cc", "gcc", "as", "ld", "ar", "uname":
+        (programs / name).symlink_to(shutil.which(name))
+    host.env |= {"PATH": str(programs), "CC": "gcc", "PIP_CONFIG_FILE": os.devnull}
+    host.env.pop("PIP_FIND_LINKS", None)
+    script = "from lab import fast; print(fast.__doc__)"
+    host.write(REBUILDING[backend] | {"lab/__init__.py": "", "fast.c": EXTENSION, "t.py": script})
+
+    task = host.build(**settings)
+
+    assert task.says("python 'the copy/t.py'") == "first"
+    assert "No module named" in task.says("python -c 'import packaging' 2>&1 || :")

@@ -16,11 +16,11 @@ def test_a_call_of_uv_is_found_in_the_scripts_that_a_command_names(tmp_path, com
     (tmp_path / "Makefile").write_text("all:\n\tuv run mesh.py")
     (tmp_path / "mesh.py").write_text("# uv run mesh.py\nuv = uv - 1")
 
-    assert mentions.calls_uv(mentions.with_scripts(command, str(tmp_path))) == calls
+    assert mentions.calls_uv(mentions.with_referenced_scripts(command, str(tmp_path))) == calls
 
 
 @pytest.mark.parametrize("rest", ["", ":$PYTHONPATH", "${PYTHONPATH:+:${PYTHONPATH}}"])
 def test_the_logins_folders_do_not_count_as_named(rest):
-    named = mentions.named_python_path(f'export PYTHONPATH="$HOME/a b{rest}"; python')
+    named = mentions.pythonpath_set_in_script(f'export PYTHONPATH="$HOME/a b{rest}"; python')
 
     assert named.strip(":") == "$HOME/a b"

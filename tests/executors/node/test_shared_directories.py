@@ -28,6 +28,6 @@ def test_a_job_follows_the_login_host_unless_it_has_begun_elsewhere_or_cannot(
         (tmp_path / file).touch()
     directories = SharedDirectories(str(tmp_path / "own"))
 
-    directories.follow_login_host(str(tmp_path / "login/machines"), ["w.7"])
+    directories.adopt_login_host_root(str(tmp_path / "login/machines"), ["w.7"])
 
     assert directories.root == str(tmp_path.resolve() / chosen / "machines")

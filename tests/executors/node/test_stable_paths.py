@@ -10,10 +10,13 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.directories import NodeDirectories
-from cluster_reconciler.executors.node.exec.main import _enter
-from cluster_reconciler.executors.node.files import note_start
-from cluster_reconciler.executors.node.shared_directories import outcome
-from cluster_reconciler.executors.node.stable_paths import move_back, move_out
+from cluster_reconciler.executors.node.exec.main import _enter_work_folder
+from cluster_reconciler.executors.node.files import mark_outputs_unfetched
+from cluster_reconciler.executors.node.shared_directories import read_outcome
+from cluster_reconciler.executors.node.stable_paths import (
+    move_back_from_stable_path,
+    move_to_stable_path,
+)
 from cluster_reconciler.executors.providers.process.leases import LeaseDirectories
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -26,10 +29,10 @@ class Node:
         self.host.root = str(state / host)
         self.host.claim("node", {}, None)
         self.host.release("node")
-        self.folder, self.work = self.host.folder("node"), Path(self.host.work("node"))
+        self.folder, self.work = self.host.folder("node"), Path(self.host.working_folder("node"))
         self.work.mkdir()
         (self.work / "model").write_text(host)
-        note_start(self.folder, ["model"])
+        mark_outputs_unfetched(self.folder, ["model"])
 
     def remove(self):
         return Path(self.host.remove("node")["kept"])
@@ -37,12 +40,12 @@ class Node:
 
 def test_a_jobs_next_attempt_gets_the_same_working_path_without_the_old_files(tmp_path):
     first, second = Node(tmp_path, "a"), Node(tmp_path, "b")
-    move_out(first.folder, "w")
+    move_to_stable_path(first.folder, "w")
     path = first.work.resolve()
     (path / "../clone").mkdir()
 
     kept = first.remove()
-    obstacle = move_out(second.folder, "w")
+    obstacle = move_to_stable_path(second.folder, "w")
 
     assert (obstacle, second.work.resolve()) == ("", path)
     assert [(folder / "model").read_text() for folder in (kept, path)] == ["a", "b"]
@@ -51,9 +54,9 @@ def test_a_jobs_next_attempt_gets_the_same_working_path_without_the_old_files(tm
 
 def test_a_node_whose_working_path_is_taken_gets_one_with_a_suffix(tmp_path):
     first, second = Node(tmp_path, "a"), Node(tmp_path, "b")
-    move_out(first.folder, "w")
+    move_to_stable_path(first.folder, "w")
 
-    obstacle = move_out(second.folder, "w")
+    obstacle = move_to_stable_path(second.folder, "w")
 
     assert obstacle == f"{tmp_path}/job-w belongs to another attempt or run"
     assert second.work.resolve() == tmp_path / "job-w.2/work"
@@ -63,7 +66,7 @@ def test_a_node_whose_working_path_is_taken_gets_one_with_a_suffix(tmp_path):
 
 def test_an_output_that_is_an_absolute_link_is_kept_even_if_the_first_removal_fails(tmp_path):
     node = Node(tmp_path, "a")
-    move_out(node.folder, "w")
+    move_to_stable_path(node.folder, "w")
     (node.work / "model").symlink_to((node.work / "model").rename(node.work.resolve() / "epoch-3"))
     (obstacle := tmp_path / "a/kept").touch()
     with pytest.raises(FileExistsError):
@@ -75,7 +78,7 @@ def test_an_output_that_is_an_absolute_link_is_kept_even_if_the_first_removal_fa
 
 def test_a_node_can_be_removed_after_its_work_symlink_was_replaced_by_a_folder(tmp_path):
     node = Node(tmp_path, "a")
-    move_out(node.folder, "w")
+    move_to_stable_path(node.folder, "w")
     node.work.unlink()
     node.work.mkdir()
     (node.work / "model").write_text("new")
@@ -87,17 +90,17 @@ def test_a_node_can_be_removed_after_its_work_symlink_was_replaced_by_a_folder(t
 def test_exec_recreates_a_working_folder_that_the_command_has_deleted(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     node = Node(tmp_path, "a")
-    move_out(node.folder, "w")
+    move_to_stable_path(node.folder, "w")
     shutil.rmtree(node.work.resolve())
 
-    _enter(node.folder, str(node.work))
+    _enter_work_folder(node.folder, str(node.work))
 
     assert Path.cwd() == tmp_path / "job-w/work"
 
 
 def test_a_login_host_refreshes_its_nfs_cache_of_each_folder_of_the_stable_path(tmp_path):
     node, reopened, real_open = Node(tmp_path, "a"), [], os.open
-    move_out(node.folder, "w")
+    move_to_stable_path(node.folder, "w")
 
     def noting_open(path, *arguments):
         reopened.append(Path(path).resolve())
@@ -105,7 +108,7 @@ def test_a_login_host_refreshes_its_nfs_cache_of_each_folder_of_the_stable_path(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "open", noting_open)
-        outcome(node.host, "node", ["model"])
+        read_outcome(node.host, "node", ["model"])
 
     turns = [reopened.index(tmp_path / name) for name in ("", "job-w", "job-w/work")]
     assert turns == sorted(turns)
@@ -129,11 +132,11 @@ def fail_at(step, error, patch):
 @pytest.mark.parametrize("step", range(13))
 def test_a_kill_while_a_working_folder_moves_loses_no_output_and_leaves_no_folder(tmp_path, step):
     other, node = Node(tmp_path, "a"), Node(tmp_path, "b")
-    move_out(other.folder, "w")
+    move_to_stable_path(other.folder, "w")
 
     def out_and_back():
-        move_out(node.folder, "w")
-        move_back(node.folder)
+        move_to_stable_path(node.folder, "w")
+        move_back_from_stable_path(node.folder)
 
     with pytest.MonkeyPatch.context() as patch:
         fail_at(step, SystemExit(), patch)
@@ -151,8 +154,8 @@ def test_removing_a_local_node_with_an_empty_folder_frees_its_path_after_a_kill(
     folder = leases.create(AttemptIdentity(1, "w-0", 1), {}, "")
     with pytest.MonkeyPatch.context() as patch, suppress(SystemExit):
         fail_at(step, SystemExit(), patch)
-        move_out(str(folder), "w")
-        move_back(str(folder))
+        move_to_stable_path(str(folder), "w")
+        move_back_from_stable_path(str(folder))
 
     leases.remove(folder)
 
@@ -162,11 +165,11 @@ def test_removing_a_local_node_with_an_empty_folder_frees_its_path_after_a_kill(
 def test_a_node_finds_a_free_path_without_trying_each_path_that_is_taken(tmp_path):
     *others, node = (Node(tmp_path, f"host-{number}") for number in range(10))
     for other in others:
-        move_out(other.folder, "w")
+        move_to_stable_path(other.folder, "w")
 
     with pytest.MonkeyPatch.context() as patch:
         fail_at(9, AssertionError("too many writes"), patch)
-        move_out(node.folder, "w")
+        move_to_stable_path(node.folder, "w")
 
     assert node.work.resolve() == tmp_path / "job-w.10/work"
 
@@ -177,7 +180,7 @@ def test_a_folder_that_cannot_move_is_used_where_it_is(tmp_path, step):
 
     with pytest.MonkeyPatch.context() as patch:
         fail_at(step, OSError(errno.EXDEV, "another disk"), patch)
-        obstacle = move_out(node.folder, "w")
+        obstacle = move_to_stable_path(node.folder, "w")
 
     assert obstacle.endswith("cannot be made: another disk")
     assert (node.work / "model").read_text() == "a" and os.listdir(tmp_path) == ["a"]

@@ -15,7 +15,7 @@ def over_quota(tmp_path, monkeypatch):
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
     (tmp_path / RECORD_FILE).touch()
-    stored_start.store(str(tmp_path), b"start")
+    stored_start.store_start_request(str(tmp_path), b"start")
     monkeypatch.setattr(os, "symlink", refuse)
     return tmp_path
 

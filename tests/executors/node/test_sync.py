@@ -14,18 +14,24 @@ from contextlib import suppress
 import pytest
 
 from cluster_reconciler.executors.node import sync
-from cluster_reconciler.executors.node.sync import CopyEnd, Sender, name_of
-from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry, Tree, packed
+from cluster_reconciler.executors.node.sync import CopyEndpoint, Sender, copy_name
+from cluster_reconciler.executors.node.trees.listing import (
+    BadStream,
+    Changed,
+    Entry,
+    Tree,
+    pack_entries,
+)
 from cluster_reconciler.executors.node.trees.stream import (
     END,
     Receiver,
     SectionReader,
     TransferProgress,
-    content,
+    decode_wanted_files,
     digest_of,
-    plain,
-    section,
-    wanted_in,
+    encode_content,
+    encode_section,
+    encode_uncompressed_block,
 )
 from tests.kits.trees import as_rsync_brings, described, random_tree
 
@@ -40,7 +46,7 @@ def copy(source, target, *, cut=10**9, sender=None, sending=None, receiving=None
     def send():
         with theirs, suppress(BadStream, OSError):
             pieces = iter(lambda: theirs.recv(65536), b"")
-            (sending or CopyEnd()).send(
+            (sending or CopyEndpoint()).send(
                 sender, pieces, lambda blocks: [*map(theirs.sendall, blocks)]
             )
 
@@ -51,8 +57,8 @@ def copy(source, target, *, cut=10**9, sender=None, sending=None, receiving=None
 
     (thread := threading.Thread(target=send)).start()
     with ours:
-        name = name_of(str(source))
-        failed = (receiving or CopyEnd()).receive(
+        name = copy_name(str(source))
+        failed = (receiving or CopyEndpoint()).receive(
             str(target), name, pieces(), lambda b: [*map(ours.sendall, b)]
         )
     thread.join()
@@ -138,7 +144,7 @@ def test_cp_reports_a_file_modified_during_the_copy_as_an_error_except_in_lenien
 def test_when_cp_retries_a_file_that_changed_mid_copy_it_does_not_rehash_or_resend_the_other_files(
     folder, tmp_path, monkeypatch, client
 ):
-    sender, lasting = Sender(str(folder), is_lenient=False), {client: CopyEnd()}
+    sender, lasting = Sender(str(folder), is_lenient=False), {client: CopyEndpoint()}
     (folder / "notes").write_text("longer")
     assert copy(folder, tmp_path / "new", sender=sender, **lasting)[1]
     monkeypatch.delattr(sync, "digest_of")
@@ -176,8 +182,12 @@ def test_cp_rejects_a_file_list_that_escapes_the_target_or_exceeds_the_disk(tmp_
     (tmp_path / "d").mkdir()
     (tmp_path / "d/up").symlink_to("..")
 
-    with pytest.raises((BadStream, OSError), match=r"asked for|can be made|in the way|make room"):
-        CopyEnd().receive(str(tmp_path), "d", [*section(packed(entries)), END, END], list)
+    with pytest.raises(
+        (BadStream, OSError), match=r"requested|can be made|not a folder|free space"
+    ):
+        CopyEndpoint().receive(
+            str(tmp_path), "d", [*encode_section(pack_entries(entries)), END, END], list
+        )
 
     assert (tmp_path / "own").read_text() == "mine"
     assert (sorted(os.listdir(tmp_path)), os.listdir(tmp_path / "d")) == (["d", "own"], ["up"])
@@ -254,14 +264,14 @@ def test_resumed_cp_fails_if_its_partial_file_is_deleted_during_the_copy(
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(3000), marks=pytest.mark.proof)])
 def test_fuzzed_cp_streams_never_change_files_outside_the_target(tmp_path, seeds):
     def says(chance, entries, turns):
-        yield from section(packed(entries))
-        asked = wanted_in(SectionReader(turns[0]).section(), entries)
-        yield from (plain(digest_of([(0, b"mine")])) for _ in asked)
+        yield from encode_section(pack_entries(entries))
+        asked = decode_wanted_files(SectionReader(turns[0]).read_section(), entries)
+        yield from (encode_uncompressed_block(digest_of([(0, b"mine")])) for _ in asked)
         yield END
-        wanted = wanted_in(SectionReader(turns[1]).section(), entries)
+        wanted = decode_wanted_files(SectionReader(turns[1]).read_section(), entries)
         tree = Tree(entries, defaultdict(str))
         data = bytearray(
-            b"".join(content(tree, wanted, TransferProgress(), lambda *_: [(0, b"evil")]))
+            b"".join(encode_content(tree, wanted, TransferProgress(), lambda *_: [(0, b"evil")]))
         )
         if chance.random() < 0.2:
             data[chance.randrange(len(data))] = chance.randrange(256)
@@ -289,7 +299,9 @@ def test_fuzzed_cp_streams_never_change_files_outside_the_target(tmp_path, seeds
                 entries.append(chance.choice(kinds))
             with suppress(BadStream, OSError):
                 pieces = says(chance, entries, turns)
-                CopyEnd().receive(str(target), ".", pieces, lambda b, to=turns: to.append([*b]))
+                CopyEndpoint().receive(
+                    str(target), ".", pieces, lambda b, to=turns: to.append([*b])
+                )
                 copied += 1
 
             assert described(outside) == before

@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler import RequestRefused, UntrustedValue, connect
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.run_dir.found import admitted
+from cluster_reconciler.actors.control.run_dir.found import trusted_opener
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.node import trust
@@ -19,8 +19,8 @@ from cluster_reconciler.executors.node.shared_directories import SharedDirectori
 from cluster_reconciler.executors.providers.state_dir import (
     default_state_dir,
     foreign_state_refusal,
-    open_state_advice,
-    user_text,
+    replaceable_state_dir_warning,
+    user_random_id,
 )
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -51,7 +51,7 @@ def test_a_file_and_a_link_to_it_are_foreign_by_its_owner_and_mode(tmp_path, own
     file = made(tmp_path / "file", owner, mode)
     (tmp_path / "link").symlink_to(file)
 
-    assert trust.why_foreign(file) == trust.why_foreign(str(tmp_path / "link")) == why
+    assert trust.why_file_untrusted(file) == trust.why_file_untrusted(str(tmp_path / "link")) == why
 
 
 def test_another_users_link_is_foreign_even_if_it_leads_to_a_listed_file(tmp_path, monkeypatch):
@@ -59,12 +59,12 @@ def test_another_users_link_is_foreign_even_if_it_leads_to_a_listed_file(tmp_pat
     (link := tmp_path / "link").symlink_to(made(tmp_path / "own" / "file"))
     os.lchown(link, OTHER, OTHER)
 
-    assert trust.why_foreign(str(link)) == THEIRS
+    assert trust.why_file_untrusted(str(link)) == THEIRS
 
 
 def test_a_file_that_is_swapped_after_it_was_admitted_is_not_read(tmp_path):
     file = made(tmp_path / "cluster.toml")
-    opener = admitted(file)
+    opener = trusted_opener(file)
     os.replace(made(tmp_path / "new", OTHER), file)
 
     document = read_document(file, opener)
@@ -77,8 +77,8 @@ def test_the_variable_covers_what_is_below_its_absolute_paths(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(trust.VARIABLE, f":.:{tmp_path}/lab/")
 
-    assert trust.why_foreign(made(tmp_path / "lab" / "a" / "file", OTHER, 0o666)) == ""
-    assert trust.why_foreign(made(tmp_path / "lab2" / "file", OTHER)) == THEIRS
+    assert trust.why_file_untrusted(made(tmp_path / "lab" / "a" / "file", OTHER, 0o666)) == ""
+    assert trust.why_file_untrusted(made(tmp_path / "lab2" / "file", OTHER)) == THEIRS
 
 
 @pytest.mark.parametrize(("mode", "why"), [(0o755, ""), (0o1777, THEIRS)])
@@ -93,10 +93,10 @@ def test_a_home_that_shows_another_owner_is_trusted_unless_anybody_may_write_it(
     home.chmod(mode)
     (home / "link").symlink_to(made(tmp_path / "outside", OTHER))
 
-    assert trust.why_foreign(file) == why
+    assert trust.why_file_untrusted(file) == why
     assert bool(trust.secure_state_folder(str(home / "state"))[0]) == bool(why)
-    assert trust.why_foreign(str(home / "link")) == THEIRS
-    assert trust.why_foreign(made(home / "of a third", THIRD))
+    assert trust.why_file_untrusted(str(home / "link")) == THEIRS
+    assert trust.why_file_untrusted(made(home / "of a third", THIRD))
 
 
 def test_an_own_state_directory_is_used_in_a_groups_folder_and_with_a_file_of_root(
@@ -116,8 +116,8 @@ def test_an_own_state_directory_is_used_in_a_groups_folder_and_with_a_file_of_ro
 def test_root_trusts_the_user_who_ran_sudo(tmp_path, monkeypatch):
     monkeypatch.setenv("SUDO_UID", str(THIRD))
 
-    assert trust.why_foreign(made(tmp_path / "a", THIRD)) == ""
-    assert trust.why_foreign(made(tmp_path / "b", OTHER)) == THEIRS
+    assert trust.why_file_untrusted(made(tmp_path / "a", THIRD)) == ""
+    assert trust.why_file_untrusted(made(tmp_path / "b", OTHER)) == THEIRS
 
 
 @pytest.mark.parametrize(
@@ -142,20 +142,20 @@ def test_the_owner_of_a_mount_is_trusted_in_a_container_or_if_owners_are_not_rea
     monkeypatch.setattr(trust, "MOUNTS", str(tmp_path / "mounts"))
     monkeypatch.setattr(trust, "CONTAINER_MARKS", ("/",) * is_container)
 
-    assert trust.why_foreign(file) == why
-    assert trust.why_foreign(made(point / "of a third", THIRD))
+    assert trust.why_file_untrusted(file) == why
+    assert trust.why_file_untrusted(made(point / "of a third", THIRD))
 
 
 def test_a_file_in_a_controllers_mirror_is_admitted_with_any_mode():
     file = made(default_state_dir() / "controller" / "mirror" / "cluster.toml", mode=0o777)
 
-    assert read_document(file, admitted(file)).tree == {"name": "a"}
+    assert read_document(file, trusted_opener(file)).tree == {"name": "a"}
 
 
 @pytest.mark.parametrize(
     "create",
     [
-        lambda: user_text(create=True),
+        lambda: user_random_id(create=True),
         lambda: NodeDirectories(None).root,
         lambda: SharedDirectories(None).make_root(),
     ],
@@ -205,11 +205,11 @@ def test_an_own_state_directory_in_an_open_folder_is_used_with_advice(state, own
         (state / "runs").mkdir(0o700, parents=True)
         state.chmod(mode)
 
-    assert foreign_state_refusal() == SharedDirectories(None).refusal() == ""
+    assert foreign_state_refusal() == SharedDirectories(None).ownership_error() == ""
     assert state.stat().st_mode & 0o777 == 0o700
-    assert f"`chmod +t {state.parent}`" in open_state_advice()
+    assert f"`chmod +t {state.parent}`" in replaceable_state_dir_warning()
     state.parent.chmod(0o1777)
-    assert open_state_advice() == ""
+    assert replaceable_state_dir_warning() == ""
 
 
 @pytest.mark.parametrize("put", ["their folder", "link", "broken link", "my open folder"])
@@ -226,7 +226,7 @@ def test_what_a_stranger_can_put_in_the_place_of_the_state_directory_is_refused(
         os.lchown(state, OTHER, OTHER)
 
     assert "is not used" in foreign_state_refusal()
-    assert "is not used" in SharedDirectories(None).refusal()
+    assert "is not used" in SharedDirectories(None).ownership_error()
 
 
 @pytest.fixture
@@ -241,7 +241,7 @@ def test_a_state_directory_on_a_disk_without_modes_is_used_only_if_listed(state,
     monkeypatch.setenv(trust.VARIABLE, str(state))
 
     assert trust.NO_MODES in refusal and "chmod" not in refusal
-    assert foreign_state_refusal() == open_state_advice() == ""
+    assert foreign_state_refusal() == replaceable_state_dir_warning() == ""
 
 
 @pytest.mark.usefixtures("_without_modes")
@@ -291,8 +291,8 @@ def test_a_node_that_has_started_in_a_colleagues_folder_is_taken_over(tmp_path):
     os.chown(tmp_path / "machines", OTHER, OTHER)
     directories = SharedDirectories(str(tmp_path))
 
-    assert directories.refusal("node") == ""
-    assert THEIRS in directories.refusal("new")
+    assert directories.ownership_error("node") == ""
+    assert THEIRS in directories.ownership_error("new")
 
 
 def test_a_named_state_dir_is_used_on_a_disk_that_shows_own_files_as_anothers(
@@ -307,7 +307,7 @@ def test_a_named_state_dir_is_used_on_a_disk_that_shows_own_files_as_anothers(
     SharedDirectories(str(tmp_path)).make_root()
 
     assert os.listdir(tmp_path) == ["machines"]
-    assert trust.why_foreign(str(tmp_path / "machines")) == THEIRS
+    assert trust.why_file_untrusted(str(tmp_path / "machines")) == THEIRS
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])

@@ -3,10 +3,10 @@
 import os
 
 from cluster_reconciler.executors.node.agent.agent import LINE_BYTES_MAX
-from cluster_reconciler.executors.node.files import own_outputs
-from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.node.files import list_outputs_of_node
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
 from cluster_reconciler.executors.node.trees.listing import ENTRIES_MAX
-from cluster_reconciler.executors.node.workdirs import mark_of, use_workdir
+from cluster_reconciler.executors.node.workdirs import path_hash, use_workdir
 
 
 def test_an_old_file_in_the_workdir_counts_as_an_output_only_if_an_earlier_try_of_the_job_wrote_it(
@@ -20,18 +20,18 @@ def test_an_old_file_in_the_workdir_counts_as_an_output_only_if_an_earlier_try_o
         (workdir / name).touch()
         os.utime(workdir / name, (seconds, seconds))
     outputs = ["checkpoint", "model"]
-    own = mark_of("other") + mark_of("checkpoint")
+    own = path_hash("other") + path_hash("checkpoint")
     in_place = {"inodes": {}, "outputs": outputs, "own": own, "fetched": "^$"}
 
     # when
     use_workdir(str(folder), str(workdir), in_place)
 
     # then
-    found = own_outputs(str(folder), str(folder / "work"), outputs)
+    found = list_outputs_of_node(str(folder), str(folder / "work"), outputs)
     assert ([one.path for one in found.entries], found.missing) == (["checkpoint"], ["model"])
 
 
 def test_hashes_for_the_maximum_number_of_output_files_fit_in_one_message():
-    marks = mark_of("é\udcff/" * 500) * ENTRIES_MAX
+    marks = path_hash("é\udcff/" * 500) * ENTRIES_MAX
 
-    assert len(encoded({"own": marks})) < LINE_BYTES_MAX - 2 * 10**6
+    assert len(encode_json_line({"own": marks})) < LINE_BYTES_MAX - 2 * 10**6

@@ -5,8 +5,12 @@ import os
 import pytest
 
 from cluster_reconciler.executors.node import files, written
-from cluster_reconciler.executors.node.files import BEGUN, note_start
-from cluster_reconciler.executors.node.written import Before, Expected, note_before
+from cluster_reconciler.executors.node.files import BEGUN, mark_outputs_unfetched
+from cluster_reconciler.executors.node.written import (
+    ExpectedOutputs,
+    OutputBaseline,
+    record_output_baseline,
+)
 
 
 class Node:
@@ -18,11 +22,13 @@ class Node:
         (self.out / "old").write_text("old")
 
     def start(self, *outputs, is_setup=False, recipe="first"):
-        note_before(str(self.folder), str(self.work), outputs, recipe, is_setup=is_setup)
-        note_start(str(self.folder), outputs, is_setup=is_setup)
+        record_output_baseline(str(self.folder), str(self.work), outputs, recipe, is_setup=is_setup)
+        mark_outputs_unfetched(str(self.folder), outputs, is_setup=is_setup)
 
     def unwritten(self, *outputs, carried=()):
-        return Before(str(self.folder), str(self.work)).unwritten(Expected(outputs, carried), ())
+        return OutputBaseline(str(self.folder), str(self.work)).unwritten_outputs(
+            ExpectedOutputs(outputs, carried), ()
+        )
 
 
 @pytest.fixture
@@ -70,7 +76,7 @@ def test_of_the_files_written_just_before_and_after_the_start_only_the_later_one
     node.start()
     (node.work / "of-command").touch()
 
-    assert files.left_behind(str(node.folder), str(node.work)) == ["of-command"]
+    assert files.files_outside_outputs(str(node.folder), str(node.work)) == ["of-command"]
 
 
 def test_what_a_second_setup_writes_does_not_count(node):
@@ -90,7 +96,7 @@ def test_a_file_from_before_an_edit_is_fetched_but_proves_no_work(node):
     node.start("out", recipe="second")
 
     assert node.unwritten("out") == ["out"]
-    assert not Before(str(node.folder), str(node.work)).is_old("out/a")
+    assert not OutputBaseline(str(node.folder), str(node.work)).is_preexisting("out/a")
     (node.out / "b").touch()
     node.start("out", recipe="second")
     assert node.unwritten("out") == []
@@ -101,28 +107,31 @@ def test_a_file_from_before_an_edit_is_fetched_but_proves_no_work(node):
 @pytest.mark.parametrize(
     ("expected", "unwritten", "is_kept"),
     [
-        (Expected(["out"]), [], False),
-        (Expected(["out"], summaries=["out/a"]), ["out"], True),
-        (Expected(["out"], checkpoints=["out/a"]), [], True),
-        (Expected(["out"], checkpoints=["out/b"]), [], False),
-        (Expected(["out/a"], checkpoints=["out"]), [], False),
-        (Expected(["out"], is_strict=True), [], True),
-        (Expected(["out/a", "*.pt"], is_strict=True), ["*.pt"], True),
-        (Expected(["out/a"], is_strict=True), [], False),
+        (ExpectedOutputs(["out"]), [], False),
+        (ExpectedOutputs(["out"], summaries=["out/a"]), ["out"], True),
+        (ExpectedOutputs(["out"], checkpoints=["out/a"]), [], True),
+        (ExpectedOutputs(["out"], checkpoints=["out/b"]), [], False),
+        (ExpectedOutputs(["out/a"], checkpoints=["out"]), [], False),
+        (ExpectedOutputs(["out"], is_strict=True), [], True),
+        (ExpectedOutputs(["out/a", "*.pt"], is_strict=True), ["*.pt"], True),
+        (ExpectedOutputs(["out/a"], is_strict=True), [], False),
     ],
 )
 def test_other_files_are_kept_if_the_written_one_may_not_be_the_result(
     node, monkeypatch, expected, unwritten, is_kept
 ):
-    monkeypatch.setattr(files, "read_life", lambda _folder: {"end": {"code": 0}})
+    monkeypatch.setattr(files, "read_life_record", lambda _folder: {"end": {"code": 0}})
     node.start(*expected.required)
     (node.out / "a").touch()
     (node.work / "stray").touch()
 
-    assert Before(str(node.folder), str(node.work)).unwritten(expected, ()) == unwritten
+    assert (
+        OutputBaseline(str(node.folder), str(node.work)).unwritten_outputs(expected, ())
+        == unwritten
+    )
 
-    assert bool(files.strays(str(node.folder), str(node.work))) is is_kept
-    assert not files.strays(str(node.folder), str(node.work), is_full=True)
+    assert bool(files.undeclared_result_files(str(node.folder), str(node.work))) is is_kept
+    assert not files.undeclared_result_files(str(node.folder), str(node.work), is_full=True)
 
 
 def test_the_work_of_an_earlier_machine_counts_while_it_is_there(node):
@@ -158,7 +167,10 @@ def test_times_decide_about_files_that_were_not_noted(node, monkeypatch, noted, 
 def test_other_files_are_kept_if_the_job_fails_or_has_written_no_output(
     is_strict, missing, unwritten, is_kept
 ):
-    assert Expected(["a", "b*"], (), is_strict).is_in_vain(missing, unwritten) is is_kept
+    assert (
+        ExpectedOutputs(["a", "b*"], (), is_strict).suggests_missed_results(missing, unwritten)
+        is is_kept
+    )
 
 
 @pytest.mark.parametrize(
@@ -168,15 +180,15 @@ def test_other_files_are_kept_if_the_job_fails_or_has_written_no_output(
 def test_a_job_that_need_not_write_keeps_its_other_files_only_while_there_is_room(
     node, monkeypatch, is_strict, is_full, is_kept
 ):
-    monkeypatch.setattr(files, "read_life", lambda _folder: {"end": {"code": 0}})
+    monkeypatch.setattr(files, "read_life_record", lambda _folder: {"end": {"code": 0}})
     monkeypatch.setattr(files, "KEPT_MAX", 0 if is_full else 1)
     folder = str(node.folder)
     work = str(node.work)
     node.start("out")
     (node.work / "scratch").touch()
 
-    Before(folder, work).unwritten(Expected(["out"], (), is_strict), ())
-    files.note_fetched(folder, ["out"])
+    OutputBaseline(folder, work).unwritten_outputs(ExpectedOutputs(["out"], (), is_strict), ())
+    files.mark_outputs_fetched(folder, ["out"])
 
     assert files.is_worth_keeping(folder, work, f"{folder}/kept") is is_kept
-    assert bool(files.strays(folder, work, is_full=is_full)) is is_kept
+    assert bool(files.undeclared_result_files(folder, work, is_full=is_full)) is is_kept

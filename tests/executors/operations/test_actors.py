@@ -123,7 +123,9 @@ def test_late_calls_from_a_crashed_executor_do_not_affect_its_replacement(by_han
     [first] = by_hand.workers
     with logged() as lines:
         by_hand.executors.worker_died(first, "killed")
-    assert lines == ["ERROR run 7, node g-0, attempt 1: its executor died: killed"]
+    assert lines == [
+        "ERROR run 7, node g-0, attempt 1: internal error: the node's executor died: killed"
+    ]
     by_hand.executors.submit(create(2))
     first.handle(create(2))
     by_hand.executors.worker_died(first, "told a second time")
@@ -194,8 +196,8 @@ def test_executors_leak_no_operation_records_after_creating_and_destroying_500_m
     for attempt in range(1, 501):
         rig.executors.submit(create(1, attempt))
         rig.executors.submit(effect(2, DESTROY, attempt))
-        most = max(most, rig.executors.recorded)
+        most = max(most, rig.executors.operation_count)
         rig.executors.retire(attempt)
     assert (len(rig.answers), most) == (1000, 2)
-    assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
-    assert rig.executors._retired.spans == 1
+    assert (rig.executors.attempt_count, rig.executors.operation_count) == (0, 0)
+    assert rig.executors._retired.range_count == 1

@@ -408,7 +408,7 @@ def test_the_outcome_of_a_create_call_counts_as_unknown_if_it_raises_a_malformed
 
 
 LATER = T0 + timedelta(seconds=5)
-UNSURE = HeldResource().making()
+UNSURE = HeldResource().as_creating()
 
 
 @pytest.mark.parametrize(
@@ -417,24 +417,24 @@ UNSURE = HeldResource().making()
         (HeldResource(), HeldResource()),
         (HeldResource("lease"), HeldResource("lease")),
         (UNSURE, HeldResource(unresolved=True, call_ended_at=LATER)),
-        (UNSURE.interrupted(T0), HeldResource(unresolved=True, call_ended_at=T0)),
+        (UNSURE.as_interrupted(T0), HeldResource(unresolved=True, call_ended_at=T0)),
     ],
 )
 def test_a_provider_call_that_is_interrupted_twice_keeps_the_time_of_the_first_interruption(
     before, after
 ):
-    assert before.interrupted(LATER) == after
+    assert before.as_interrupted(LATER) == after
 
 
 def test_if_a_machines_creation_time_is_unknown_the_wait_for_it_to_appear_starts_at_the_first_lookup():
     settle = timedelta(seconds=10)
-    second, conclusive = UNSURE.not_seen(T0, settle)
+    second, conclusive = UNSURE.after_empty_lookup(T0, settle)
     assert not conclusive
-    assert second.not_seen(T0 + settle, settle) == (HeldResource(), True)
+    assert second.after_empty_lookup(T0 + settle, settle) == (HeldResource(), True)
 
 
 def test_finding_a_machine_does_not_erase_the_time_its_creation_was_interrupted():
-    found = UNSURE.interrupted(T0).found("lease")
+    found = UNSURE.as_interrupted(T0).as_found("lease")
     assert found == HeldResource("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):
         found.known = "another"

@@ -26,21 +26,21 @@ def ledger_with(*sequences, kept=32):
     """A ledger with these answered operations."""
     ledger = OperationLedger(kept)
     for sequence in sequences:
-        record = ledger.enter(effect(sequence, CANCEL))
+        record = ledger.add_operation(effect(sequence, CANCEL))
         record.result = ExecutorResult(NODE, record.effect.operation)
     return ledger
 
 
 def test_an_operation_id_can_be_submitted_again_only_for_the_same_request():
     ledger = OperationLedger()
-    record = ledger.enter(ONE)
-    assert ledger.repeated(ONE) is record
-    assert ledger.repeated(effect(2, CANCEL)) is None
-    told = r"was submitted before with other input \(cancel_bootstrap then, destroy_lease now\); us"
+    record = ledger.add_operation(ONE)
+    assert ledger.find_duplicate(ONE) is record
+    assert ledger.find_duplicate(effect(2, CANCEL)) is None
+    told = r"submitted with different input \(was cancel_bootstrap, now destroy_lease\); us"
     with pytest.raises(SubmissionRefused, match=told):
-        ledger.repeated(effect(1, DESTROY))
-    ledger.strike(record)
-    assert ledger.repeated(ONE) is None
+        ledger.find_duplicate(effect(1, DESTROY))
+    ledger.remove_operation(record)
+    assert ledger.find_duplicate(ONE) is None
 
 
 @pytest.mark.parametrize(
@@ -51,29 +51,29 @@ def test_resubmitting_an_operation_is_refused_once_its_result_has_been_evicted_f
 ):
     ledger = ledger_with(*sequences, kept=kept)
     assert len(ledger) == kept
-    with pytest.raises(SubmissionRefused, match=f"too old: outcomes up to sequence {too_old} are"):
-        ledger.repeated(effect(too_old, CANCEL))
+    with pytest.raises(SubmissionRefused, match=f"too old .* number above {too_old}$"):
+        ledger.find_duplicate(effect(too_old, CANCEL))
     latest = effect(too_old + 1, CANCEL)
-    assert ledger.repeated(latest) is ledger.get(latest.operation) is not None
+    assert ledger.find_duplicate(latest) is ledger.get(latest.operation) is not None
 
 
 def test_a_full_operation_history_keeps_an_operation_that_still_awaits_its_result():
     ledger = OperationLedger(kept=2)
-    ledger.enter(ONE)
+    ledger.add_operation(ONE)
     for sequence in range(2, 10):
-        ledger.enter(effect(sequence, CANCEL)).never_ran("withdrawn")
-    assert ledger.repeated(ONE) is not None
+        ledger.add_operation(effect(sequence, CANCEL)).mark_not_run("withdrawn")
+    assert ledger.find_duplicate(ONE) is not None
 
 
 @pytest.mark.parametrize("kept", [0, -1])
 def test_operation_history_rejects_a_capacity_of_zero_or_less(kept):
-    with pytest.raises(ValueError, match=f"at least 1 operation must be kept, found kept={kept}"):
+    with pytest.raises(ValueError, match=f"`kept`, .* must be at least 1, found {kept}"):
         OperationLedger(kept)
 
 
 def test_a_withdrawn_operation_is_recorded_with_a_not_run_error():
-    record = OperationLedger().enter(ONE)
-    result = record.never_ran("withdrawn before it began")
+    record = OperationLedger().add_operation(ONE)
+    result = record.mark_not_run("withdrawn before it began")
     error = EffectError("withdrawn before it began", Disposition.DEFINITE, not_run=True)
     assert result == ExecutorResult(NODE, ONE.operation, error=error)
     assert (record.state, record.result) == (OperationState.WITHDRAWN, result)
@@ -106,4 +106,4 @@ def test_ids_of_ended_attempts_are_stored_as_merged_ranges_whatever_order_they_a
         retired.add(attempt)
         retired.add(attempt)
     assert {n for n in range(-1, 32) if n in retired} == expected
-    assert retired.spans == sum(1 for n in expected if n - 1 not in expected)
+    assert retired.range_count == sum(1 for n in expected if n - 1 not in expected)

@@ -45,7 +45,7 @@ def refuses(rig, effect, why):
 
 def test_submitting_an_operation_twice_calls_the_provider_once_and_repeats_the_result(rig):
     assert [rig.run(create(1)), rig.run(create(1))] == [FOUND, FOUND]
-    assert refuses(rig, create(1, image="other"), r"op\(1,1\) of node g-0 .* with other input")
+    assert refuses(rig, create(1, image="other"), r"op\(1,1\) of node g-0 .* with different input")
     assert rig.world.story() == ["create_lease"]
 
 
@@ -103,7 +103,7 @@ def test_executors_refuse_a_provider_call_that_names_the_wrong_node_or_an_unknow
     assert refuses(rig, create(2, node="g-1"), "attempt 1 belongs to node g-0, not to g-1")
     assert refuses(rig, create(1, 2, provider="nebula"), "provider 'nebula' is not known")
     other_node = effect(1, create(1, node="g-1").command, 2)
-    assert refuses(rig, other_node, "its command is for node g-1 of run 7")
+    assert refuses(rig, other_node, "the operation's command is for node g-1 of run 7")
 
 
 def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_resubmitted(
@@ -123,7 +123,7 @@ def test_executors_forget_a_finished_node_attempt_and_refuse_further_operations_
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
         assert refuses(rig, create(2, attempt), f"attempt {attempt} is retired")
-    assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
+    assert (rig.executors.attempt_count, rig.executors.operation_count) == (0, 0)
 
 
 def test_an_executor_shut_down_during_a_provider_call_still_delivers_the_result(rig):
@@ -131,12 +131,12 @@ def test_an_executor_shut_down_during_a_provider_call_still_delivers_the_result(
 
     def retire():
         rig.executors.retire(1)
-        kept.append((rig.executors.attempts, len(rig.executors.running)))
+        kept.append((rig.executors.attempt_count, len(rig.executors.running)))
 
     rig.during(rig.script.create(), retire)
     with logged() as lines:
         rig.submit(create(1))
-    assert (kept, rig.executors.attempts, rig.sequences, lines) == ([(1, 1)], 0, [1], [])
+    assert (kept, rig.executors.attempt_count, rig.sequences, lines) == ([(1, 1)], 0, [1], [])
 
 
 def test_closing_executors_waits_for_running_operations_until_the_timeout(rig):
@@ -196,7 +196,7 @@ def test_an_executor_that_crashes_while_shutting_down_is_not_leaked(rig):
 
     rig.during(rig.script.create(), retire_and_die)
     assert rig.run(create(1)) == KILLED
-    assert rig.executors.attempts == 0
+    assert rig.executors.attempt_count == 0
 
 
 def test_failing_to_deliver_a_provider_calls_result_is_logged_and_blocks_no_later_call():
@@ -206,11 +206,20 @@ def test_failing_to_deliver_a_provider_calls_result_is_logged_and_blocks_no_late
     rig = Rig(reply=deaf)
     with logged() as lines:
         rig.submit(create(1), effect(2, LOOK_UP), effect(3, DESTROY))
-    assert lines == ["ERROR ExecutorResult could not be told: RuntimeError: mailbox closed"] * 3
+    assert (
+        lines
+        == [
+            (
+                "ERROR internal error: the message ExecutorResult could not be sent to the driver: "
+                "RuntimeError: mailbox closed"
+            )
+        ]
+        * 3
+    )
     assert rig.world.story() == ["create_lease", "lookup_endpoint", "destroy_lease"]
 
 
-WRONG = "expected its number to be int, found str"
+WRONG = "expected the output line's number to be int, found str"
 
 
 def context_of(rig):
@@ -258,10 +267,10 @@ def test_queued_provider_calls_never_run_after_the_nodes_attempt_ends_or_the_exe
     context.lost("gone")
     assert (rig.sequences, len(rig.observed)) == ([1, 2], heard)
     assert refuses(rig, create(4), why)
-    assert rig.executors.attempts == ("closed" in why)
+    assert rig.executors.attempt_count == ("closed" in why)
 
 
 def test_a_nodes_text_is_redacted_using_only_its_own_secrets(rig):
     context_of(rig)
-    masked = [rig.executors.masked(attempt, "swarm-token of \ud800") for attempt in (1, 9)]
+    masked = [rig.executors.mask_secrets(attempt, "swarm-token of \ud800") for attempt in (1, 9)]
     assert masked == [MASK + " of \\ud800", "swarm-token of \\ud800"]

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.executors import MemoryProvider, SubmissionRefused
-from cluster_reconciler.executors.operations.routing import Routes, check_effect, route_to
+from cluster_reconciler.executors.operations.routing import Routes, check_effect_target, route_to
 from tests.kits.executors_kit import (
     CANCEL,
     CREATE,
@@ -29,20 +29,20 @@ def provider(kind="memory", settle_time=timedelta(0)):
 
 def refusal(command, *kinds):
     with pytest.raises(SubmissionRefused) as refused:
-        Routes([provider(kind) for kind in kinds]).of(effect(1, command))
+        Routes([provider(kind) for kind in kinds]).route_for(effect(1, command))
     return refused.value.reason
 
 
 @pytest.mark.parametrize("command", [CANCEL, HAND_OVER, START])
 def test_an_operation_that_names_no_provider_is_routed_to_the_only_provider(command):
     only = provider("only")
-    assert Routes([only]).of(effect(1, command)).provider is only
+    assert Routes([only]).route_for(effect(1, command)).provider is only
 
 
 @pytest.mark.parametrize("command", [CREATE, LOOK_UP, DESTROY])
 def test_an_operation_is_routed_to_the_provider_that_it_names(command):
     named = provider("memory")
-    route = Routes([provider("other"), named]).of(effect(1, command))
+    route = Routes([provider("other"), named]).route_for(effect(1, command))
     assert (route.provider, route.kind, route.settle_time) == (named, "memory", timedelta(0))
 
 
@@ -64,21 +64,24 @@ def test_routing_to_an_unknown_provider_fails_and_lists_the_known_providers(kind
 
 @pytest.mark.parametrize("made", [create(1), effect(1, START)])
 def test_an_operation_meant_for_another_run_is_refused_with_an_error_that_names_both_runs(made):
-    check_effect(made, RUN)
+    check_effect_target(made, RUN)
     with pytest.raises(SubmissionRefused) as refused:
-        check_effect(made, 8)
+        check_effect_target(made, 8)
     assert refused.value.reason == (
-        "op(1,1): its command is for node g-0 of run 7, it was submitted for node g-0 of run 8"
+        "op(1,1): the operation's command is for node g-0 of run 7, but it was submitted for node g-0 of run 8"
     )
 
 
 def test_an_executor_refuses_a_value_that_is_not_an_operation_and_names_the_values_type():
-    with pytest.raises(SubmissionRefused, match=r"^expected a PlannedEffect, found a str$"):
-        check_effect("create", RUN)
+    with pytest.raises(
+        SubmissionRefused,
+        match=r"^cannot submit this object as an operation: expected a PlannedEffect, found a str$",
+    ):
+        check_effect_target("create", RUN)
 
 
 def test_the_provider_routing_table_rejects_two_providers_with_the_same_name():
-    with pytest.raises(ValueError, match="two providers are called 'memory'"):
+    with pytest.raises(ValueError, match="two provider objects have the `kind` attribute 'memory'"):
         Routes([provider(), provider()])
 
 

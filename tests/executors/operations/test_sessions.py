@@ -103,9 +103,9 @@ def test_calling_the_output_callback_with_an_invalid_argument_warns_and_names_th
     context.output(Stream.STDOUT, 1, b"x")
     # Warnings come at the 1st, 2nd, 4th, 8th ... time only.
     assert [text.partition("): ")[2] for text in node.dropped] == [
-        "expected its stream to be Stream ('stdout' or 'stderr'), found 'stdot'",
-        "expected its number to be int, found str",
-        "expected its line to be str, found bytes",
+        "expected the output line's stream to be Stream ('stdout' or 'stderr'), found 'stdot'",
+        "expected the output line's number to be int, found str",
+        "expected the output line's line to be str, found bytes",
     ]
     assert node.lines == [(Stream.STDOUT, 1, "x")]
 

@@ -4,7 +4,7 @@ from types import NoneType
 
 import pytest
 
-from cluster_reconciler.executors.operations.checked_provider import WrongType, checked
+from cluster_reconciler.executors.operations.checked_provider import WrongType, check_type
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -24,7 +24,7 @@ REPORTS = "BootstrapObserved, BootstrapFailed, SwactorJoined, BootstrapClosed or
 
 def text_for(answer, expected):
     with pytest.raises(WrongType) as wrong:
-        checked(answer, expected)
+        check_type(answer, expected)
     return str(wrong.value)
 
 
@@ -44,7 +44,7 @@ def text_for(answer, expected):
 def test_the_error_for_a_wrong_provider_result_names_the_expected_and_actual_types(
     answer, expected, text
 ):
-    assert text_for(answer, expected) == text
+    assert text_for(answer, expected) == f"expected {text}"
 
 
 class Mine(LeaseCreated, frozen=True):
@@ -73,4 +73,4 @@ ATTEMPT = "identity.attempt must be int (NodeAttemptId), found str"
     ids=[*range(8)],
 )
 def test_the_error_for_a_malformed_provider_result_names_the_invalid_field(answer, text):
-    assert text_for(answer, type(answer)) == f"{type(answer).__name__}: its {text}"
+    assert text_for(answer, type(answer)) == f"expected {type(answer).__name__}: its {text}"

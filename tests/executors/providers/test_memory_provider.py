@@ -193,7 +193,7 @@ def test_a_simulated_hang_in_the_memory_provider_ends_when_faults_are_cleared_or
         caller.join(DEADLINE_S)
         assert not caller.is_alive()
     machines.script.create().hang(limit=timedelta(0))
-    with pytest.raises(TimeoutError, match="nobody released"):
+    with pytest.raises(TimeoutError, match="did not call release"):
         machines.create("g-1", 2)
 
 

@@ -21,6 +21,6 @@ def test_locking_a_run_again_waits_until_a_child_process_that_inherited_the_old_
 
         again = lock_run(tmp_path, 7)
 
-    with pytest.raises(RunHeld, match="this program keeps this run already"):
+    with pytest.raises(RunHeld, match="this program already manages this run"):
         lock_run(tmp_path, 7)
     again.close()

@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster_reconciler.executors.redaction.env_file import BadEnvLine, variables_in
+from cluster_reconciler.executors.redaction.env_file import BadEnvLine, parse_env_file
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
     resolve_env,
 )
-from cluster_reconciler.executors.redaction.secret_words import secrets_of
+from cluster_reconciler.executors.redaction.secret_words import node_secrets_to_mask
 from cluster_reconciler.messages import BootSpec
 
 OUTER = {"OUTER": "o", "EMPTY": ""}
@@ -38,13 +38,13 @@ OUTER = {"OUTER": "o", "EMPTY": ""}
     ],
 )
 def test_env_file_parses_comments_quotes_escapes_and_variable_expansion(text, value):
-    assert variables_in(text.encode(), OUTER)["A"] == value
+    assert parse_env_file(text.encode(), OUTER)["A"] == value
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end):
-    assert variables_in(f"A=ä{end}B='b'{end}".encode(encoding), {}) == {"A": "ä", "B": "b"}
+    assert parse_env_file(f"A=ä{end}B='b'{end}".encode(encoding), {}) == {"A": "ä", "B": "b"}
 
 
 @pytest.mark.parametrize(
@@ -52,11 +52,11 @@ def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end)
     [
         (b"A: hunter2", "expected NAME=VALUE"),
         (b"a.b=hunter2", "expected NAME=VALUE"),
-        (b"hunter2", "a name without a value"),
-        (b'A="hunter2\nB=1', "never closed"),
+        (b"hunter2", "has no value"),
+        (b'A="hunter2\nB=1', "missing closing quote"),
         (b'A="hunter2\nB="1"', "text follows"),
         (b"A=`hunter2`", "backtick"),
-        (b"A=$(cat hunter2)", "only ${NAME}"),
+        (b"A=$(cat hunter2)", "use ${NAME}"),
         (b"A=${hunter2}", "set neither"),
         (b"A=$OUTER/hunter2", "write ${NAME}"),
         (b"A=hunter2\xe4", "not UTF-8"),
@@ -65,14 +65,14 @@ def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end)
 )
 def test_env_file_errors_give_the_line_number_without_quoting_its_content(line, cause):
     with pytest.raises(BadEnvLine, match=f"^line 3: .*{re.escape(cause)}") as raised:
-        variables_in(b'FIRST="1\r\n2"\r\n' + line, OUTER)
+        parse_env_file(b'FIRST="1\r\n2"\r\n' + line, OUTER)
 
     assert "hunter2" not in str(raised.value)
 
 
 def test_env_file_variable_expansion_is_limited_in_size():
     with pytest.raises(BadEnvLine, match="beyond 120 KiB"):
-        variables_in(b"A=x\n" + b"A=${A}${A}${A}\n" * 100, {})
+        parse_env_file(b"A=x\n" + b"A=${A}${A}${A}\n" * 100, {})
 
 
 def test_a_later_env_file_overrides_an_earlier_file_and_the_env_setting_overrides_both(tmp_path):
@@ -103,7 +103,7 @@ def test_a_missing_oversized_or_non_regular_env_file_is_rejected(tmp_path, make,
 def test_only_env_file_values_that_look_secret_are_masked():
     env = {"HF_TOKEN": "abcdef", "DB": "pg://u:hunter2@h", "MAX_TOKENS": "2048", "MODE": "fast"}
 
-    assert secrets_of(BootSpec(env_file=("/e",)), env) == ("abcdef", "hunter2", env["DB"])
+    assert node_secrets_to_mask(BootSpec(env_file=("/e",)), env) == ("abcdef", "hunter2", env["DB"])
 
 
 def test_a_secret_expanded_into_another_env_file_variable_is_masked(tmp_path, monkeypatch):
@@ -113,7 +113,7 @@ def test_a_secret_expanded_into_another_env_file_variable_is_masked(tmp_path, mo
     (tmp_path / ".env").write_text("URL=https://hub/${PLACE}?t=${HUB_TOKEN}")
     boot = BootSpec(env_file=(f"{tmp_path}/.env",))
 
-    assert secrets_of(boot, resolve_env({}, boot.env_file)) == ("hunter2",)
+    assert node_secrets_to_mask(boot, resolve_env({}, boot.env_file)) == ("hunter2",)
 
 
 PIECES = [*"A=\"'\\${}#: -\n\r\tä\0`(", "export ", "A=", "\nB=", "${A}", "${Z:-", "\ufeff"]
@@ -123,7 +123,7 @@ PIECES = [*"A=\"'\\${}#: -\n\r\tä\0`(", "export ", "A=", "\nB=", "${A}", "${Z:-
 @given(st.binary(max_size=20) | st.lists(st.sampled_from(PIECES)).map("".join).map(str.encode))
 def test_fuzzed_env_files_yield_valid_variables_or_an_error_with_a_line_number(content):
     try:
-        found = variables_in(content, OUTER)
+        found = parse_env_file(content, OUTER)
     except BadEnvLine as bad:
         assert 1 <= int(re.match(r"line (\d+): ", str(bad))[1]) <= len(content)
     else:
@@ -135,4 +135,4 @@ def test_fuzzed_env_files_yield_valid_variables_or_an_error_with_a_line_number(c
 def test_any_text_round_trips_through_a_double_quoted_env_file_value(value):
     written = re.sub(r'[\\"$]', r"\\\g<0>", value).replace("\r", "\\r")
 
-    assert variables_in(f'A="{written}" # note\nB=1'.encode(), {}) == {"A": value, "B": "1"}
+    assert parse_env_file(f'A="{written}" # note\nB=1'.encode(), {}) == {"A": value, "B": "1"}

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.made_from import settings_of
+from cluster_reconciler.executors.made_from import recorded_settings_of
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.executors.redaction.secret_words import (
-    secrets_among,
-    secrets_of,
-    without_secrets,
-    words_without_secrets,
+    mask_secret_arguments,
+    node_secrets_to_mask,
+    secret_values,
+    with_secrets_masked,
 )
 from cluster_reconciler.messages import BootSpec
 from tests.kits.control.fixtures import user
@@ -49,8 +49,8 @@ COMMIT = KEY[::-1]
 def test_a_key_is_masked_in_a_command_and_in_its_output_but_a_commit_is_not(form):
     command = f"{form.format(KEY)} && git checkout {COMMIT}"
 
-    shown = without_secrets(command)
-    output = mask(command, secrets_of(BootSpec(before_stop=command), {}))
+    shown = with_secrets_masked(command)
+    output = mask(command, node_secrets_to_mask(BootSpec(before_stop=command), {}))
 
     assert KEY not in shown + output
     assert shown.endswith(COMMIT) and output.endswith(COMMIT)
@@ -70,11 +70,11 @@ def test_a_key_is_masked_in_a_command_and_in_its_output_but_a_commit_is_not(form
     ],
 )
 def test_a_commit_stays_readable(form):
-    assert without_secrets(form.format(COMMIT)) == form.format(COMMIT)
+    assert with_secrets_masked(form.format(COMMIT)) == form.format(COMMIT)
 
 
 def test_a_key_is_masked_among_arguments():
-    assert words_without_secrets(("login", "--relogin", KEY)) == ("login", "--relogin", "***")
+    assert mask_secret_arguments(("login", "--relogin", KEY)) == ("login", "--relogin", "***")
 
 
 @pytest.mark.parametrize(
@@ -84,14 +84,14 @@ def test_a_key_in_a_variable_is_a_secret_of_the_node_and_still_counts_in_digests
     env = {**env, "REVISION": COMMIT}
     boot = BootSpec(start_swactor_command='wandb login "$MINE"; git checkout $REVISION', env=env)
 
-    assert secrets_of(boot, env) == (KEY,)
-    assert secrets_among(env) == set()
+    assert node_secrets_to_mask(boot, env) == (KEY,)
+    assert secret_values(env) == set()
 
 
 def test_the_recorded_shell_stays_as_earlier_versions_have_stored_it():
     boot = BootSpec(shell=f"env KEY={COMMIT} bash")
 
-    assert settings_of(boot, 1, is_matrix=False).shell == boot.shell
+    assert recorded_settings_of(boot, 1, is_matrix=False).shell == boot.shell
 
 
 SHAPE = f"""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.executors.redaction.patches import shareable
+from cluster_reconciler.executors.redaction.patches import redact_patch
 
 
 def patch(name, line):
@@ -31,7 +31,7 @@ def patch(name, line):
 def test_a_file_that_may_contain_a_secret_is_omitted_from_a_git_patch(name, line):
     other = patch("b.py", "lr = 1")
 
-    kept = shareable(patch(name, line) + other, ["known-value"], 1000)
+    kept = redact_patch(patch(name, line) + other, ["known-value"], 1000)
 
     assert kept == f"# Left out (may hold a secret): {name}\n".encode() + other
 
@@ -49,10 +49,10 @@ def test_a_file_that_may_contain_a_secret_is_omitted_from_a_git_patch(name, line
     ],
 )
 def test_redacting_a_git_patch_leaves_code_without_secrets_unchanged(name, line):
-    assert shareable(patch(name, line), [], 1000) == patch(name, line)
+    assert redact_patch(patch(name, line), [], 1000) == patch(name, line)
 
 
 def test_an_oversized_file_is_omitted_from_a_git_patch_without_dropping_later_files():
-    kept = shareable(patch("a", "x " * 100) + patch("b", "y"), [], 100)
+    kept = redact_patch(patch("a", "x " * 100) + patch("b", "y"), [], 100)
 
     assert kept == b"# Left out (too large): a\n" + patch("b", "y")

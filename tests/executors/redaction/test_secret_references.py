@@ -12,11 +12,11 @@ from cluster_reconciler.executors.redaction.secret_references import (
     resolve_env,
 )
 from cluster_reconciler.executors.redaction.secret_words import (
-    hidden_as_in,
     line_without_secrets,
-    secrets_of,
-    without_secrets,
-    words_without_secrets,
+    mask_secret_arguments,
+    node_secrets_to_mask,
+    redact_excerpt,
+    with_secrets_masked,
 )
 from cluster_reconciler.messages import BootSpec
 
@@ -56,7 +56,7 @@ def test_an_env_value_marked_as_plain_text_is_redacted_only_if_it_looks_like_a_s
     values = resolve_env(env)
 
     assert values == {"URI": "file:./runs", "MODEL": "bert", "PASSWORD": "env:hunter2"}
-    assert secrets_of(BootSpec(env=env), values) == ("env:hunter2",)
+    assert node_secrets_to_mask(BootSpec(env=env), values) == ("env:hunter2",)
     with pytest.raises(ReferenceUnresolved, match='put "literal:" before it'):
         resolve_env({"URI": "file:./absent"})
 
@@ -80,7 +80,7 @@ def test_secrets_read_from_environment_variables_are_hidden_from_repr_and_str(mo
 def test_a_plain_text_password_in_the_env_setting_is_recognized_as_a_secret_to_redact():
     env = {"DB_PASSWORD": "hunter2", "GREETING": "hello", "MAX_TOKENS": "4096", "K": "env:K"}
     resolved = {**env, "K": "the-secret"}
-    assert secrets_of(BootSpec(env=env), resolved) == ("hunter2", "the-secret")
+    assert node_secrets_to_mask(BootSpec(env=env), resolved) == ("hunter2", "the-secret")
 
 
 def test_masking_replaces_longer_secrets_first_and_leaves_very_short_secrets_visible():
@@ -95,6 +95,8 @@ LOOK_LIKE_SECRETS = (
     "postgres://me:hunter2@db/x",
     "dGhpcyBpcyBub3Qgc2VjcmV0IGJ1dCBsb29rcw0x",
     "9f86d081884c7d659a2feaa0c55ad015",
+    "PurpleMonkeyDishwasher42",
+    "XkqZrtw7PlmVbnQwzHjkd",
 )
 DO_NOT = (
     "",
@@ -107,6 +109,11 @@ DO_NOT = (
     "123e4567-e89b-12d3-a456-426614174000",
     "a sentence of several words, 42 of them",
     "meta-llama/Llama-3.1-8B-Instruct",
+    "HalfCheetahBulletEnv-v0",
+    "MsPacmanNoFrameskip-v4",
+    "ALE/MontezumaRevenge-v5",
+    "Wav2Vec2ForSequenceClassification",
+    "runs/InvertedDoublePendulum_seed1",
 )
 
 
@@ -175,13 +182,13 @@ WITHOUT_SECRETS = (
     ],
 )
 def test_substrings_that_look_like_secrets_are_masked_in_free_text(text, shown):
-    assert without_secrets(text) == shown
+    assert with_secrets_masked(text) == shown
 
 
 def test_the_values_of_command_line_flags_such_as_token_and_secret_are_redacted():
     words = ["--token", "hunter2", "--verbose", "-u", "me:hunter2", "Bearer", "hunter2", "--port"]
     words += ["80", "--password", "--secret", "$S", "--token-file", "/x", "--secret=hunter2"]
-    assert words_without_secrets(words) == (
+    assert mask_secret_arguments(words) == (
         "--token",
         "***",
         "--verbose",
@@ -202,8 +209,8 @@ def test_the_values_of_command_line_flags_such_as_token_and_secret_are_redacted(
 
 def test_the_dash_p_value_is_masked_for_mysql_but_not_for_other_programs():
     words = ("/bin/mysql", "-h", "x", "-phunter2", "-p")
-    assert words_without_secrets(words) == ("/bin/mysql", "-h", "x", "-p***", "-p")
-    assert words_without_secrets(("nc", "-p80")) == ("nc", "-p80")
+    assert mask_secret_arguments(words) == ("/bin/mysql", "-h", "x", "-p***", "-p")
+    assert mask_secret_arguments(("nc", "-p80")) == ("nc", "-p80")
 
 
 @pytest.mark.parametrize(
@@ -224,4 +231,4 @@ def test_a_secret_is_redacted_even_if_its_command_line_flag_is_at_the_end_of_the
 
 def test_a_secret_detected_in_a_command_line_is_also_masked_where_other_text_repeats_it():
     line = "curl 'https://s/x?sig=hunter2&a=b'"
-    assert hidden_as_in("hunter2 at a", line, without_secrets(line)) == "*** at a"
+    assert redact_excerpt("hunter2 at a", line, with_secrets_masked(line)) == "*** at a"

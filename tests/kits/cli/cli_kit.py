@@ -28,7 +28,7 @@ from cluster_reconciler.actors import (  # `*` would bring the runtime, too
 )
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output, prepare_streams
+from cluster_reconciler.actors.cli.output import Output, open_missing_std_streams
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.messages import NodeIntent, NodeStage
 from tests.kits.cli.fake_internals import fake_internals, start_with
@@ -126,7 +126,7 @@ def start(loaded, trace, drain_timeout):
         time.sleep(0.01)
     return Fake(loaded.shape)
 
-prepare_streams()
+open_missing_std_streams()
 start_with(start, globals().get("patch", setattr))
 sys.exit(up(make_parser().parse_args(sys.argv[1:], Options()), Output(colour=True)))
 """

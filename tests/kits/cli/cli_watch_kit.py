@@ -183,7 +183,7 @@ class Watched:
     def end(self):
         """One SIGINT; the exit code."""
         if self.thread.is_alive():
-            self.session.signal_came(Signals.SIGINT, 1)
+            self.session.handle_signal(Signals.SIGINT, 1)
             self.thread.join(DEADLINE_S)
         assert not self.thread.is_alive()
         return self.codes.get_nowait()

@@ -19,11 +19,11 @@ def fake_internals(cluster):
     return SimpleNamespace(
         providers=(),
         before_drain=None,
-        subscriptions=SimpleNamespace(gathered=cluster.events),
-        hosts=SimpleNamespace(changing=nullcontext),
+        subscriptions=SimpleNamespace(subscribe_batched=cluster.events),
+        hosts=SimpleNamespace(pause_checks=nullcontext),
         shape=cluster.shape,
         generation=cluster.shape.generation,
-        is_spent=False,
+        is_budget_spent=False,
         updated_retry=None,
         kept_outputs=list,
         short_status=lambda **_: (cluster.status(details=False), {}),
@@ -38,4 +38,4 @@ def start_with(start, patch=setattr):
         cluster = start(loaded, settings.trace, settings.drain_timeout)
         return service.start_unstored(cluster, loaded)
 
-    patch(command, "open_run", start_run)
+    patch(command, "start_run_in_process", start_run)

@@ -33,7 +33,7 @@ def adapt(module):
     elif name.endswith(".machines.timers"):
         module.time = types.SimpleNamespace(time=lambda: time.time() + ahead())
     elif name.endswith(".decider.standstill") and os.path.exists({awake!r}):
-        module.LATE = datetime.timedelta.max
+        module.SUSPENSION_THRESHOLD = datetime.timedelta.max
 
 Loader = importlib.machinery.SourceFileLoader
 def exec_module(loader, module, load=Loader.exec_module):

@@ -34,7 +34,7 @@ sys.path.append({str(Path(__file__).parents[3])!r})
     """
 from cluster_reconciler.actors import ClusterError, ClusterEvent, EventKind, LeftLease
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output, prepare_streams
+from cluster_reconciler.actors.cli.output import Output, open_missing_std_streams
 from cluster_reconciler.actors.cli.up.command import up
 from tests.kits.cli import live_words
 from tests.kits.cli.fake_internals import fake_internals, start_with
@@ -101,7 +101,7 @@ class Fake:
     def close(self, drain=True):
         self.ended.set()
 
-prepare_streams()
+open_missing_std_streams()
 start_with(Fake)
 sys.exit(up(make_parser().parse_args(sys.argv[1:], Options()), Output(colour=True)))
 """
@@ -159,11 +159,11 @@ class Terminal:
         """The rows, as soon as `seen` holds for them."""
         rows = []
 
-        def look():
+        def is_shown():
             rows[:] = self.rows()
             return seen(rows)
 
-        until(look, lambda: "\n".join(["never seen; now:", *rows]))
+        until(is_shown, lambda: "\n".join(["never seen; now:", *rows]))
         return rows
 
     def wait_for(self, *texts):

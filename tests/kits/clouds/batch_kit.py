@@ -11,9 +11,9 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import CommandAddress, Machine, Traits
-from cluster_reconciler.executors.node.machine import marked
+from cluster_reconciler.executors.node.machine import pids_by_marked_folder
 from cluster_reconciler.executors.providers.common.first_process import (
-    first_command,
+    first_process_command,
     handover_words,
 )
 from tests.kits.waiting import NEVER_S, until
@@ -36,7 +36,7 @@ class Batch:
 
     def create(self, name, tags, shape):
         key = f"m{next(self._numbers)}"
-        words = first_command(self.python, name, NEVER_S)
+        words = first_process_command(self.python, name, NEVER_S)
         env = {**os.environ, MARK: self._key + key}
         self._firsts[key] = subprocess.Popen(words, env=env, stderr=self.stderr, text=True)
         step = "env", f"{MARK}={self._key}{key}-step", *handover_words(sys.executable, name)
@@ -99,7 +99,7 @@ class Batch:
         return self._firsts[machine].poll() is not None
 
     def _pids(self, mark):
-        return marked([self._key + mark], MARK).get(self._key + mark, [])
+        return pids_by_marked_folder([self._key + mark], MARK).get(self._key + mark, [])
 
     def _end_all(self, mark):
         def are_gone():

@@ -4,7 +4,7 @@ import pytest
 
 from cluster_reconciler import DesiredNodeShape, ProviderError
 from cluster_reconciler.executors.machines import Order
-from cluster_reconciler.executors.providers.vast.api import Api
+from cluster_reconciler.executors.providers.vast.api import VastApi
 from cluster_reconciler.executors.providers.vast.machines import VastMachines
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 from tests.kits.clouds.vast_kit import environment
@@ -30,7 +30,7 @@ def fake():
 
 def machines_of(fake, key=KEY):
     times = {"rate_factor": fake.speed, "load_timeout": 600, "settle_time": 60}
-    return VastMachines(Api(fake.url, key), ("key-file", "ssh-ed25519 AAAA"), **times)
+    return VastMachines(VastApi(fake.url, key), ("key-file", "ssh-ed25519 AAAA"), **times)
 
 
 @pytest.fixture

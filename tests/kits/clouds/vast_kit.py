@@ -41,10 +41,15 @@ class Project:
 
     def run(self, *words, seconds=DEADLINE_S):
         """The exit code, and all that it has printed."""
-        done = subprocess.run(
-            [*PROGRAM, *words], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=seconds, check=False,
-        )  # fmt: skip
+        try:
+            done = subprocess.run(
+                [*PROGRAM, *words], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=seconds,
+                check=False,
+            )  # fmt: skip
+        except subprocess.TimeoutExpired as error:
+            error.add_note((error.output or b"").decode(errors="replace"))
+            raise
         return done.returncode, done.stdout
 
     def up(self):

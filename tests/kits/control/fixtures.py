@@ -12,7 +12,7 @@ import pytest
 
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.folder import run_folders, runs_dir
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders, runs_dir
 from tests.kits.waiting import until
 
 COMMAND = "echo up $WORD; exec sleep 300"
@@ -80,7 +80,9 @@ def user(tmp_path, monkeypatch, capfd):
     made = User(tmp_path, capfd)
     made.write()
     yield made
-    for pid in filter(None, (*(folder.pid() for folder in run_folders()), *made.processes())):
+    for pid in filter(
+        None, (*(folder.pid() for folder in active_run_folders()), *made.processes())
+    ):
         if pid != os.getpid():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

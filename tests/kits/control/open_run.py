@@ -12,16 +12,16 @@ from msgspec.structs import replace
 from cluster_reconciler import connect
 from cluster_reconciler.actors.resume.keeping import (
     EarlierWork,
-    OfferedJob,
-    StoreTrust,
-    empty_store,
-    keep,
+    ReuseCandidate,
+    StateFileCompleteness,
+    decide_which_jobs_to_reuse,
+    empty_stored_state,
 )
-from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.run_identity import run_folder_of_file
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.start.reconciler import open_run
+from cluster_reconciler.actors.start.reconciler import start_run_in_process
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.waiting import DEADLINE_S, until
@@ -48,17 +48,19 @@ def run_after(count):
     loaded, rows = load(str(file)).loaded, tuple({"x": f"old{n}"} for n in range(count))
     job = JobRecord(id="", group=name, node="", outcome="succeeded")
     done = tuple(
-        OfferedJob(replace(job, node=f"{name}-{n}", attempt=n + 1, values=rows[n]), "")
+        ReuseCandidate(replace(job, node=f"{name}-{n}", attempt=n + 1, values=rows[n]), "")
         for n in range(count)
     )
     shape = loaded.shape.with_added_rows({name: rows})
-    empty = replace(empty_store(shape), next_attempt=count + 1)
-    stored = keep(EarlierWork(empty, StoreTrust.NEW, shape, done), datetime.now(UTC)).stored
-    RunStore(folder_of(loaded).store).write(stored)
+    empty = replace(empty_stored_state(shape), next_attempt=count + 1)
+    stored = decide_which_jobs_to_reuse(
+        EarlierWork(empty, StateFileCompleteness.NEW, shape, done), datetime.now(UTC)
+    ).stored
+    RunStore(run_folder_of_file(loaded).store).write(stored)
     ended, caller = SimpleQueue(), Mock()
     listener = Mock(event=lambda event: event.kind == "destroyed" and ended.put(event.node))
     supervisor = Supervisor(RunSettings(file=str(file), background=True), listener)
-    thread = threading.Thread(target=supervisor.run, args=[caller, open_run])
+    thread = threading.Thread(target=supervisor.run, args=[caller, start_run_in_process])
     thread.start()
 
     def one_more(value):
@@ -75,4 +77,4 @@ def run_after(count):
         supervisor.stop(RunEnd.COMPLETED)
         thread.join()
         supervisor.release()
-        folder_of(loaded).remove()
+        run_folder_of_file(loaded).remove()

@@ -27,7 +27,7 @@ from cluster_reconciler.decider import (
     observe,
     reconcile,
 )
-from cluster_reconciler.decider.transitions import apply, refusal
+from cluster_reconciler.decider.transitions import apply, why_action_is_stale
 from tests.kits.decider.decider_words import ENDPOINT, MEMORY, T0, group, shape
 
 POLICY = RetryPolicy(jitter=0.5, seed=3)
@@ -111,7 +111,7 @@ class World:
         plan = reconcile(self.state, self.desired, self.now)
         check_plan(self.state, self.desired, self.now, plan)
         for action in plan.actions:
-            assert refusal(self.state, action) is None
+            assert why_action_is_stale(self.state, action) is None
             node_id = action.node
             self.put(node_id, apply(self.state.nodes.get(node_id), action, self.now, POLICY))
             if isinstance(action, Insert | Restart):

@@ -35,9 +35,9 @@ class Rack(MemoryProvider):
             raise Throttled("no host is free", retry_after=5)
         return super().create_lease(identity, spec)
 
-    def _created(self, lease):
+    def _build_lease_created(self, lease):
         lease.facts.provider_metadata[IS_FREE] = "true"
-        return replace(super()._created(lease), endpoint=None)
+        return replace(super()._build_lease_created(lease), endpoint=None)
 
     def lookup_endpoint(self, identity, lease):
         if place := self._lent.get(identity):
@@ -64,7 +64,7 @@ class Fleet(World):
 
     def _avoided(self, node):
         driver = self.cluster._driver
-        return driver.policies.hosts.avoided_by(driver.state.nodes[node], driver.state)
+        return driver.policies.hosts.hosts_to_avoid(driver.state.nodes[node], driver.state)
 
     def work(self, until=None):
         """Until all jobs have ended, or else `until()`."""

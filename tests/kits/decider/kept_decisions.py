@@ -7,7 +7,7 @@ from datetime import datetime
 
 from msgspec import Struct
 
-from cluster_reconciler.decider.limits import Gate, Turn
+from cluster_reconciler.decider.limits import ConcurrencyLimitKey, Turn
 from cluster_reconciler.decider.plan import NodeDecision
 from cluster_reconciler.messages import LogicalNodeId
 
@@ -17,10 +17,10 @@ class Kept(Struct, frozen=True):
     open: frozenset[LogicalNodeId]
     alarms: frozenset[tuple[datetime, LogicalNodeId]]
     turns: frozenset[tuple[datetime, LogicalNodeId]]
-    queues: dict[Gate, frozenset[tuple[Turn, LogicalNodeId]]]
+    queues: dict[ConcurrencyLimitKey, frozenset[tuple[Turn, LogicalNodeId]]]
     waiting: frozenset[LogicalNodeId]
-    occupied: dict[LogicalNodeId, Gate]
-    in_flight: dict[Gate, int]
+    occupied: dict[LogicalNodeId, ConcurrencyLimitKey]
+    in_flight: dict[ConcurrencyLimitKey, int]
 
 
 def kept_by(incremental):

@@ -49,9 +49,9 @@ class Batch(Scheduler):
         base = MemoryProvider if identity in self._lent else Scheduler
         return base.lookup_endpoint(self, identity, lease)
 
-    def _created(self, lease):
+    def _build_lease_created(self, lease):
         base = MemoryProvider if lease.machine else Scheduler
-        return base._created(self, lease)
+        return base._build_lease_created(self, lease)
 
 
 def reusing(count, *entries, setup="install", **keys):

@@ -39,8 +39,8 @@ class Cloud(Renting, Hosts):
     pass
 
 
-def entry(provider, parallel=None, wait=0, stay=None):
-    keys = {"parallel": parallel, "wait": timedelta(seconds=wait)}
+def entry(provider, parallel=None, wait=0, stay=None, failover=False):
+    keys = {"parallel": parallel, "wait": timedelta(seconds=wait), "failover": failover}
     return provider, keys | {"stay": stay and timedelta(seconds=stay)}
 
 
@@ -110,3 +110,36 @@ class Workers(World):
     @property
     def cost(self):
         return self.at["spot"].cost + self.at["demand"].cost
+
+
+def running(spec, **keys):
+    world = Workers(spec, **keys)
+    world.run_until(lambda: world.cluster.converged, HOUR)
+    return world
+
+
+def until_whole(world):
+    return world.run_until(lambda: world.cluster.converged, 2 * HOUR)
+
+
+def crashes_after(seconds, world, provider, applies=lambda _node: True):
+    """Make each command that starts there from now on exit with 1.  Return those that have."""
+    crashed = []
+    provider = world.at[provider]
+    start = provider.lives.start
+
+    def start_and_crash(session, context):
+        known = len(provider.lives.started)
+        answer = start(session, context)
+        if len(provider.lives.started) > known:
+            life = provider.lives.started[-1]
+            world.after(seconds, lambda: crash(life))
+        return answer
+
+    def crash(life):
+        if life in provider.lives.running and applies(life.identity.node):
+            provider.exit(life.identity, 1)
+            crashed.append(life)
+
+    provider.lives.start = start_and_crash
+    return crashed

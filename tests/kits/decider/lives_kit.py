@@ -5,13 +5,17 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.events import state_word
-from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    StateFileCompleteness,
+    decide_which_jobs_to_reuse,
+)
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
-from cluster_reconciler.actors.store.file import decoded, encoded
-from cluster_reconciler.actors.store.first_state import Listing, first_state
+from cluster_reconciler.actors.store.file import decode_state, encode_state
+from cluster_reconciler.actors.store.first_state import ProviderListing, build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
@@ -98,14 +102,16 @@ class World(SteppingWorld):
     def stored(self):
         """The state file, as it is now."""
         record = StoredStateTracker(
-            DriverView(self.cluster._driver), first_state(None, {}, self.cluster.desired)
+            DriverView(self.cluster._driver), build_takeover_state(None, {}, self.cluster.desired)
         )
-        return decoded(encoded(record.stored()), "the file")
+        return decode_state(encode_state(record.file_content()), "the file")
 
     def resumed(self, shape):
         """The state file, as `up --resume` with this shape leaves it."""
-        facts = EarlierWork(self.stored(), StoreTrust.INTACT, shape, (), mode=Mode.RESUME)
-        return keep(facts, self.now).stored
+        facts = EarlierWork(
+            self.stored(), StateFileCompleteness.INTACT, shape, (), mode=Mode.RESUME
+        )
+        return decide_which_jobs_to_reuse(facts, self.now).stored
 
     def take_over(self, down=0, *, has_file=True, old_file=None, edited=None):
         """Ends the reconciler, and starts another after so many seconds."""
@@ -117,7 +123,7 @@ class World(SteppingWorld):
             provider.world._sessions.clear()
         cluster.sleep(timedelta(seconds=down))
         listings = {provider.kind: _listing_of(provider) for provider in self.providers}
-        first = first_state(stored if has_file else None, listings, shape)
+        first = build_takeover_state(stored if has_file else None, listings, shape)
         places = {one.identity for one in self.provider.world.leases if one.machine}
         self.excused |= places - {
             one.identity for one in first.attempts
@@ -132,8 +138,8 @@ class World(SteppingWorld):
         shape = replace(shape, pinned=first.shape.pinned, former=first.shape.former)
         driver = self.new_driver(shape, retry, first.first_attempt)
         driver.inherit(first.inherited, self.now)
-        actor = DriverActor(system, driver, cluster._world, cluster._after)
-        cluster._driver, cluster._actor, cluster._ends = driver, actor, JobEnds(driver)
+        actor = DriverActor(system, driver, cluster._world, cluster._after_message)
+        cluster._driver, cluster._actor, cluster._ends = driver, actor, JobResultReporter(driver)
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
         cluster.trigger()
         self.settle()
@@ -149,7 +155,7 @@ def _listing_of(provider):
         ListedLease(m.identity, m.facts, digest=digest_of(m.spec), turn=turn_on(m.facts.lease_id))
         for m in machines
     ]
-    return Listing(tuple(leases), timedelta(hours=1))
+    return ProviderListing(tuple(leases), timedelta(hours=1))
 
 
 def refuses(reason):

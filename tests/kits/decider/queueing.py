@@ -33,7 +33,7 @@ class Scheduler(MemoryProvider):
     def room_for(self, identity, spec):
         return Room.UNKNOWN
 
-    def _created(self, lease):
+    def _build_lease_created(self, lease):
         lease.facts.provider_metadata[IS_FREE] = "true"
         self._ordered_at.setdefault(lease.identity, self._now())
         if lease.identity.node in self.first:
@@ -41,7 +41,7 @@ class Scheduler(MemoryProvider):
             self._order.insert(0, lease.identity)
         elif lease.identity not in self._order:
             self._order.append(lease.identity)
-        return replace(super()._created(lease), endpoint=None)
+        return replace(super()._build_lease_created(lease), endpoint=None)
 
     def lookup_endpoint(self, identity, lease):
         is_placed = identity in self.placed

@@ -1,6 +1,6 @@
 """Lets a test make the driver's plans."""
 
-from cluster_reconciler.actors.driver.planning import Planning
+from cluster_reconciler.actors.driver.planning import SelfCheckingPlanner
 
 
 def plan_by(monkeypatch, plan):
@@ -10,4 +10,4 @@ def plan_by(monkeypatch, plan):
         self.latest = plan(state, desired, now)
         return self.latest
 
-    monkeypatch.setattr(Planning, "decide", decide)
+    monkeypatch.setattr(SelfCheckingPlanner, "decide", decide)

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.decider import IncrementalReconciler, incremental
-from cluster_reconciler.decider.limits import occupied_gates, slots_of
+from cluster_reconciler.decider.limits import occupied_concurrency_limits, slot_limit
 
 Put = Callable[[object, str, object], None]
 """Replaces an attribute: `setattr` for good, pytest's for one test."""
@@ -38,7 +38,7 @@ def fault(name, place, slip):
 
 def not_told(put, of):
     """The reconciler is not told of the changes for which `of(old, new)` is true."""
-    before = Driver._put
+    before = Driver._store_node
 
     def deaf(self, node_id, node, allocated=False, cause=None):
         touch = self.planning.touch
@@ -49,10 +49,12 @@ def not_told(put, of):
         finally:
             self.planning.touch = touch
 
-    put(Driver, "_put", deaf)
+    put(Driver, "_store_node", deaf)
 
 
-@fault("untold join", "driver.py, _put", "the reconciler is not told of a node that has joined")
+@fault(
+    "untold join", "driver.py, _store_node", "the reconciler is not told of a node that has joined"
+)
 def _(put):
     def joins(old, new):
         return old and new and old.record.swactor is None and new.record.swactor is not None
@@ -64,15 +66,17 @@ def _next_moment_of(put, moments):
     def next_moment(node, now):
         return min((m for m in moments(node) if m is not None and m > now), default=None)
 
-    put(incremental, "next_moment", next_moment)
+    put(incremental, "next_deadline", next_moment)
 
 
-@fault("backoff", "steps.py, next_moment", "a kept decision is not made again when a backoff ends")
+@fault(
+    "backoff", "steps.py, next_deadline", "a kept decision is not made again when a backoff ends"
+)
 def _(put):
     _next_moment_of(put, lambda node: (node.retry.restart_at, node.cancel_deadline))
 
 
-@fault("cancel deadline", "steps.py, next_moment", "a kept decision outlives a cancel's deadline")
+@fault("cancel deadline", "steps.py, next_deadline", "a kept decision outlives a cancel's deadline")
 def _(put):
     _next_moment_of(put, lambda node: (node.retry.restart_at, node.retry.next_effect_at))
 
@@ -89,15 +93,19 @@ def _(put):
     put(IncrementalReconciler, "reconcile", trusting)
 
 
-@fault("place", "incremental.py, _count", "an operation that is over still counts under the limit")
+@fault(
+    "place",
+    "incremental.py, _count_occupied_slots",
+    "an operation that is over still counts under the limit",
+)
 def _(put):
-    before = IncrementalReconciler._count
+    before = IncrementalReconciler._count_occupied_slots
 
     def hoarding(self, node_id, node):
-        if node is None or occupied_gates(node):
+        if node is None or occupied_concurrency_limits(node):
             before(self, node_id, node)
 
-    put(IncrementalReconciler, "_count", hoarding)
+    put(IncrementalReconciler, "_count_occupied_slots", hoarding)
 
 
 @fault("overdue", "incremental.py, reconcile", "a passed deadline loses its alarm unjudged")
@@ -105,16 +113,18 @@ def _(put):
     before = IncrementalReconciler.reconcile
 
     def forgetful(self, observed, desired, now):
-        while (alarm := self._alarms.first()) is not None and alarm <= now:
+        while (alarm := self._alarms.smallest_key()) is not None and alarm <= now:
             self._alarms.take()
         return before(self, observed, desired, now)
 
     put(IncrementalReconciler, "reconcile", forgetful)
 
 
-@fault("spec", "incremental.py, _open_what_is_new", "another spec for the same node is not noticed")
+@fault(
+    "spec", "incremental.py, _invalidate_changed", "another spec for the same node is not noticed"
+)
 def _(put):
-    before = IncrementalReconciler._open_what_is_new
+    before = IncrementalReconciler._invalidate_changed
 
     def coarse(self, observed, desired):
         same = self._desired is not None and self._desired.nodes.keys() == desired.nodes.keys()
@@ -122,15 +132,19 @@ def _(put):
             self._desired = desired
         before(self, observed, desired)
 
-    put(IncrementalReconciler, "_open_what_is_new", coarse)
+    put(IncrementalReconciler, "_invalidate_changed", coarse)
 
 
-@fault("stale entry", "incremental.py, _Heap.first", "an entry of a changed node is still used")
+@fault(
+    "stale entry",
+    "incremental.py, _NodeHeap.smallest_key",
+    "an entry of a changed node is still used",
+)
 def _(put):
-    def first(self):
+    def smallest_key(self):
         return self._entries[0][0] if self._entries else None
 
-    put(incremental._Heap, "first", first)
+    put(incremental._NodeHeap, "smallest_key", smallest_key)
 
 
 @fault("limit", "incremental.py, reconcile", "a provider's first limit is used for ever")
@@ -140,6 +154,6 @@ def _(put):
     def remembered(gate, shape, next_attempt):
         if shape.generation == 1:
             known.clear()
-        return known.setdefault(gate, slots_of(gate, shape, next_attempt))
+        return known.setdefault(gate, slot_limit(gate, shape, next_attempt))
 
-    put(incremental, "slots_of", remembered)
+    put(incremental, "slot_limit", remembered)

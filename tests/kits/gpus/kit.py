@@ -15,7 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 from cluster_reconciler import SshProvider
-from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, read
+from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, read_gpu_usage, survey_gpus
 from cluster_reconciler.messages.codes import FOR_GPUS
 from tests.kits.cli.in_process import printed_by
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
@@ -131,8 +131,8 @@ class Bench(ExitStack):
             script += f'[ "$1" != {query} ] || printf %s {shlex.quote(said)}\n'
             return said
 
-        read(ask)
-        loads(ask)
+        survey_gpus(ask)
+        read_gpu_usage(ask)
         files, program = io.BytesIO(root_files()), tarfile.TarInfo("bin/nvidia-smi")
         program.mode, program.size = 0o755, len(script)
         with tarfile.open(fileobj=files, mode="a") as tar:
@@ -228,7 +228,7 @@ class Run:
     def await_nodes(self, running, waiting=0):
         """Until so many run, and so many wait for GPUs.  Returns the status of both."""
 
-        def look():
+        def poll_nodes():
             assert self.process.poll() is None, self.log.read_text()
             nodes[:] = self.nodes()
             found = [one for one in nodes if one["state"] == "running"]
@@ -237,7 +237,7 @@ class Run:
 
         nodes = []
         try:
-            return until(look)
+            return until(poll_nodes)
         except AssertionError as error:
             raise AssertionError(f"{nodes}\n{self.log.read_text()}") from error
 

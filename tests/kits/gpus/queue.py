@@ -37,7 +37,7 @@ class Run(NoNotices):
     def end(self, index=0, attempt=1):
         assert self.provider.destroy_lease(AttemptIdentity(1, f"w-{index}", attempt), None)
 
-    def look(self):
+    def query_capacity(self):
         return self.provider.room_for(
             AttemptIdentity(1, "w-0", 1), expand_node_group(self.group)[0]
         )

@@ -12,10 +12,10 @@ from datetime import timedelta
 from pathlib import Path
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener
-from cluster_reconciler.executors.node.machine import children
+from cluster_reconciler.executors.node.machine import child_pids
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.executors.providers.process import ProcessProvider
-from cluster_reconciler.executors.providers.process.processes import processes_of_lease
+from cluster_reconciler.executors.providers.process.processes import pids_of_node
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootSpec,
@@ -53,7 +53,7 @@ def command_line(pid):
 
 
 def fork_servers(parent):
-    return {pid for pid in children(parent) if (command_line(pid) or "").endswith(" fork-server")}
+    return {pid for pid in child_pids(parent) if (command_line(pid) or "").endswith(" fork-server")}
 
 
 class Node:
@@ -91,7 +91,7 @@ class Node:
         return {name: pid for name, (pid, _) in found.items()}
 
     def processes(self):
-        return processes_of_lease(str(self.directory))
+        return pids_of_node(str(self.directory))
 
     def wait_joined(self):
         assert self.joined.wait(DEADLINE_S), f"no join: {self.losses} {self.observed} {self.lines}"

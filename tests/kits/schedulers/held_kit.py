@@ -8,9 +8,9 @@ from pathlib import Path
 
 from cluster_reconciler import BootSpec, Cluster, ClusterShape, DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.executors.machines import CommandAddress, Machine
-from cluster_reconciler.executors.node.machine import marked
+from cluster_reconciler.executors.node.machine import pids_by_marked_folder
 from cluster_reconciler.executors.providers.common.first_process import (
-    first_command,
+    first_process_command,
     handover_words,
 )
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
@@ -27,11 +27,11 @@ def first_process(stack, name, timeout=600):
     """It ends with the stack, and so does all that it has started."""
 
     def kill_all():
-        for pid in marked([name], "HELD").get(name, ()):
+        for pid in pids_by_marked_folder([name], "HELD").get(name, ()):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    words, env = first_command(PYTHON, name, timeout), {**os.environ, "HELD": name}
+    words, env = first_process_command(PYTHON, name, timeout), {**os.environ, "HELD": name}
     process = stack.enter_context(
         subprocess.Popen(words, env=env, stderr=subprocess.PIPE, start_new_session=True)
     )

@@ -15,7 +15,7 @@ from cluster_reconciler.executors.node.agent import stored_start
 from cluster_reconciler.executors.node.keeper import life
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
-    outcome,
+    read_outcome,
     recorded_ends,
 )
 
@@ -23,8 +23,8 @@ LIFE = {"number": 1, "digest": "d", "may_end": True, "results": []}
 
 
 def queue(login, name):
-    stored_start.prepare(login, name, {})
-    stored_start.store(login.folder(name), b"start")
+    stored_start.create_queued_directory(login, name, {})
+    stored_start.store_start_request(login.folder(name), b"start")
 
 
 def take(starter, folder):
@@ -34,23 +34,24 @@ def take(starter, folder):
 
 
 def succeed(folder):
-    life.begin(folder, LIFE)
+    life.begin_life(folder, LIFE)
     Path(folder, "work").mkdir(exist_ok=True)
     Path(folder, "work/model").write_text("weights")
-    life.finish(folder, life.new_end(1, "exit", "", 0))
+    life.record_end(folder, life.new_end_record(1, "exit", "", 0))
 
 
 def hand_over(login, node, starter):
     for name in ("status", "withdrawal", "fetch"):
         queue(login, name)
-        outcome(login, name, ["model"])  # The login host learns that the job's files are missing.
+        # The login host learns that the job's files are missing.
+        read_outcome(login, name, ["model"])
     for name in ("status", "withdrawal", "fetch"):
         take(starter, node.folder(name))
         succeed(node.folder(name))
     yield "ends", [*recorded_ends(login, ["status"])]
     yield "withdrawal", stored_start.withdraw(login.folder("withdrawal"), 1)
-    outcome(login, "fetch", ["model"])
-    yield "model", Path(login.work("fetch"), "model").read_text()
+    read_outcome(login, "fetch", ["model"])
+    yield "model", Path(login.working_folder("fetch"), "model").read_text()
 
     os.path.exists(node.folder("early"))
     queue(login, "early")

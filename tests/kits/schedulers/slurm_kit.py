@@ -63,11 +63,11 @@ class Project:
         """Until it holds for the list of nodes, which is returned."""
         seen = []
 
-        def look():
+        def poll_nodes():
             seen[:] = self.nodes()
             return seen and holds(seen)
 
-        until(look, lambda: json.dumps(seen, indent=1), takes_s=takes_s)
+        until(poll_nodes, lambda: json.dumps(seen, indent=1), takes_s=takes_s)
         return seen
 
     def until_ready(self):

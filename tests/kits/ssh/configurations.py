@@ -170,7 +170,7 @@ CASES = [
     Case("a key in the agent, its certificate on disk", certificate("+1h")),
     Case("the same, expired", certificate("-2h:-1h"), "no key is accepted"),
     Case("passwords only", plain("", "PasswordAuthentication yes\nPubkeyAuthentication no"),
-         "it asks for password"),
+         "the host asks for password"),
     Case("a second factor", second_factor, "-MNf"),
     Case("a second factor, an open ControlMaster", open_master),
     Case("the same on a jump host", master_of_jump_host),

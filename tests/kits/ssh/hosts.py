@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.node.machine import descendants, read_proc
 from tests.kits.node_python import node_python
 from tests.kits.ports import free_port
 from tests.kits.suites import starts_server
@@ -103,11 +103,11 @@ class Lab(ExitStack):
         )
         return self._add("127.0.0.1", free_port(), own, settings)
 
-    def small_host(self, megabytes):
+    def small_host(self, megabytes, inodes=100_000):
         """Its home is a disk of this size, which only the host sees.  Needs root."""
         if os.getuid() != 0:
             lacks("root, for a mount namespace")
-        mount = f'mount -t tmpfs -o size={megabytes}m none "$0" && exec "$@"'
+        mount = f'mount -t tmpfs -o size={megabytes}m,nr_inodes={inodes} none "$0" && exec "$@"'
         own = "unshare", "--mount", "sh", "-c", mount, self.folder / f"h{len(self.hosts)}"
         return self._add("127.0.0.1", free_port(), own, "")
 
@@ -195,7 +195,7 @@ class Host:
 
     def hang_up(self):
         """End the present logins, as a restart of a jump host does."""
-        _kill([pid for pid in descendants(self.sshd.pid) if b"@notty" in read(pid, "cmdline")])
+        _kill([pid for pid in descendants(self.sshd.pid) if b"@notty" in read_proc(pid, "cmdline")])
 
     def logins(self):
         return self.log.read_text().count("Accepted publickey")
@@ -204,8 +204,8 @@ class Host:
         """All that logins have started."""
         mark = f"HOME={self.home}".encode()
         pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
-        found = (pid for pid in pids if mark in read(pid, "environ").split(b"\0"))
-        return sorted(pid for pid in found if read(pid, "comm").startswith(program.encode()))
+        found = (pid for pid in pids if mark in read_proc(pid, "environ").split(b"\0"))
+        return sorted(pid for pid in found if read_proc(pid, "comm").startswith(program.encode()))
 
     def places(self):
         return sorted(self.home.glob(".local/state/cluster-reconciler/host-*/cr-*"))

@@ -15,10 +15,10 @@ def adapt(module, adapt_deadlines=adapt):
         module.current.monotonic = lambda: time.monotonic() + ahead()
         module.current.new_event_loop = new_event_loop
     elif module.__name__.endswith(".decider.allowances"):
-        def join_progress(node, now, retry, renew=module.join_progress):
+        def join_deadline(node, now, retry, renew=module.join_deadline):
             os.utime({renewed!r}, (0, now.timestamp()))
             return renew(node, now, retry)
-        module.join_progress = join_progress
+        module.join_deadline = join_deadline
 """
 
 

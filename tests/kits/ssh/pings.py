@@ -25,13 +25,13 @@ class Pings:
     """Steps the count of unanswered pings, which a link uses in place of a clock."""
 
     def __init__(self, monkeypatch):
-        self._links, ping = set(), link.Link._ping
+        self._links, ping = set(), link.Link._ping_until_unanswered
 
         def record_and_ping(connection):
             self._links.add(connection)
             return ping(connection)
 
-        monkeypatch.setattr(link.Link, "_ping", record_and_ping)
+        monkeypatch.setattr(link.Link, "_ping_until_unanswered", record_and_ping)
         monkeypatch.setattr(link, "PING_S", 0.125)
         monkeypatch.setattr(link, "PINGS_MAX", round(SILENCE_S / link.PING_S))
         monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)

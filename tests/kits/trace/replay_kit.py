@@ -45,7 +45,7 @@ def proved(path):
 def closed(chain, encoded):
     """The line with its checksum."""
     line = bytearray(encoded)
-    chain.close(line)
+    chain.append_checksum(line)
     return bytes(line)
 
 

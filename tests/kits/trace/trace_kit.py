@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench.replies import outcome_of, session_of
+from cluster_reconciler.actors.bench.replies import simulated_outcome, simulated_session_id
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
@@ -88,14 +88,14 @@ class Recording:
         self.host = RuntimeHost(self.clock, self.timers, *rest)
         self.driver = Driver(desired, policy)
         self.actor = DriverActor(
-            ActorSystem("recording", self.clock), self.driver, self.host, self.host.handled
+            ActorSystem("recording", self.clock), self.driver, self.host, self.host.trace_message
         )
         self.host.connect(self.actor, self.driver, self.effects, self.writer)
 
     def tell(self, *messages):
         for message in messages:
             self.actor.tell(message)
-        while self.actor.pump_one():
+        while self.actor.handle_one_message():
             pass
         taken, self.effects.taken = self.effects.taken, []
         return taken
@@ -115,7 +115,7 @@ class Recording:
         return self.tell(SafetyTick())
 
     def answer(self, effect):
-        return self.tell(ExecutorResult(effect.node, effect.operation, outcome_of(effect)))
+        return self.tell(ExecutorResult(effect.node, effect.operation, simulated_outcome(effect)))
 
     def fail(self, effect, reason, how=Disposition.DEFINITE):
         error = EffectError(reason, how)
@@ -125,7 +125,9 @@ class Recording:
         return self.tell(NodeObserved(effect.node, effect.operation.attempt, observation))
 
     def join(self, start):
-        return self.observe(start, SwactorJoined(session_of(start), f"swactor-{start.node}"))
+        return self.observe(
+            start, SwactorJoined(simulated_session_id(start), f"swactor-{start.node}")
+        )
 
     def lose(self, effect, reason):
         return self.observe(effect, NodeLost(reason))

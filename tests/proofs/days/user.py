@@ -94,19 +94,19 @@ class User:
         if self._phase == "killed":
             self.start()
         self.finish()
-        self._look()
+        self._compare_sources()
         self.start("--stale")
         self.finish()
         while self._cancels and self.undo():
             self.start("--stale")
             self.finish()
-        self.look()
+        self.check_results()
         self._oracle.check_disk()
         self._oracle.check_fresh(ask("results")["rows"])
         self._oracle.check_history(ask("results --all")["rows"])
 
     def follow(self, script):
-        """Take the steps of a script, such as "start; finish; edit data trial; look"."""
+        """Take the steps of a script, such as "start; finish; edit data trial; check_results"."""
         self._report(str(self._project))
         for line in script.split(";"):
             self._take(*shlex.split(line))
@@ -119,10 +119,10 @@ class User:
         (step,) = self._random.choices(steps, [weights[step] for step in steps])
         self._take(step)
         if self._random.random() < 0.35 or step == "down":
-            self._look()
+            self._compare_sources()
 
     def _take(self, step, *arguments):
-        if step not in {"work", "finish", "look"}:
+        if step not in {"work", "finish", "check_results"}:
             self._is_making_fresh = False
             self._is_as_it_ended = False
         getattr(self, step)(*arguments)
@@ -403,10 +403,10 @@ class User:
             return self._run.process.call(Cluster.results)
         return ask("results")
 
-    def look(self):
-        self._look(by_all=True)
+    def check_results(self):
+        self._compare_sources(by_all=True)
 
-    def _look(self, *, by_all=False):
+    def _compare_sources(self, *, by_all=False):
         """Check the table of results, and compare it with the other sources, or with some."""
         readers = self._readers()
         if not by_all:

@@ -161,6 +161,6 @@ def _nothing_is_left(world):
     assert world.ready == wanted, f"ready are {world.ready}, wanted {wanted}"
     owned = {world.identity(node) for node in wanted}
     assert world.live == owned, f"there are machines {world.live}, wanted are {owned}"
-    kept = world.executors.attempts
+    kept = world.executors.attempt_count
     assert kept == len(wanted), f"{kept} attempts are remembered, {len(wanted)} nodes are wanted"
     assert not world.executors.running, f"still running: {world.executors.running}"

@@ -231,13 +231,13 @@ class PointWorld(SteppingWorld):
     def intercept(self, point, wanted, act):
         """After that dispatch, the next message that is wanted becomes what `act` answers."""
 
-        def look(message):
+        def filter_once(message):
             if not wanted(message):
                 return None
-            self._filters.remove(look)
+            self._filters.remove(filter_once)
             return act(message)
 
-        self.at_dispatch(point, lambda: self._filters.append(look))
+        self.at_dispatch(point, lambda: self._filters.append(filter_once))
 
     def on_answer(self, point, act):
         """The same for the answer to the point's operation."""
@@ -286,7 +286,7 @@ class PointWorld(SteppingWorld):
                 f"a wedge: not converged within {allowed:g} s, the next thing is due after "
                 f"{took:g} s: {self.cluster.status().nodes}"
             )
-            self._go_to(max(due, self.now))
+            self._advance_to(max(due, self.now))
         self.times.append((self.now - begun).total_seconds())
 
     def until(self, reached, seconds=1000.0):
@@ -294,7 +294,7 @@ class PointWorld(SteppingWorld):
         end = later(self.now, timedelta(seconds=seconds))
         self.settle()
         while not reached() and (due := self.due_at) is not None and due <= end:
-            self._go_to(max(due, self.now))
+            self._advance_to(max(due, self.now))
 
     # -- what came out ----------------------------------------------------------------------------
 

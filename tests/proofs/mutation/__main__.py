@@ -32,7 +32,7 @@ _SETTINGS = """\
 [tool.pytest.ini_options]
 addopts = "--import-mode=importlib"
 filterwarnings = ["error"]
-markers = ["default", "smoke", "slow", "process", "server", "proof"]
+markers = ["default", "smoke", "slow", "process", "server", "proof", "scan", "covering"]
 """
 
 

@@ -101,7 +101,7 @@ def _call(node, called):
             # `min` and `max` want several: of two numbers the other one itself is left.
             alone = len(fewer) == 1 and called in _CALLED
             yield fewer[0] if alone else ast.Call(node.func, fewer, node.keywords)
-    if called in ("replace", "fail_attempt", "_unambiguous", "_ambiguous") and node.args:
+    if called in ("replace", "fail_attempt", "_clear_ambiguity", "_mark_ambiguous") and node.args:
         yield node.args[0]  # As if nothing were done.
 
 

@@ -20,7 +20,8 @@ from tests.kits.documents import HERE
 from tests.kits.releases import full_id_of, unpack
 from tests.proofs.command_line import parser_of
 
-RELEASE = "70417f11"
+RELEASES = ("70417f11", "d88da291")
+"""The releases whose simulations `record.py` can run, the newest last."""
 SCRIPTS = Path(__file__).parent
 FEATURES = ("services", "jobs", "gangs", "pools", "checkpoints", "budgets", "lists", "takeovers")
 FEATURES += ("moves", "refunds")
@@ -42,13 +43,13 @@ def run_script(name, path, folders, numbers, workers):
         list(pool.map(run, shares))
 
 
-def record_missing(lives, numbers, workers):
+def record_missing(commit, lives, numbers, workers):
     missing = [number for number in numbers if not (lives / str(number)).exists()]
     if not missing:
         return
     with tempfile.TemporaryDirectory() as scratch:
-        release = unpack(RELEASE, Path(scratch))
-        tests = subprocess.check_output(["git", "-C", HERE, "archive", RELEASE, "tests"])
+        release = unpack(commit, Path(scratch))
+        tests = subprocess.check_output(["git", "-C", HERE, "archive", commit, "tests"])
         subprocess.run(["tar", "-x", "-C", release], input=tests, check=True)
         run_script("record.py", [release], [lives], missing, workers)
 
@@ -83,8 +84,8 @@ def is_equal(what, differences):
 
 def prove(asked, folder, ours):
     numbers = range(asked.first, asked.first + asked.lives)
-    lives = folder / RELEASE
-    record_missing(lives, numbers, asked.workers)
+    lives = folder / asked.release
+    record_missing(asked.release, lives, numbers, asked.workers)
     build = [asked.build.resolve()] if asked.build else []
     run_script("replay.py", build, [lives, ours], numbers, asked.workers)
 
@@ -94,13 +95,13 @@ def prove(asked, folder, ours):
         features.update(result["features"])
         counts.update(result["counts"])
         differences += result["differences"]
-    print(f"{len(numbers)} lives in {counts['traces']} traces, recorded with {RELEASE}")
+    print(f"{len(numbers)} lives in {counts['traces']} traces, recorded with {asked.release}")
     print("lives with", ", ".join(f"{name}: {features[name]}" for name in FEATURES))
     compared = ", ".join(f"{counts[name]} {name}" for name in ("messages", "plans", "effects"))
     verdicts = [is_equal(compared, differences)]
 
     if asked.events_of:
-        theirs = folder / f"replayed-by-{full_id_of(asked.events_of)}"
+        theirs = lives / f"replayed-by-{full_id_of(asked.events_of)}"
         replay_missing(asked.events_of, lives, theirs, numbers, asked.workers)
         found = [first_difference(ours / f"{n}.gz", theirs / f"{n}.gz") for n in numbers]
         compared = f"{counts['events']} events, {counts['statuses']} statuses"
@@ -111,7 +112,8 @@ def prove(asked, folder, ours):
 def main(arguments=None):
     parser = parser_of(".release_traces", __doc__)
     add = parser.add_argument
-    add("--lives", type=int, default=500, help="how many; any ten in a row have all kinds (500)")
+    add("--release", choices=RELEASES, default=RELEASES[-1], help="record with this (the newest)")
+    add("--lives", type=int, default=500, help="how many; any 12 in a row have all kinds (500)")
     add("--first", type=int, default=0, help="the number of the first life (0)")
     add("--folder", type=Path, help="keep the traces and the replays of COMMIT here, for reuse")
     add("--events-of", metavar="COMMIT", help="compare events and statuses with this commit's")
@@ -122,7 +124,7 @@ def main(arguments=None):
         parser.error("--lives and --workers must be 1 or more")
     if asked.build and not (asked.build / "cluster_reconciler").is_dir():
         parser.error(f"{asked.build} has no folder cluster_reconciler")
-    for commit in filter(None, (RELEASE, asked.events_of)):
+    for commit in filter(None, (asked.release, asked.events_of)):
         if full_id_of(commit) is None:
             parser.error(f"the commit {commit} is missing; fetch the full history")
     with tempfile.TemporaryDirectory() as scratch:

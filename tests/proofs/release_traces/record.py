@@ -6,12 +6,14 @@ release's.  Each life gets a folder, with one trace for each process of the reco
 
 import shutil
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
 from loguru import logger
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from tests.proofs.simulation import running
 from tests.proofs.simulation.budget import draw_rented
@@ -35,6 +37,10 @@ DRAWS = (
     lambda seed: with_kills(draw(seed)),
 )
 """The kinds of lives, which take turns.  So the first lives are a sample of all kinds."""
+if find_spec("tests.proofs.simulation.lasting"):  # 0.7.0 had no lists for services or `reuse`.
+    from tests.proofs.simulation.lasting.schedule import draw_reusing, draw_service
+
+    DRAWS += draw_service, draw_reusing
 
 
 class Traces:
@@ -46,13 +52,15 @@ class Traces:
 
     def begin(self, world, inherited=None):
         cluster = world.cluster
+        driver = cluster._driver
         writer = TraceWriter(
             self._folder / f"{len(self._writers):02}.jsonl",
             shape=cluster.desired,
-            policy=cluster._driver._retry,
+            policy=driver._retry,
             started_at=world.now,
             first_attempt=cluster.state.next_attempt_id,
-            paid=cluster._driver.paid,
+            paid=driver.paid if hasattr(driver, "paid") else driver.policies.budget.paid,
+            host_judges=getattr(world, "host_judges", False),
             check_invariants=True,
             inherited=inherited,
         )
@@ -75,6 +83,16 @@ def record(number, folder):
         def _start_process(self, shape, first):
             super()._start_process(shape, first)
             traces.begin(self, first.inherited)
+
+        def take_over(self, **options):
+            """Trace a new process of the worlds in `lasting`, which have no `_start_process`."""
+            with (
+                patch.object(Driver, "inherit", autospec=True, side_effect=Driver.inherit) as spy,
+                patch.object(self, "settle"),  # The trace must begin before the first message.
+            ):
+                super().take_over(**options)
+            traces.begin(self, spy.call_args.args[1])
+            self.settle()
 
     def traced_oracle(world, **options):
         traces.begin(world)

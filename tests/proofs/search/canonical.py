@@ -23,7 +23,7 @@ from datetime import timedelta
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.decider import JobResult, ProgressWait, later
-from cluster_reconciler.decider.state import assignment_of, is_lost
+from cluster_reconciler.decider.state import is_lost, pool_assignment_of
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.executors.operations.session_context import SessionIds
 from tests.proofs.search.place import NOTHING, POLICY, SETTLE_TIME, Side, Thing
@@ -80,7 +80,7 @@ def deadlines(node):
         retry.next_effect_at,
         retry.restart_at,
         node.progress.deadline if node.progress else None,
-        node.cancel_deadline if _asks_session(node) or assignment_of(node) else None,
+        node.cancel_deadline if _asks_session(node) or pool_assignment_of(node) else None,
         later(node.ready_at, POLICY.stable_after) if unstable else None,
         node.life and node.life.next_at,
     )
@@ -229,7 +229,7 @@ def _add_pool(form, place):
     form.told += (place.wanted, place.forgot, *(_name_of(name) for _, name in waiting), 253)
     form.told += (*sorted(map(_name_of, place.succeeded or ())), 253)
     for _, node in place.nodes:
-        held, leaves = assignment_of(node), bool(node.life and node.life.leaves)
+        held, leaves = pool_assignment_of(node), bool(node.life and node.life.leaves)
         form.told += (attempt(held) or 0, bool(held and held.spoiled) + 2 * leaves)
     for identity, thing in place.things:
         form.told += (attempt(identity), attempt(thing.on) or 0)

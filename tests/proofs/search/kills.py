@@ -19,8 +19,8 @@ def restarts(rig, place):
     shape = rig.setting.shapes[place.wanted].shape
     rig.stand(place)
     stored = StoredStateTracker(
-        DriverView(rig.driver), first_state.first_state(None, {}, shape)
-    ).stored()
+        DriverView(rig.driver), first_state.build_takeover_state(None, {}, shape)
+    ).file_content()
     things, nodes = _left_behind(place), dict(place.nodes)
     listed = tuple(
         ListedLease(
@@ -33,8 +33,8 @@ def restarts(rig, place):
     if not any(thing.late for _, thing in things):
         ways.append(("without its file", None, listed))
     for name, file, leases in ways:
-        listings = {"memory": first_state.Listing(leases, timedelta(0))}
-        first = first_state.first_state(file, listings, shape)
+        listings = {"memory": first_state.ProviderListing(leases, timedelta(0))}
+        first = first_state.build_takeover_state(file, listings, shape)
         empty = Place((), first.first_attempt, place.wanted, place.now, things=things)
         if file is None and rig.setting.lifecycle is not None:
             empty = replace(empty, forgot=Forgot.THE_FILE)
@@ -45,7 +45,9 @@ def restarts(rig, place):
             if one.is_gone:
                 continue
             operation, command = OperationId(one.attempt, 1), CreateLease(one.spec)
-            rig.executors._admit(PlannedEffect(one.spec.logical_node_id, operation, command))
+            rig.executors._get_or_create_attempt(
+                PlannedEffect(one.spec.logical_node_id, operation, command)
+            )
         yield f"the reconciler is killed, and starts again {name}", rig.leave()
 
 

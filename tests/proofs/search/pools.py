@@ -5,7 +5,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 from tests.proofs.search import lives, records
 from tests.proofs.search.place import Forgot
 
@@ -61,7 +61,7 @@ def is_home(setting, place):
     """Whether nothing is left, and each task has its result or no machine can be set up."""
     specs = setting.shapes[place.wanted].nodes
     ended = {name for name, node in place.nodes if node.life and node.life.result}
-    pool = {name for name, spec in specs.items() if is_pool(spec)}
+    pool = {name for name, spec in specs.items() if is_pool_machine_holder(spec)}
     is_gone = all(node.record.stage is msg.NodeStage.DESTROYED for _, node in place.nodes)
     is_done = specs.keys() - pool <= ended and is_gone
     return not place.things and (is_done or bool(pool and pool <= ended))

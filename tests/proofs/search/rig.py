@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from msgspec.structs import astuple, replace
 
-from cluster_reconciler.actors.driver.admission import news_of
-from cluster_reconciler.actors.driver.carry_out import carry_out
+from cluster_reconciler.actors.driver.admission import validate_node_message
+from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.decider import ClusterState, IncrementalReconciler, expire, reconcile
 from cluster_reconciler.decider.folding.observe import refusal
@@ -19,7 +19,7 @@ from cluster_reconciler.executors.operations.checked_provider import CheckedProv
 from cluster_reconciler.executors.operations.executor import Attempt, Executors, Worker
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.executors.operations.provisioner import Provisioner
-from cluster_reconciler.executors.operations.session_context import Listener, SessionIds
+from cluster_reconciler.executors.operations.session_context import SessionCallbacks, SessionIds
 from cluster_reconciler.executors.provider import SwarmTicket
 from cluster_reconciler.messages import ExecutorResult, FetchOutputs, RunPass, StopCommand
 from tests.kits.decider.decider_words import T0
@@ -76,7 +76,7 @@ class Rig:
         """Sees each place for the first time."""
         self.kept_right = 0
         """Steps after which what the driver kept was right."""
-        self._listener = Listener(
+        self._listener = SessionCallbacks(
             observed=self._hear,
             output=_nobody_listens,
             dropped=_nobody_listens,
@@ -121,7 +121,7 @@ class Rig:
         """The place after the driver has read this; None: it was refused. The executors need not be
         put there, since news does nothing to them."""
         self._stand_driver(place)
-        node_id, attempt, observation = news_of(news)
+        node_id, attempt, observation = validate_node_message(news)
         node = self.driver.state.nodes.get(node_id)
         if node is None or node.attempt != attempt or refusal(node, observation):
             self._handle(news)
@@ -218,7 +218,7 @@ class Rig:
         self._compare()
 
     def _tell(self, message):
-        carry_out(self.driver.handle(message, self._now), self.driver, self._now, self)
+        execute_driver_outputs(self.driver.handle(message, self._now), self.driver, self._now, self)
 
     def _handle(self, message):
         before = dict(self.driver.state.nodes)

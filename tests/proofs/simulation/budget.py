@@ -52,10 +52,10 @@ class RentedProvider(Renting, JobsProvider):
         self.prices = world.chance.pick("prices", ((1.0,), (0.4, 0.9), (0.5, 0.5, 1.0, 0.25)))
         self.pace = timedelta(seconds=world.chance.pick("pace", (0, 0, 4.5)))
 
-    def _play(self, kind, identity, argument, effect):
+    def _simulate_call(self, kind, identity, argument, effect):
         if kind is CallKind.CREATE_LEASE:
             self._simulated.create_begins(identity)
-        return super()._play(kind, identity, argument, effect)
+        return super()._simulate_call(kind, identity, argument, effect)
 
     def rented(self, identity):
         self._simulated.rented(identity)

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.store import first_state
 from cluster_reconciler.actors.testing.words import T0
 from cluster_reconciler.decider import expand_shape, later
-from cluster_reconciler.decider.folding.sessions import is_mere_news
+from cluster_reconciler.decider.folding.sessions import is_progress_only
 from tests.proofs.simulation.faults import Chance
 from tests.proofs.simulation.offers import RUN
 from tests.proofs.simulation.schedule import STEPS_MAX, Move
@@ -107,7 +107,7 @@ class KilledWorld(StoredWorld):
             msg.AttemptIdentity(RUN, message.node, message.attempt),
             message.observation,
         )
-        ends = not (isinstance(news, msg.SwactorJoined) or is_mere_news(news))
+        ends = not (isinstance(news, msg.SwactorJoined) or is_progress_only(news))
         if ends and identity in self._attaching and not self._is_handed_over(identity):
             self.told_lost.add(identity)
         super().observed(message)
@@ -128,7 +128,7 @@ class KilledWorld(StoredWorld):
         if edited is not None and not self.drained:
             shape = replace(edited, generation=shape.generation + 1).with_orders_of(shape)
         stored, listings = self._take_down(move.name, file, listing, down)
-        first = first_state.first_state(stored, listings, shape, refused=stored is None)
+        first = first_state.build_takeover_state(stored, listings, shape, refused=stored is None)
         if file not in ("stale", "lost"):
             assert first.first_attempt >= self.cluster.state.next_attempt_id, "ids are used again"
         else:  # An id that neither file nor listing has may be used again.

@@ -187,7 +187,7 @@ def _state_is_true(world):
     lied_about = world.live & world.excused - set(map(world.identity, world.cluster.state.nodes))
     assert named == lied_about, f"left are {sorted(lied_about)}, named {sorted(named)}"
     kept = len(ready) if _places(world) is None else len(world.cluster.state.nodes)
-    found = world.executors.attempts
+    found = world.executors.attempt_count
     assert found <= kept, f"the executors remember {found} attempts, {kept} may have a future"
 
 

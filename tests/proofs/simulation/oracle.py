@@ -10,7 +10,7 @@ from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.decider.folding.observe import refusal
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 from tests.kits.driver.planning_counts import planning_of
 from tests.proofs.simulation.healthy import Healthy
 from tests.proofs.simulation.world import LAST_MOMENT
@@ -45,10 +45,12 @@ class Oracle:
         self._world.addresses.at_rest()
         state, desired = self._world.cluster.state, self._world.wanted.nodes
         for action in self._actions:
-            assert decider.transitions.refusal(state, action), f"would fit again: {action}"
+            assert decider.transitions.why_action_is_stale(state, action), (
+                f"would fit again: {action}"
+            )
         if state.next_attempt_id >= ATTEMPT_ID_MAX:
             for spec in desired.values():
-                assert decider.transitions.refusal(
+                assert decider.transitions.why_action_is_stale(
                     state, decider.Insert(state.next_attempt_id, spec)
                 ), "has no id"
         for node_id, node in state.nodes.items():
@@ -116,7 +118,7 @@ class Oracle:
         excused = world.wake_lost or now >= LAST_MOMENT
         shown = {node.node for node in cluster.status().nodes}
         gone = (n for n, node in nodes.items() if node.record.stage is msg.NodeStage.DESTROYED)
-        shown |= {name for name in gone if is_pool(nodes[name].record.desired)}
+        shown |= {name for name in gone if is_pool_machine_holder(nodes[name].record.desired)}
         assert shown >= set(nodes), f"status shows only {sorted(shown)}"
         wanted = cluster.desired.groups
         assert not (world.drained and wanted), f"drained, and {wanted} are desired"
@@ -133,7 +135,7 @@ class Oracle:
                 f"{node_id} waits for {node.pending.id} until {deadline}, and nobody would notice: "
                 f"the next wake-up is at {wake}"
             )
-        kept, alive = world.executors.attempts, len(nodes) + len(world.executors.running)
+        kept, alive = world.executors.attempt_count, len(nodes) + len(world.executors.running)
         assert kept <= alive, f"the executors remember {kept} attempts, {alive} may have a future"
 
     def _table_and_guard_agree(self, node, wanted):
@@ -173,7 +175,9 @@ def _what_does_not_fit_is_refused(state, node, wanted):
     if wanted is not None:
         wrong.append(decider.Restart(node_id, attempt, state.next_attempt_id, wanted))
     for action in wrong:
-        assert decider.transitions.refusal(state, action) is not None, f"must not fit: {action}"
+        assert decider.transitions.why_action_is_stale(state, action) is not None, (
+            f"must not fit: {action}"
+        )
 
 
 def _nothing_is_acquired(plan):

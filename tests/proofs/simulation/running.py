@@ -15,7 +15,7 @@ from hashlib import blake2b
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.trace.recording import line_of
+from cluster_reconciler.actors.trace.recording import build_trace_line
 from tests.kits.driver.planning_counts import Compared, compared_by, planning_of
 from tests.proofs.simulation import budget, liveness
 from tests.proofs.simulation.acts import act
@@ -158,23 +158,24 @@ def _story(world, text):
 
 
 class TraceDigest:
-    """A trace that keeps only a hash of every message and of what it led to."""
+    """A trace whose text is a hash of every message and of what it led to."""
 
     def __init__(self):
-        self._hash = blake2b(digest_size=16)
-        self._messages = 0
+        self._handled = []
 
     def add(self, message, handled):
-        self._messages += 1
-        try:
-            said = _encode(message)
-        except (TypeError, ValueError):  # Nonsense; its text can be encoded.
-            said = repr(message).encode("utf-8", "backslashreplace")
-        line = line_of(said, handled)
-        self._hash.update(_encode((handled.sender, type(message).__name__, line)))
+        # Only collect here, because the driver's actor would log an exception and continue.
+        self._handled.append((message, handled))
 
     def __str__(self):
-        return f"{self._hash.hexdigest()}-{self._messages}"
+        digest = blake2b(digest_size=16)
+        for message, handled in self._handled:
+            try:
+                said = _encode(message)
+            except (TypeError, ValueError):  # Nonsense; its text can be encoded.
+                said = repr(message).encode("utf-8", "backslashreplace")
+            digest.update(_encode((type(message).__name__, build_trace_line(said, handled))))
+        return digest.hexdigest()
 
 
 def shrink(outcome, seconds=60.0):

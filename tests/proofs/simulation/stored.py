@@ -4,11 +4,11 @@ from datetime import timedelta
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
-from cluster_reconciler.actors.store.file import decoded, encoded
+from cluster_reconciler.actors.store.file import decode_state, encode_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
@@ -27,7 +27,7 @@ class StoredWorld(SimulatedWorld):
         self._is_down, self._late_call = False, None
         super().__init__(life, keep, **options)
         self._files, self._was_forgetful = [], False
-        self._follow(first_state.first_state(None, {}, life.shape))
+        self._follow(first_state.build_takeover_state(None, {}, life.shape))
 
     # -- the file ---------------------------------------------------------------------------------
 
@@ -38,16 +38,16 @@ class StoredWorld(SimulatedWorld):
         self._write()
 
     def _write(self):
-        self._files.append(self._record.stored())
+        self._files.append(self._record.file_content())
         self._written = self._record.version
 
     def _before(self, effect):
         needed = self._record.versions.get(effect.node, 0)
-        if writer.must_be_stored(effect) and needed > self._written:
+        if writer.needs_saved_state(effect) and needed > self._written:
             self._write()
 
     def _changed(self, touched):
-        self._record.look(touched)
+        self._record.track_changes(touched)
 
     # -- what outlasts a process ------------------------------------------------------------------
 
@@ -86,14 +86,14 @@ class StoredWorld(SimulatedWorld):
             del self._files[older if file == "stale" else 0 :]
             listing, stored = "true", self._files[-1] if self._files else None
         self._end_process(down)
-        stored = stored and decoded(encoded(stored), "the file")
+        stored = stored and decode_state(encode_state(stored), "the file")
         return stored, {one.kind: self._listing(one, listing) for one in self.providers}
 
     def _end_process(self, down):
         self._is_down = True
         self.executors._reply = lambda _message: None
         self.executors.close(timedelta(0))
-        self._calls.release()
+        self._calls.finish_all()
         tell = self.cluster.tell
         self._planned = [one for one in self._planned if getattr(one.act, "func", None) != tell]
         for provider in self.providers:
@@ -101,7 +101,7 @@ class StoredWorld(SimulatedWorld):
                 provider.world.end(session, "cancelled")
             provider.world._sessions.clear()
         self.swarm.members.clear()
-        self._pass_time(self.at_most(down), self.cluster.sleep)
+        self._advance_clock(self.at_most(down), self.cluster.sleep)
         self._is_down = False
 
     def _listing(self, provider, how):
@@ -113,9 +113,9 @@ class StoredWorld(SimulatedWorld):
                 turn=provider.turns.get(lease.facts.lease_id),
             )
             for lease in provider.world.leases
-            if how == "true" and provider._shows(lease) and lease.machine is None
+            if how == "true" and provider._is_visible(lease) and lease.machine is None
         )
-        return first_state.Listing(None if how == "fails" else leases, UNATTENDED)
+        return first_state.ProviderListing(None if how == "fails" else leases, UNATTENDED)
 
     def _start_process(self, shape, first):
         cluster, policy = self.cluster, self.cluster._driver._retry
@@ -130,8 +130,8 @@ class StoredWorld(SimulatedWorld):
         if self._plans_alone:
             driver._guard = None
         driver.inherit(first.inherited, self.now)
-        actor = DriverActor(system, driver, cluster._world, cluster._after)
-        cluster._driver, cluster._actor, cluster._ends = driver, actor, JobEnds(driver)
+        actor = DriverActor(system, driver, cluster._world, cluster._after_message)
+        cluster._driver, cluster._actor, cluster._ends = driver, actor, JobResultReporter(driver)
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
         self._follow(first)
         if self.drained:

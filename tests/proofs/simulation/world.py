@@ -164,7 +164,7 @@ class SimulatedWorld(SteppingWorld):
         return pumped
 
     def lose_wake(self):
-        self.wake_lost = self.cluster.lose_wake() or self.wake_lost
+        self.wake_lost = self.cluster.drop_wake_timer() or self.wake_lost
 
     # -- calls ------------------------------------------------------------------------------------
 

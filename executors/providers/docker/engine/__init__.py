@@ -1,1 +1,1 @@
-"""The HTTP API of a Docker or Podman engine."""
+"""The client for the HTTP API of a Docker or Podman engine.  Read `api.py` first."""

@@ -17,8 +17,8 @@ from msgspec import Struct
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.connection import (
     ANSWER_S,
+    EngineAddress,
     EngineConnection,
-    Location,
 )
 from cluster_reconciler.messages import Disposition
 
@@ -41,7 +41,7 @@ class NoEngineAnswer(ProviderError):
 
 
 class EngineRefused(ProviderError):
-    """Raised when the engine answers with an HTTP error status."""
+    """Raised when Docker or Podman answers a request with an HTTP error status."""
 
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
@@ -69,7 +69,7 @@ class Engine:
     """A thread-safe client for the API of a Docker or Podman engine.  It never retries a
     request."""
 
-    def __init__(self, location: Location, heard: Callable[[str | None], None]) -> None:
+    def __init__(self, location: EngineAddress, heard: Callable[[str | None], None]) -> None:
         """Create the client.  `heard` is called with None when the engine answers, and with the
         reason when it does not.
         """
@@ -86,15 +86,15 @@ class Engine:
         """
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
-        """Send a request such as "GET /info", and return its JSON answer.  Raises NoEngineAnswer or
-        EngineRefused.
+        """Send Docker or Podman a request such as "GET /info", and return its JSON answer.  Raises
+        NoEngineAnswer or EngineRefused.
         """
         with self.connection(reuse=True) as connection:
             try:
-                with send(connection, request, body, seconds) as response:
+                with send_engine_request(connection, request, body, seconds) as response:
                     return json.loads(response.read() or "null")
             except (OSError, HTTPException, ValueError) as error:
-                raise self._no_answer(error, connection, Disposition.AMBIGUOUS) from error
+                raise self._record_outage(error, connection, Disposition.AMBIGUOUS) from error
 
     @contextmanager
     def stream(
@@ -107,12 +107,12 @@ class Engine:
         """
         with (
             self.connection(reuse=reuse) as connection,
-            send(connection, request, None, seconds, headers) as response,
+            send_engine_request(connection, request, None, seconds, headers) as response,
         ):
             yield response
 
     def inspect(self, container: str) -> Json | None:
-        """Return the engine's details of the container, or None if it does not exist."""
+        """Return the container's details as in `docker inspect`, or None if it does not exist."""
         try:
             return dict(self.call(f"GET /containers/{container}/json", seconds=2 * ANSWER_S))
         except EngineRefused as refused:
@@ -127,7 +127,7 @@ class Engine:
         filters = quote(json.dumps({"label": labels}))
         return list(self.call(f"GET /containers/json?all=1&filters={filters}", seconds=seconds))
 
-    def bytes_written(self, containers: Sequence[str]) -> int:
+    def writable_layers_size(self, containers: Sequence[str]) -> int:
         """Return the total size of these containers' writable layers.  This may be slow, because
         the engine measures them on each call.
         """
@@ -144,7 +144,9 @@ class Engine:
         has_terminal: bool = False,
         user: str = "",
     ) -> str:
-        """Create an exec instance in the container, and return its id for `start_exec`."""
+        """Prepare to run the command `words` in the container, as `docker exec` does.  Return the
+        id with which `start_exec` starts it.
+        """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = streams | {"Cmd": words, "Tty": has_terminal}
         if user:
@@ -161,12 +163,12 @@ class Engine:
             return None
 
     def image(self, name: str) -> Json | None:
-        """Return the details of the image, or None if the engine does not have it."""
+        """Return the details of the image, or None if Docker or Podman does not have it."""
         return self.find(f"/images/{name}/json")
 
     def version(self) -> EngineVersion:
-        """Query the engine's version.  It is not cached, because an engine may be upgraded during a
-        run.
+        """Ask Docker or Podman for its version.  The answer is not cached, because an upgrade may
+        happen during a run.
         """
         info = self.call("GET /version", seconds=ANSWER_S)
         is_podman = "Podman" in str(info.get("Components"))
@@ -181,8 +183,10 @@ class Engine:
 
     @contextmanager
     def connection(self, *, reuse: bool = False) -> Iterator[EngineConnection]:
-        """Yield a connection on which a ping has just been answered.  Raises NoEngineAnswer."""
-        connection, keep = self._take(), False
+        """Yield a connection to Docker or Podman that has just been tested with a ping.  Raises
+        NoEngineAnswer.
+        """
+        connection, keep = self._acquire_connection(), False
         try:
             yield connection
             keep = reuse
@@ -190,22 +194,28 @@ class Engine:
             keep = reuse
             raise
         finally:
-            self._give_back(connection, keep=keep)
+            self._release_connection(connection, keep=keep)
 
-    def _take(self) -> EngineConnection:
+    def _acquire_connection(self) -> EngineConnection:
+        """Reuse or open a connection to Docker or Podman, test it with a ping, and return it.
+        Raises NoEngineAnswer.
+        """
         connection, outage = None, self._outage
         try:
             if not self._logins.acquire(timeout=3 * ANSWER_S):
                 raise TimeoutError("timed out")
             try:
-                idle = self._idle_one()
+                idle = self._pop_idle_connection()
                 connection = idle or EngineConnection(self.location)
                 with self._lock:
                     self._busy.add(connection)
                     if self._closed:
-                        connection.cut()
-                # A failure of this request is known to have changed nothing.
-                with send(connection, "GET /_ping", None, connection.socket.gettimeout()) as pong:
+                        connection.interrupt()
+                # Test the connection with a ping first.  If the real request failed on a dead
+                # connection, we could not tell whether the engine had carried it out.
+                with send_engine_request(
+                    connection, "GET /_ping", None, connection.socket.gettimeout()
+                ) as pong:
                     pong.read()
                 version = pong.headers.get("Api-Version", "")
                 if re.fullmatch(r"\d+\.\d+", version):
@@ -213,17 +223,19 @@ class Engine:
             finally:
                 self._logins.release()
         except (OSError, HTTPException, ValueError, EngineRefused) as error:
-            failure = self._no_answer(error, connection, Disposition.DEFINITE)
+            failure = self._record_outage(error, connection, Disposition.DEFINITE)
             if connection is not None:
-                self._give_back(connection, keep=False)
+                self._release_connection(connection, keep=False)
             raise failure from error
-        if idle is None and self._outage is outage:  # No failure is newer than this answer.
+        # Mark the engine as reachable again once a new connection has answered.  Do not do so if
+        # another call has recorded a failure in the meantime.
+        if idle is None and self._outage is outage:
             self._outage = None
         if self._outage is None:
             self._heard(None)
         return connection
 
-    def _idle_one(self) -> EngineConnection | None:
+    def _pop_idle_connection(self) -> EngineConnection | None:
         """Return an idle connection to reuse, or None if there is none.
 
         During an outage the result is always None.  An engine that is shutting down still answers
@@ -238,7 +250,8 @@ class Engine:
                 connection.close()
         return None
 
-    def _give_back(self, connection: EngineConnection, *, keep: bool) -> None:
+    def _release_connection(self, connection: EngineConnection, *, keep: bool) -> None:
+        """Save the connection for reuse if `keep` is set and few are idle, or else close it."""
         with self._lock:
             self._busy.discard(connection)
             if keep and not self._closed and len(self._idle) < IDLE_MAX:
@@ -246,20 +259,30 @@ class Engine:
                 return
         connection.close()
 
-    def _no_answer(
+    def _record_outage(
         self, error: Exception, used: EngineConnection | None, kind: Disposition
     ) -> NoEngineAnswer:
+        """Record and report that Docker or Podman does not answer.  Return the error to raise,
+        which includes advice for the user.
+        """
         if self._closed:
-            return NoEngineAnswer("the Docker provider is closed", kind, advice="make another one")
-        url, advice = self.location.url, "start it, or name another in host or DOCKER_HOST"
+            return NoEngineAnswer(
+                "the Docker provider is closed", kind, advice="create a new provider object"
+            )
+        url, advice = (
+            self.location.url,
+            "start the engine, or name another in `host` or DOCKER_HOST",
+        )
         if url.startswith("ssh:"):
-            advice = f"check that `ssh {self.location.ssh()[-1]} docker ps` works without a prompt"
+            host = self.location.ssh_command()[-1]
+            advice = f"check that `ssh {host} docker ps` works without a prompt"
         elif isinstance(error, PermissionError):
             advice = "join the group `docker`, or use a rootless engine"
-        complaint = used.complaint() if used else ""
+        complaint = used.last_ssh_error() if used else ""
         cause = complaint or getattr(error, "strerror", None) or error
         reason = f"the Docker engine at {url} does not answer: {cause}; {advice}"
-        # Each connection breaks in its own way, but one outage is to have one text.
+        # Keep reporting the first message of an outage.  Each connection may fail with a different
+        # error, which would otherwise keep changing the warning.
         with self._lock:
             if self._outage and self._outage[0] == complaint + advice:
                 reason = self._outage[1]
@@ -268,31 +291,31 @@ class Engine:
         return NoEngineAnswer(reason, kind)
 
     def close(self) -> None:
-        """Abort all calls in progress, and refuse later ones."""
+        """Abort all requests to Docker or Podman that are in progress, and refuse later ones."""
         with self._lock:
             self._closed = True
             for connection in self._busy:
-                connection.cut()
+                connection.interrupt()
             while self._idle:
                 self._idle.pop()[0].close()
 
 
-def send(
+def send_engine_request(
     connection: EngineConnection,
     request: str,
     body: Json | None,
     seconds: float | None,
     headers: Mapping[str, str] = {},
 ) -> HTTPResponse:
-    """Send a request and return its unread response.  Raises EngineRefused, OSError or
-    HTTPException.
+    """Send Docker or Podman a request such as "GET /info", and return the response with its body
+    unread.  Raises EngineRefused, OSError or HTTPException.
     """
     method, _, path = request.partition(" ")
     data = None if body is None else json.dumps(body).encode()
     connection.socket.settimeout(seconds)
     headers = {"Content-Type": "application/json", **headers}
     connection.http.request(method, connection.api + path, data, headers)
-    return answer(connection)
+    return read_response(connection)
 
 
 def start_exec(
@@ -307,10 +330,12 @@ def start_exec(
 
     Raises EngineRefused, OSError or HTTPException.
     """
-    return send(connection, f"POST /exec/{exec_id}/start", {"Tty": has_terminal}, seconds, _UPGRADE)
+    return send_engine_request(
+        connection, f"POST /exec/{exec_id}/start", {"Tty": has_terminal}, seconds, _UPGRADE
+    )
 
 
-def answer(connection: EngineConnection) -> HTTPResponse:
+def read_response(connection: EngineConnection) -> HTTPResponse:
     """Return the response to a request that was already sent.  Raises EngineRefused for an error
     status."""
     response = connection.http.getresponse()
@@ -323,7 +348,7 @@ def answer(connection: EngineConnection) -> HTTPResponse:
     raise EngineRefused(" ".join(message.split()) or response.reason, response.status)
 
 
-class Frames:
+class FrameParser:
     """Splits a container's multiplexed output into frames, whose headers give their stream and
     length.
     """
@@ -332,8 +357,8 @@ class Frames:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Add received bytes, and yield the stream (1 for stdout, 2 for stderr) and data of each
-        complete frame.
+        """Parse more bytes of a container's output.  Yield the stream (1 for stdout, 2 for stderr)
+        and data of each complete chunk.
         """
         self._data += data
         while len(self._data) >= (end := 8 + int.from_bytes(self._data[4:8])):

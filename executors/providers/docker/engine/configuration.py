@@ -8,16 +8,17 @@ from contextlib import suppress
 from importlib import import_module
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.engine.connection import Location, Tls
-from cluster_reconciler.executors.providers.docker.settings import expected
+from cluster_reconciler.executors.providers.docker.engine.connection import EngineAddress, Tls
+from cluster_reconciler.executors.providers.docker.settings import expected_if_invalid
 
 SYSTEM_SOCKETS = ("/var/run/docker.sock", "/run/podman/podman.sock")
 HELPER_S = 20.0
 """The timeout for a credential helper, which may wait for a passphrase that nobody types."""
 
 
-def locate(host: str) -> Location:
-    """Find the engine's address from `host` or the user's Docker configuration, without connecting.
+def locate_engine(host: str) -> EngineAddress:
+    """Find the address of Docker or Podman from `host` or the user's Docker configuration, without
+    connecting.
 
     Raises ProviderError.
     """
@@ -28,21 +29,22 @@ def locate(host: str) -> Location:
             name = os.environ.get("DOCKER_CONTEXT")
             name = name or docker.context.config.get_current_context_name()
             if name != "default" and not (config := docker.ContextAPI.kwargs_from_context(name)):
-                raise LookupError(f"there is no context {name!r}")
+                raise LookupError(f"there is no Docker context {name!r}")
     except Exception as error:
         raise ProviderError(
             f"Docker's configuration cannot be used: {error}",
             advice="see `docker context ls`, or set host",
         ) from error
-    url = (host or config.get("base_url") or _usual_socket()).removeprefix("http+")
-    if wanted := expected("host", url):
+    url = (host or config.get("base_url") or _default_socket_url()).removeprefix("http+")
+    if wanted := expected_if_invalid("host", url):
         raise ProviderError(f"DOCKER_HOST or the Docker context: expected {wanted}, found {url!r}")
     if tls := config.get("tls"):
-        return Location(url, Tls(bool(tls.verify), tls.ca_cert, tls.cert))
-    return Location(url, Tls() if url.startswith("https:") else None)
+        return EngineAddress(url, Tls(bool(tls.verify), tls.ca_cert, tls.cert))
+    return EngineAddress(url, Tls() if url.startswith("https:") else None)
 
 
-def _usual_socket() -> str:
+def _default_socket_url() -> str:
+    """Return the URL of the first usable Docker or Podman socket at the standard paths."""
     runtime = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
     docker, podman = SYSTEM_SOCKETS
     paths = (docker, f"{runtime}/docker.sock", f"{runtime}/podman/podman.sock", podman)
@@ -74,14 +76,14 @@ def login_headers(image: str) -> tuple[dict[str, str], str]:
         config, registry = auth.load_config(), auth.resolve_repository_name(image)[0]
         helper = config.get_credential_store(registry)
         server = auth.INDEX_URL if registry == auth.INDEX_NAME else registry
-        login = _ask_helper(f"docker-credential-{helper}", server) if helper else None
+        login = _ask_credential_helper(f"docker-credential-{helper}", server) if helper else None
         login = login or auth.AuthConfig({"auths": config.auths}).resolve_authconfig(registry)
     except Exception as error:  # noqa: BLE001 - docker-py raises many kinds
-        return {}, f"its login cannot be read: {error}"
+        return {}, f"the registry login cannot be read: {error}"
     return {"X-Registry-Auth": auth.encode_header(login).decode()} if login else {}, ""
 
 
-def _ask_helper(program: str, server: str) -> dict[str, str] | None:
+def _ask_credential_helper(program: str, server: str) -> dict[str, str] | None:
     """Get the login for `server` from a credential helper, or None if the helper has none.
 
     docker-py is not used for this, because it would wait without a timeout.

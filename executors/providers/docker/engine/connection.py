@@ -25,7 +25,7 @@ LOGIN_S = 20.0
 
 
 class Tls(Struct, frozen=True):
-    """The files for a connection with TLS."""
+    """The certificate paths and verification setting for a TLS connection to Docker or Podman."""
 
     verify: bool = True
     authority: str | None = None
@@ -34,7 +34,8 @@ class Tls(Struct, frozen=True):
     def context(self) -> ssl.SSLContext:
         """Build the SSL context from these settings.  Raises OSError."""
         context = ssl.create_default_context(cafile=self.authority)
-        # Certificates made by Docker's own guide lack extensions that the strict mode asks for.
+        # Turn off strict X.509 checks.  Certificates that were made by following Docker's guide
+        # lack the extensions that those checks require.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if not self.verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -43,14 +44,14 @@ class Tls(Struct, frozen=True):
         return context
 
 
-class Location(Struct, frozen=True):
+class EngineAddress(Struct, frozen=True):
     """The URL and TLS settings of a container engine."""
 
     url: str
     tls: Tls | None = None
 
     def name(self) -> str:
-        """Return the name of the engine's machine, as the user has written it."""
+        """Return the name of the host that runs Docker or Podman, as the user has written it."""
         url = urlsplit(self.url)
         if url.scheme == "unix" or not url.hostname:
             return LOCALHOST
@@ -68,23 +69,27 @@ class Location(Struct, frozen=True):
         if url.scheme == "ssh":
             with suppress(OSError, subprocess.SubprocessError, IndexError):
                 result = subprocess.run(
-                    self.ssh("-G"), input=b"", capture_output=True, timeout=ANSWER_S, check=True
+                    self.ssh_command("-G"),
+                    input=b"",
+                    capture_output=True,
+                    timeout=ANSWER_S,
+                    check=True,
                 )
                 return os.fsdecode(result.stdout.partition(b"\nhostname ")[2].split()[0])
         return url.hostname
 
-    def ssh(self, *options: str) -> list[str]:
-        """Return the `ssh` command that logs in to the engine's machine."""
+    def ssh_command(self, *options: str) -> list[str]:
+        """Return the `ssh` command that logs in to the host that runs Docker or Podman."""
         target = f"ssh://{urlsplit(self.url).netloc}"
         return ["ssh", "-T", "-oBatchMode=yes", "-oClearAllForwardings=yes", *options, "--", target]
 
 
 class EngineConnection:
-    """One HTTP connection to an engine.  One thread uses and closes it, but any thread may call
-    `cut`.
+    """One HTTP connection to Docker or Podman.  One thread uses and closes it, but any thread may
+    call `interrupt`.
     """
 
-    def __init__(self, location: Location) -> None:
+    def __init__(self, location: EngineAddress) -> None:
         """Connect to the engine at `location`.  Raises OSError."""
         self._ssh: subprocess.Popen[bytes] | None = None
         self.api = ""
@@ -95,10 +100,11 @@ class EngineConnection:
         self.http.auto_open = 0
         self.socket = self.http.sock = self._connect(location)
 
-    def _connect(self, location: Location) -> socket.socket:
+    def _connect(self, location: EngineAddress) -> socket.socket:
+        """Connect to Docker or Podman over SSH, a Unix socket, TCP or TLS, as `location` says."""
         url, tls = urlsplit(location.url), location.tls
         if url.scheme == "ssh":
-            return self._log_in(location, url.path.rstrip("/"))
+            return self._connect_over_ssh(location, url.path.rstrip("/"))
         if url.scheme == "unix":
             with socket.socket(socket.AF_UNIX) as local:
                 local.settimeout(ANSWER_S)
@@ -110,16 +116,16 @@ class EngineConnection:
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             return tls.context().wrap_socket(tcp, server_hostname=address[0]) if tls else tcp.dup()
 
-    def _log_in(self, location: Location, path: str) -> socket.socket:
+    def _connect_over_ssh(self, location: EngineAddress, path: str) -> socket.socket:
         remote = ["docker", *([f"--host=unix://{path}"] if path else []), "system", "dial-stdio"]
         options = f"-oConnectTimeout={ANSWER_S:.0f}", "-oServerAliveInterval=15"
         ours, theirs = socket.socketpair()
-        live = ssh_agents.live()
+        live = ssh_agents.live_sockets()
         agent = {"SSH_AUTH_SOCK": live[0]} if live else {}
         with ours, theirs:
-            # In a session of its own, because the drain after Ctrl-C needs it.
+            # Start ssh in its own session, so that it survives Ctrl-C and can still stop the nodes.
             self._ssh = subprocess.Popen(
-                [*location.ssh(*options), shlex.join(remote)],
+                [*location.ssh_command(*options), shlex.join(remote)],
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
                 stderr=subprocess.PIPE,
@@ -129,7 +135,7 @@ class EngineConnection:
             ours.settimeout(LOGIN_S)
             return ours.dup()
 
-    def complaint(self) -> str:
+    def last_ssh_error(self) -> str:
         """Return the last line of `ssh`'s standard error, or "" if there is none."""
         if self._ssh is None or self._ssh.stderr is None:
             return ""
@@ -141,9 +147,11 @@ class EngineConnection:
 
     def is_usable(self) -> bool:
         """Return whether this idle connection is still open."""
-        return self.socket.fileno() >= 0 and not is_ready(self.socket, selectors.EVENT_READ, 0)
+        return self.socket.fileno() >= 0 and not is_socket_ready(
+            self.socket, selectors.EVENT_READ, 0
+        )
 
-    def cut(self) -> None:
+    def interrupt(self) -> None:
         """Shut the socket down, which interrupts any read or write in progress."""
         with suppress(OSError):
             socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
@@ -157,7 +165,7 @@ class EngineConnection:
                 ssh.kill()
 
 
-def is_ready(connection: socket.socket, event: int, seconds: float) -> bool:
+def is_socket_ready(connection: socket.socket, event: int, seconds: float) -> bool:
     """Return whether the socket becomes ready for `event` within `seconds`.  Raises OSError if
     closed.
     """
@@ -165,5 +173,5 @@ def is_ready(connection: socket.socket, event: int, seconds: float) -> bool:
         try:
             waiting.register(connection, event)
         except ValueError as error:
-            raise ConnectionError("it is closed") from error
+            raise ConnectionError("the connection to the Docker engine is closed") from error
         return bool(waiting.select(seconds))

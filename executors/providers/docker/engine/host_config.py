@@ -23,9 +23,14 @@ def gpu_request(gpus: int | Sequence[str]) -> Json:
     return {**which, "Capabilities": [["gpu"]]}
 
 
-def describe_devices(gpus: str, texts: Sequence[str]) -> Json:
-    """Build the device fields of a `HostConfig` from the settings `gpus` and `devices`."""
-    named, wanted = [*map(settings.device, texts)], settings.gpus(gpus or "0")
+def device_fields(gpus: str, texts: Sequence[str]) -> Json:
+    """Build the Docker API fields that give a container GPUs and other devices.  `texts` is the
+    `devices` setting.
+    """
+    named, wanted = (
+        [*map(settings.parse_device_mapping, texts)],
+        settings.parse_gpus_setting(gpus or "0"),
+    )
     asked = [gpu_request(wanted)] if wanted else []
     if names := [name for name, inside, _ in named if not inside]:
         asked.append({"Driver": "cdi", "DeviceIDs": names})
@@ -44,8 +49,8 @@ def with_gpus(request: Json, gpus: int | Sequence[str]) -> Json:
     return request | {"HostConfig": config | {"DeviceRequests": asked}}
 
 
-def for_engine(request: Json, engine: Engine) -> Json:
-    """Adapt a request to create a container to the engine that will receive it.
+def adapt_to_engine(request: Json, engine: Engine) -> Json:
+    """Adapt a request to create a container to Docker or Podman, whichever will receive it.
 
     Podman silently ignores GPUs requested in Docker's format, so for Podman they are converted to
     Container Device Interface (CDI) names.  Raises ProviderError, for example if Podman is too old
@@ -57,8 +62,8 @@ def for_engine(request: Json, engine: Engine) -> Json:
     names = [name for asked in config["DeviceRequests"] for name in _cdi_names(asked)]
     if version.numbers < PODMAN_WITH_CDI:
         raise ProviderError(
-            f"{version} cannot give {', '.join(names)} to a container through its API; "
-            "use Podman 5.4 or later, or Docker",
+            f"the container engine {version} cannot give GPUs ({', '.join(names)}) to a container "
+            "through its API; use Podman 5.4 or later, or Docker",
             needs_user=True,
         )
     asked = [{"Driver": "cdi", "DeviceIDs": names}]
@@ -66,44 +71,52 @@ def for_engine(request: Json, engine: Engine) -> Json:
 
 
 def _cdi_names(asked: Json) -> list[str]:
+    """Convert a Docker device request to Container Device Interface (CDI) names, such as
+    "nvidia.com/gpu=0".
+    """
     if asked.get("Driver") == "cdi":
         return list(asked["DeviceIDs"])
     names = asked.get("DeviceIDs") or range(asked["Count"]) or ["all"]
     return [f"nvidia.com/gpu={name}" for name in names]
 
 
-def describe_mounts(common: Sequence[str], of_group: Iterable[ProviderMount]) -> Json:
+def mount_fields(common: Sequence[str], of_group: Iterable[ProviderMount]) -> Json:
     """Build the `Mounts` and `Binds` fields of Docker's `HostConfig`.  Raises ProviderError.
 
     `common` has the provider's mounts.  `of_group` has the group's, which win for the same
     container path.  A mount with options goes into `Binds`, because `Mounts` does not accept them.
     """
-    mounts = (*(ProviderMount(*settings.mount(text)) for text in common), *of_group)
+    mounts = (*(ProviderMount(*settings.parse_mount(text)) for text in common), *of_group)
     plain, binds = [], []
     for mount in {mount.container_path.rstrip("/"): mount for mount in mounts}.values():
         if not mount.options:
-            plain.append(_mount(mount.host_path, mount.container_path, readonly=mount.readonly))
+            plain.append(
+                _mount_entry(mount.host_path, mount.container_path, readonly=mount.readonly)
+            )
             continue
         options = ",".join(("ro" if mount.readonly else "rw", *mount.options))
         binds.append(f"{mount.host_path}:{mount.container_path}:{options}")
-        if wanted := settings.expected("mounts", binds[-1]):
+        if wanted := settings.expected_if_invalid("mounts", binds[-1]):
             raise ProviderError(f"mounts: expected {wanted}, found {binds[-1]!r}")
     return {"Mounts": plain} | ({"Binds": binds} if binds else {})
 
 
-def _mount(source: str, target: str, *, readonly: bool) -> Json:
+def _mount_entry(source: str, target: str, *, readonly: bool) -> Json:
+    """Describe one mount for Docker's API: a bind mount if `source` is a path, or else a volume."""
     kind = "bind" if "/" in source else "volume"
     return {"Type": kind, "Source": source, "Target": target, "ReadOnly": readonly}
 
 
-def mounted_paths(config: Json) -> list[str]:
-    """Return the paths on the engine's machine that a `HostConfig` mounts."""
+def mounted_host_paths(config: Json) -> list[str]:
+    """Return the host paths that a container with Docker's `HostConfig` settings `config`
+    mounts.
+    """
     named = [mount["Source"] for mount in config["Mounts"]]
     named += [text.partition(":")[0] for text in config.get("Binds", ())]
     return sorted({source for source in named if "/" in source})
 
 
-def check_sources(request: Json, engine: Engine) -> None:
+def check_mount_sources_exist(request: Json, engine: Engine) -> None:
     """Check that every host path that the create `request` mounts exists.  Raises EngineRefused if
     one is missing.
 
@@ -112,7 +125,7 @@ def check_sources(request: Json, engine: Engine) -> None:
     container, which is never started.
     """
     config = request["HostConfig"]
-    if not (paths := mounted_paths(config)):
+    if not (paths := mounted_host_paths(config)):
         return
     name, image = f"cluster-reconciler-probe-{secrets.token_hex(6)}", request["Image"]
     if engine.version().is_podman:
@@ -122,7 +135,7 @@ def check_sources(request: Json, engine: Engine) -> None:
         probe = {"name": name, "image": image, "command": ["true"], "mounts": mounts}
         asked, probe = "POST /libpod/containers/create", probe | {"netns": {"nsmode": "none"}}
     elif config.get("Binds"):
-        mounts = [_mount(path, f"/{n}", readonly=True) for n, path in enumerate(paths)]
+        mounts = [_mount_entry(path, f"/{n}", readonly=True) for n, path in enumerate(paths)]
         probe = {"Image": image, "Cmd": ["true"], "HostConfig": {"Mounts": mounts}}
         asked = f"POST /containers/create?name={name}"
     else:

@@ -20,34 +20,35 @@ SILENCE_S = 1800.0
 """The read timeout of an image pull, in seconds.  It is long, because Podman sends nothing while it
 unpacks.
 """
-CHECK_THE_NAME = "check its name, and run `docker login` if it is private"
+CHECK_THE_NAME = "check the image's name, and run `docker login` if it is private"
 
-# In this order, because Docker adds words about a login to other causes.
+# Maps patterns in the error of an image pull to advice.  The first match wins, so specific causes
+# come before the login pattern: Docker mentions a login in other errors too.
 _ADVICE = {
     r"toomanyrequests|too many requests|rate limit|(http|status|code):? 429": (
-        "its registry limits pulls; wait, or run `docker login` for a higher limit"
+        "the registry limits pulls; wait, or run `docker login` for a higher limit"
     ),
-    r"no space left": "make room on the engine's disk, for example with `docker image prune`",
+    r"no space left": "free up space on the engine's disk, for example with `docker image prune`",
     r"no matching manifest|no image found in": "name an image for the engine's processor",
     r"denied|unauthorized|authentication required|no basic auth|(manifest|name) unknown|not found"
     r"|(http|status|code):? 40[134]": CHECK_THE_NAME,
     r"x509|certificate|http response to https": (
         "the engine does not trust its registry; give the engine the registry's certificate"
     ),
-    r"(http|status|code):? 5\d\d|unavailable|bad gateway": "its registry is down; try again later",
+    r"(http|status|code):? 5\d\d|unavailable|bad gateway": "the registry is down; try again later",
     r"connection (refused|reset)|no such host|timeout|deadline|dial tcp|\beof": (
         "the engine cannot reach its registry; check that it is up, and the engine's DNS and proxy"
     ),
 }
 
 
-def advice_for(message: str, image: str) -> str:
-    """Return advice for the user that fits the engine's error message about pulling `image`."""
+def pull_error_advice(message: str, image: str) -> str:
+    """Return advice for the user that fits Docker's or Podman's error about pulling `image`."""
     advice = (text for signs, text in _ADVICE.items() if re.search(signs, message, re.IGNORECASE))
     return next(advice, f"try `docker pull {image}`")
 
 
-class Pull:
+class ImagePull:
     """An image pull that starts in a thread when this object is created.  Closing the engine aborts
     it.
     """
@@ -62,6 +63,9 @@ class Pull:
         self.thread.start()
 
     def _run(self) -> None:
+        """Download the image with the user's registry login, and store any error in
+        `self.fault`.
+        """
         began = monotonic()
         self._progress(f"pulling {self._image}")
         headers, no_login = login_headers(self._image)
@@ -73,25 +77,30 @@ class Pull:
         except (NoEngineAnswer, OSError, HTTPException, ValueError) as error:
             self.fault = f"the pull of {self._image} was interrupted: {error}"
         except ProviderError as error:
-            advice = advice_for(str(error), self._image)
+            advice = pull_error_advice(str(error), self._image)
             advice = no_login if no_login and advice == CHECK_THE_NAME else advice
             self.fault = f"the image {self._image} cannot be pulled: {error}; {advice}"
         else:
             self._progress(f"pulled {self._image} in {monotonic() - began:.0f} s")
 
     def _pull(self, headers: dict[str, str], began: float) -> None:
-        # Without a tag the engine would pull all tags.
+        """Have Docker or Podman download the image, and report its progress until it is done."""
+        # Add ":latest" to a name without a tag.  Otherwise the engine would pull all tags.
         image = self._image if ":" in self._image.rpartition("/")[2] else f"{self._image}:latest"
         request, reported_at = f"POST /images/create?{urlencode({'fromImage': image})}", began
         with self._engine.stream(request, SILENCE_S, headers) as response:
             for line in filter(bytes.strip, response):
-                self._take(json.loads(line))
+                self._handle_event(json.loads(line))
                 if (now := monotonic()) - reported_at >= max(REPORT_EVERY_S, (now - began) / 10):
                     reported_at = now
                     self._progress(f"pulling {self._image}: {self.state}")
-        self._engine.call(f"GET /images/{image}/json")  # A stream that is cut may look complete.
+        # Check that the image now exists, since a truncated stream may look complete.
+        self._engine.call(f"GET /images/{image}/json")
 
-    def _take(self, event: Json) -> None:
+    def _handle_event(self, event: Json) -> None:
+        """Update the image download's progress text from one of Docker's status messages.  Raise
+        ProviderError if the message reports an error.
+        """
         if error := event.get("error") or (event.get("errorDetail") or {}).get("message"):
             raise ProviderError(" ".join(error.split()))
         layer = event.get("id", "")

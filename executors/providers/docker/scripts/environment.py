@@ -9,7 +9,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 from cluster_reconciler.executors.providers.docker.scripts import home
 
-_MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
+_VARIABLE_DROPPING_SHELL = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
 """A pattern for plain sh, dash and ash without a login profile.  These shells may not pass on
 environment variables with names such as `a.b`.
 """
@@ -43,29 +43,32 @@ _PREFIX_IF_NEEDED = """cr_prefix() {
 }"""
 
 
-def of_image(container: Json) -> dict[str, str]:
+def non_shell_image_variables(container: Json) -> dict[str, str]:
     """Return the container's environment variables whose names are not valid in a shell, such as
     `a.b`.  The entrypoint shell may have dropped them.
     """
     entries = (entry.partition("=") for entry in container["Config"].get("Env") or ())
-    return _odd({name: value for name, _, value in entries if name})
+    return _non_shell_variables({name: value for name, _, value in entries if name})
 
 
-def passwords(proxies: Mapping[str, str]) -> list[str]:
+def proxy_passwords(proxies: Mapping[str, str]) -> list[str]:
     """Return the passwords that the proxy URLs contain."""
     return [
         password for url in proxies.values() for password in re.findall(r"[^:/]*:([^/]+)@", url)
     ]
 
 
-def prepare(spec: Spec) -> str:
-    """Return shell code that sets the node's environment variables.  It must precede the code that
-    `run` returns.  Raises ProviderError.
+def export_variables_script(spec: Spec) -> str:
+    """Return shell code that sets the node's environment variables.  Raises ProviderError.
+
+    It must precede the code from `run_command_script`.
     """
-    env, odd = spec["env"], _odd(spec["env"])
+    env, odd = spec["env"], _non_shell_variables(spec["env"])
     for name in odd:
         if not name or "=" in name:
-            raise ProviderError(f"no variable can have the name {name!r}", advice="change env")
+            raise ProviderError(
+                f"{name!r} is not a valid name for an environment variable", advice="change env"
+            )
     lines = [f"set -- {join(spec.get('shell') or ['/bin/sh'])}"]
     if "HOME" not in env:
         lines += [home.ENTER]
@@ -78,18 +81,18 @@ def prepare(spec: Spec) -> str:
     return "\n".join([*lines, f"export {join(f'{name}={plain[name]}' for name in plain)}"])
 
 
-def run(spec: Spec, line: str) -> str:
+def run_command_script(spec: Spec, line: str) -> str:
     """Return shell code that runs the command `line` in the node's shell.  It must follow the code
-    from `prepare`.
+    from `export_variables_script`.
 
     The shells dash and ash drop environment variables with names such as `a.b`.  As a workaround,
     `python x.py` is rewritten to `env a.b=... python x.py`.  If the line runs several programs,
     only the first gets such variables.  The others lose them, as they would under `docker run sh
     -c`.
     """
-    odd = _odd(spec["env"])
+    odd = _non_shell_variables(spec["env"])
     shell = spec.get("shell") or ["/bin/sh"]
-    may_drop_variables = odd and _MAY_DROP.fullmatch(" ".join(shell))
+    may_drop_variables = odd and _VARIABLE_DROPPING_SHELL.fullmatch(" ".join(shell))
     match = _FIRST_PROGRAM.match(line) if may_drop_variables else None
     if match is None:
         return f'"$@" -c {quote(line)}'
@@ -102,6 +105,6 @@ def run(spec: Spec, line: str) -> str:
     return f'"$@" -c {quote(before)}"$({prefix})"{quote(rest)}'
 
 
-def _odd(env: Mapping[str, str]) -> dict[str, str]:
+def _non_shell_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables whose names are not valid in a shell, such as `a.b`."""
     return {name: env[name] for name in env if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)}

@@ -13,12 +13,12 @@ from typing import cast
 from cluster_reconciler.executors.inside import Run
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE
 from cluster_reconciler.executors.node.protocol import Spec
-from cluster_reconciler.executors.providers.common.exec import Setting
+from cluster_reconciler.executors.providers.common.exec import ExecSettings
 from cluster_reconciler.executors.providers.docker.scripts import environment, home
 from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER, MARK
 
 NO_PROGRAM = 127
-LEAVES = "leaves"
+REAPER_EXIT_WORD = "leaves"
 """The word that a helper shell in the container prints when it exits and cleans up an `exec`
 session.
 
@@ -34,7 +34,7 @@ OUTLIVE_CLIENT = "cr_hang=HUP"
 """Shell code that lets an `exec` command outlive its client.  When the client disconnects, the
 command then gets SIGHUP instead of SIGKILL.
 """
-_OF_THE_KERNEL = " is a folder of the kernel; name each file in it"
+_KERNEL_FOLDER_ERROR = " is a folder of the kernel; name each file in it"
 
 _REAPER = """
 cr_started() { read cr_pid <$cr_job.pid; }
@@ -94,7 +94,9 @@ _RELAY_IN_BASH = """exec 3<>/dev/tcp/127.0.0.1/$0 || exec 3<>/dev/tcp/::1/$0 || 
 cat <&0 >&3 2>&- & exec cat <&3"""
 
 _MERGE = """
-cr_fail() { printf %s "$2 is in the way of a $1; remove it, or copy elsewhere"; return 1; }
+cr_fail() {
+  printf %s "$2 already exists and is not a $1; remove it, or copy elsewhere"; return 1
+}
 cr_merge() {
   if [ -d "$1" ] && [ ! -h "$1" ]; then
     if [ -d "$2" ] && [ ! -h "$2" ]; then
@@ -115,56 +117,58 @@ cr_merge() {
 """
 
 
-def job_file(key: str) -> str:
+def session_script_path(key: str) -> str:
     """Return the path of the exec session's script file in the container."""
     return f"{FOLDER}/visit-{key}"
 
 
-def guard(key: str) -> str:
+def install_cleanup_script(key: str) -> str:
     """Return shell code that installs a cleanup handler in the shell that runs it.  When that shell
     exits, the handler ends the processes and deletes the files of the `exec` session with the id
     `key`.
     """
-    leaves = quote(f"{MARK}answer {LEAVES}")
+    leaves = quote(f"{MARK}answer {REAPER_EXIT_WORD}")
     names = f"cr_mark={EXEC_VARIABLE}={key} cr_leaves={leaves} cr_stopping={FOLDER}/stopping"
-    return f"cr_job={job_file(key)} {names}{_REAPER}"
+    return f"cr_job={session_script_path(key)} {names}{_REAPER}"
 
 
-def give(key: str, code: str) -> str:
+def save_session_script(key: str, code: str) -> str:
     """Return shell code that saves `code` in the container, as the script for the `exec` session
     `key`.
 
     A script that starts late must not escape the session's cleanup.  So it first saves its pid for
     the cleanup to find, and then exits if the cleanup has already emptied the script's file.
     """
-    file = job_file(key)
+    file = session_script_path(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"
     job = f"{{ {begin}; cr_job={file}\n{code}\n}}"
     return f"(umask 77; printf '%s\\n' {quote(job)} >$cr_job)"
 
 
-def signal(name: str) -> str:
+def send_signal_script(name: str) -> str:
     """Return shell code that waits for an exec session's command to start, and then sends the
     signal `name` to its process group.
     """
     return f"until cr_started || [ ! -s $cr_job ]; do cr_nap; done; kill -{quote(name)} -$cr_pid"
 
 
-def command(run: Run, setting: Setting, host_name: str) -> str:
+def user_command_script(run: Run, setting: ExecSettings, host_name: str) -> str:
     """Return a script that runs the user's `exec` command with the node's environment variables.
 
     The script also sets HOSTNAME, because Podman does not.  Raises ProviderError.
     """
-    env = {"HOSTNAME": host_name, **setting.variables(run)}
+    env = {"HOSTNAME": host_name, **setting.env_for(run)}
     spec, arguments = cast("Spec", {"env": env, "shell": setting.shell}), setting.arguments(run)
-    lines = [environment.prepare(spec)]
-    if run.terminal:  # The engine can set the size only once the job runs.
+    lines = [environment.export_variables_script(spec)]
+    # Set the terminal's size with `stty`, so that it is right from the start.  The engine can
+    # resize the terminal only once the command is running.
+    if run.terminal:
         lines += [f"stty rows {run.terminal.rows} cols {run.terminal.columns} 2>/dev/null"]
-    words = environment.run(spec, arguments[-1]) if arguments else '"$@"'
+    words = environment.run_command_script(spec, arguments[-1]) if arguments else '"$@"'
     return "\n".join([*lines, f"exec {words}"])
 
 
-def connect(port: int) -> str:
+def connect_port_script(port: int) -> str:
     """Return a script that connects its standard streams to the port, with python3, bash or nc."""
     return f"""cr_has() {{ command -v $1 >/dev/null; }}
 cr_has python3 && exec python3 -I -S -c {quote(_RELAY)} {port}
@@ -173,7 +177,7 @@ cr_has nc || exit {NO_PROGRAM}
 nc 127.0.0.1 {port} || nc ::1 {port}"""
 
 
-def pack(path: str, shown: str) -> str:
+def pack_tar_script(path: str, shown: str) -> str:
     """Return a script that writes `path` to standard output as a tar stream.  Error messages refer
     to the path as `shown`.
 
@@ -182,7 +186,7 @@ def pack(path: str, shown: str) -> str:
     """
     return f"""export LC_ALL=C; cr_path={quote(path)}
 case $(readlink -f "$cr_path" 2>/dev/null)/ in /proc/*|/sys/*)
-  [ -d "$cr_path" ] && {{ printf %s {quote(shown + _OF_THE_KERNEL)} >&2; exit 2; }}
+  [ -d "$cr_path" ] && {{ printf %s {quote(shown + _KERNEL_FOLDER_ERROR)} >&2; exit 2; }}
   [ -f "$cr_path" ] && {{ cat "$cr_path" >$cr_job.copy || exit 2; cr_path=$cr_job.copy; }};;
 esac
 [ -d "$cr_path" ] && {{ cd "$cr_path" && exec tar cf - .; exit 2; }}
@@ -191,26 +195,27 @@ cr_x=": No such file or directory"; [ ! -e "$cr_path" ] || cr_x=" is neither a f
 printf %s {quote(shown)}"$cr_x" >&2; exit 2"""
 
 
-def is_folder(path: str) -> str:
-    """Return shell code that answers "yes" if the path is a folder."""
+def is_folder_script(path: str) -> str:
+    """Return shell code that sets its reply, `cr_answer`, to "yes" if the path is a folder."""
     return f"[ -d {quote(path)} ] && cr_answer=yes"
 
 
-def stage(folder: str) -> str:
+def staging_folder_script(folder: str) -> str:
     """Return shell code that creates a temporary folder for the files that `cp` uploads.
 
-    The code answers with an error message if it fails.  The folder is deleted when the `cp` ends.
+    If that fails, the code sets its reply, `cr_answer`, to the error message.  The folder is
+    deleted when the `cp` ends.
     """
     made = 'cr_x=$(mkdir "$cr_stage" 2>&1) || cr_answer=${cr_x##*: }'
     return f"cr_stage={quote(folder)}; {made}"
 
 
-def unpack(folder: str) -> str:
+def unpack_tar_script(folder: str) -> str:
     """Return a script that extracts the tar stream on its standard input into `folder`."""
     return f"cd {quote(folder)} && exec tar xpf -"
 
 
-def merge(staged: str, destination: str, *, follows_link: bool) -> str:
+def merge_files_script(staged: str, destination: str, *, follows_link: bool) -> str:
     """Return shell code that moves the files at `staged` to `destination`, merging them into
     existing folders.  The code prints any errors.
 

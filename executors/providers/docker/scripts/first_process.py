@@ -11,7 +11,8 @@ MARK = "[cluster-reconciler] "
 from the command's own output.
 """
 
-# An engine tells of a kill for memory only when the container has ended, and not of which life.
+# Count out-of-memory kills from the cgroup.  The engine reports such a kill only after the
+# container has ended, and does not say in which life it happened.
 MEMORY = f"""
 cr_count_kills() {{
   cr_kills=0
@@ -37,8 +38,9 @@ cr_kill_tree() {
 }
 """
 
-# Behind `&` a job would ignore INT and QUIT, which some shells cannot undo.  So it starts in the
-# foreground, and kills the subshell that waits for it.
+# `cr_start` runs the node's startup script in the background.  It avoids `&`, which makes a command
+# ignore SIGINT and SIGQUIT, and some shells cannot undo that.  Instead, the script starts in the
+# foreground of a subshell and kills that subshell, so that the caller stops waiting.
 _START = """
 cr_start() {
   cr_count_kills
@@ -51,7 +53,8 @@ cr_start() {
 }
 """
 
-# It follows the rule of `keeper/main_process.py`, and prints the main process's pid, if any.
+# `cr_find_main` prints the pid of the command's main process, if there is one.  It uses the same
+# rule as `keeper/main_process.py`.
 _FIND_MAIN = """
 cr_is_shell() {
   read cr_x </proc/$1/comm
@@ -92,7 +95,8 @@ cr_find_main() {
 }
 """
 
-# It starts as a job does.  The first line of its file is a comment with its limit.
+# These shell functions start the user's `before_stop` hook in the background, and wait for it.
+# They read the hook's time limit from a comment in the first line of its script.
 _BEFORE_STOP = """
 cr_start_before_stop() {
   cr_read before_stop cr_x cr_before || return
@@ -118,7 +122,10 @@ cr_await_before_stop() {
 }
 """
 
-# `cr_stop_first` begins a stop, and `cr_stop_rest` goes on with it.  It has time until `cr_until`.
+# These shell functions stop the node's command in two phases.  `cr_stop_first` starts the
+# `before_stop` hook or sends the stop signal.  `cr_stop_rest` waits for the hook and the main
+# process, and then sends SIGTERM to all other processes.  The grace period ends at the time
+# `cr_until`.
 _STOP = """
 cr_term_all() { (kill -TERM -1; kill -CONT -1) 2>/dev/null; }
 cr_stop_first() {
@@ -152,7 +159,8 @@ cr_outlast() {
 }
 """
 
-# A nap is ended with PIPE, which shells do not report.  A signal can make `read` fail once.
+# `cr_end_nap` interrupts `sleep` with SIGPIPE, because shells print no message for that signal.
+# `read` is tried twice, because a signal can interrupt it.
 COMMON = f"""
 exec 3>&2
 cr_dir={FOLDER} cr_limit=$1 cr_silent=0

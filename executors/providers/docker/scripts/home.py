@@ -3,7 +3,8 @@
 FOLDER = "/.cluster-reconciler-home"
 """The folder in which a user other than root may make its home."""
 
-# A home that is missing will do if the user can make it.
+# This script gives the user a substitute home folder if $HOME is not writable.  If $HOME does not
+# exist, the script tests its nearest existing parent, since the user may be able to create it.
 ENTER = f"""cr_link_entries() {{
   for cr_entry in "$1"/* "$1"/.[!.]*; do
     case $cr_entry in /.cluster-reconciler*|/bin|/etc|/lib|/opt|/run|/usr|/var) continue;; esac

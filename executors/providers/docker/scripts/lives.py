@@ -13,7 +13,7 @@ More files in memory:
 
 And in `KEPT`:
 
-- `life`: the latest life; see `record`.  Only the first process writes it.  It is overwritten in
+- `life`: the latest life; see `cr_record`.  Only the first process writes it.  It is overwritten in
   place with one write, so it is never empty and needs no room on a full disk.
 - `fence`: no life up to this number may begin.
 - `began`: its time of change tells where the latest life begins in the engine's log.
@@ -23,7 +23,7 @@ And in `KEPT`:
 - `before`: the working folder's files before the command first ran.
 - `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
   entry that was listed completely.
-- `states`: what `file_states` printed before the first try since the last upload or setup.
+- `states`: what `file_stats_script` printed before the first try since the last upload or setup.
 - `recipe`: a hash of the latest command and its code.  When it changes, `found` is listed again.
 
 The container is not restarted for a life, because that could change its address.  The files in
@@ -34,16 +34,16 @@ import math
 from collections.abc import Iterable
 from shlex import quote
 
-from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.protocol import Spec
-from cluster_reconciler.executors.node.reasons import silence_limit_passed
+from cluster_reconciler.executors.node.reasons import silence_limit_message
 from cluster_reconciler.executors.providers.docker.scripts import silence
 from cluster_reconciler.executors.providers.docker.scripts.first_process import COMMON, FOLDER
 from cluster_reconciler.executors.providers.docker.scripts.node import (
-    GIVE,
     KEPT,
-    path_word,
-    write_job,
+    SUBMIT_JOB,
+    quote_path,
+    write_startup_script,
 )
 
 NO_SLEEP, NO_RECORD = 97, 98
@@ -57,10 +57,14 @@ fixed-size state file.
 """
 LISTED_MAX = 3000
 
-# A signal ends the nap, also one that comes between a look at the files and the nap's start.
-# The fence is read after the stage, and `stop` writes it before it reads the stage.  So one of the
-# two sees the other.
-# An exit counts if it comes before TERM, so no slow write stands between the last look and TERM.
+# This is the entrypoint of a container that is reused for several commands.  It avoids three races:
+# (1) A signal can arrive just before the script sleeps.  The handler sets `cr_woken`, which cuts
+#     the sleep short.
+# (2) A start and a stop can be requested at once.  A start writes the file `stage`, and then this
+#     script checks the file `fence`.  A stop writes `fence`, and then checks `stage`.  So at least
+#     one side sees the other, and the command is either never started or is stopped.
+# (3) The command can exit by itself just before the script sends SIGTERM, and would wrongly count
+#     as stopped.  So the script does nothing slow between checking the command and signalling it.
 FIRST_PROCESS = f"""
 cr_wake() {{ cr_woken=1; cr_end_nap; }}
 {COMMON}
@@ -148,7 +152,8 @@ STAGE is a word such as "idle" or "running".  Start requests numbered up to FENC
 RECORD describes the command's latest start.  It is read last, so it is never older than STAGE.
 """
 
-# Files come before folders, so that one large folder does not hide them.
+# This script lists the working folder, and stops after `LISTED_MAX` entries.  It lists files before
+# subfolders, so that one large subfolder cannot crowd out the files beside it.
 _LIST = f"""
 cr_list() {{
   for cr_file in "$1"* "$1".[!.]*; do
@@ -164,7 +169,8 @@ cr_list() {{
 }}
 cr_count=0; cr_list ''"""
 
-# The arguments are a path and the rest of a glob.  Each ends with a slash.
+# This shell code expands a glob, including `**`.  `cr_match FOLDER/ GLOB/` calls `cr_matched` for
+# each match in the folder.  Both arguments must end with a slash.
 MATCH = """IFS=
 cr_matched() { printf '%s\\000' "$1"; }
 cr_match() {
@@ -195,8 +201,8 @@ cr_matched() {{
   fi
 }}"""
 
-# A command that was killed leaves its segments, and the next would have no room.  What `setup` has
-# put there stays, since that does not run again.
+# Clear /dev/shm before each start, because segments left by a killed command could fill it.  Keep
+# the files that `setup` created there, because `setup` does not run again.
 _EACH_SEGMENT = f"for cr_x in /dev/shm/* /dev/shm/.[!.]*; do cr_y={FOLDER}/shm-${{cr_x##*/}}"
 _CLEAR_SHM = f"""[ ! -e {FOLDER}/shm ] || {_EACH_SEGMENT}
   [ -e "$cr_y" ] || [ ! -e "$cr_x" ] || rm -rf "$cr_x"
@@ -205,7 +211,7 @@ _NOTE_SHM = f"""[ -e {FOLDER}/shm ] || {_EACH_SEGMENT}; true >"$cr_y"; done; tru
 _FORGET_SHM = f"[ ! -e {FOLDER}/shm ] || rm -f {FOLDER}/shm*"
 
 
-def listing(mounts: Iterable[str]) -> str:
+def list_files_script(mounts: Iterable[str]) -> str:
     """Return shell code that lists up to `LISTED_MAX` files of the working folder, each ended by
     NUL.
 
@@ -214,21 +220,26 @@ def listing(mounts: Iterable[str]) -> str:
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
 
 
-def file_states(mounts: Iterable[str]) -> str:
-    """Return shell code that prints "SIZE MTIME/PATH" for each listed file, if the image can."""
-    return f"({listing(mounts)}) | TZ=UTC0 xargs -0 stat -c '%s %y/%n' --"
+def file_stats_script(mounts: Iterable[str]) -> str:
+    """Return shell code that prints "SIZE MTIME/PATH" for the files in the working folder.
+
+    The code needs `xargs` and `stat` in the image.
+    """
+    return f"({list_files_script(mounts)}) | TZ=UTC0 xargs -0 stat -c '%s %y/%n' --"
 
 
-def _find_files(globs: Iterable[str]) -> str:
-    """Return shell code that prints the content of `found`."""
+def _find_files_script(globs: Iterable[str]) -> str:
+    """Return shell code that prints the files that match each glob, separated by NUL.  After a glob
+    whose list is complete, the code prints `/GLOB`.
+    """
     lines = [_FIND_FILES, "printf '\\000'"]
     for glob in globs:
-        rest = quote("".join(f"{part}/" for part in parts_of(glob)))
+        rest = quote("".join(f"{part}/" for part in path_parts(glob)))
         lines.append(f"(cr_count=0; cr_match ./ {rest}; printf '/%s\\000' {quote(glob)})")
     return "\n".join(lines)
 
 
-def start(
+def start_life_script(
     spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool, has_own_shm: bool
 ) -> str:
     """Return shell code that asks the container's entrypoint to start the node's command.  The code
@@ -239,16 +250,17 @@ def start(
     """
     life, times = spec["life"], (spec["stop_time"], spec.get("time_limit", 0))
     given = [life["number"], life["digest"], *(math.ceil(seconds * 100) for seconds in times)]
-    # In a session of its own, a command's `kill 0` does not reach the first process.
+    # Use `setsid` to give the command its own process group, so that a `kill 0` in the command does
+    # not reach the container's first process.
     first = ["cr_apart=$(command -v setsid)"]
     last = [f"cr_clock; echo $cr_now >{FOLDER}/since; kill -USR1 1"]
     if limit := spec.get("silence_limit"):
-        sources = [path_word(path) for paths in spec["sources"].values() for path in paths]
-        request = end("time-limit", silence_limit_passed(limit["seconds"]))
+        sources = [quote_path(path) for paths in spec["sources"].values() for path in paths]
+        request = request_stop_script("time-limit", silence_limit_message(limit["seconds"]))
         first += [silence.PREPARE]
-        last += [silence.watch(limit, sources, MATCH, request)]
+        last += [silence.watchdog_script(limit, sources, MATCH, request)]
     lines = [f": >{FOLDER}/stop; echo {' '.join(map(str, given))} >{FOLDER}/given"]
-    lines += [write_job(spec, first, last)]
+    lines += [write_startup_script(spec, first, last)]
     if has_own_shm:
         lines += [_CLEAR_SHM, _FORGET_SHM if is_setup else _NOTE_SHM]
     before = f"{KEPT}/before"
@@ -257,13 +269,15 @@ def start(
     if is_setup:
         lines += [f"true >{before}; true >{found}; true >{states}"]
     else:
-        lines += [f"[ -s {states} ] || {file_states(mounts)} >{states}"]
-        lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
+        lines += [f"[ -s {states} ] || {file_stats_script(mounts)} >{states}"]
+        lines += [
+            f"[ -s {before} ] || {{ printf '\\000'; {list_files_script(mounts)}; }} >{before}"
+        ]
         noted = f"{KEPT}/recipe"
         recipe = quote(spec.get("recipe", ""))
         lines += [f"cr_x=; [ ! -s {noted} ] || read cr_x <{noted}"]
         lines += [f'[ "$cr_x" = {recipe} ] || {{ true >{found}; echo {recipe} 1<>{noted}; }}']
-        lines += [f"[ -s {found} ] || ({_find_files(life['results'])}\n) >{found}"]
+        lines += [f"[ -s {found} ] || ({_find_files_script(life['results'])}\n) >{found}"]
         if has_outputs:
             owed = "yes" if life["results"] else "sum"
         else:
@@ -271,10 +285,10 @@ def start(
         lines += [f"echo '{owed}' 1<>{KEPT}/owed"]
         if life["results"]:
             lines += [f"printf '%s\\000' {' '.join(map(quote, life['results']))} >{KEPT}/results"]
-    return f"[ -s {FOLDER}/stage ] || (umask 77\n" + "\n".join([*lines, GIVE]) + ")"
+    return f"[ -s {FOLDER}/stage ] || (umask 77\n" + "\n".join([*lines, SUBMIT_JOB]) + ")"
 
 
-def end(cause: str, reason: str = "") -> str:
+def request_stop_script(cause: str, reason: str = "") -> str:
     """Return shell code that asks the container's entrypoint to stop the running command, if any,
     and to record `cause` and `reason`.
     """
@@ -284,16 +298,17 @@ def end(cause: str, reason: str = "") -> str:
     return f"[ ! -s {FOLDER}/stage ] || [ -s {FOLDER}/stop ] || {{ {request}; }}"
 
 
-def end_earlier(number: int) -> str:
+def cancel_outdated_script(number: int) -> str:
     """Return shell code that cancels an outdated command in the container.
 
     Each start of a command gets a higher number.  The running command is cancelled if its number is
     below `number`.
     """
-    return f"read cr_x cr_y <{FOLDER}/given; [ $cr_x -ge {number} ] || {{ {end('cancelled')}; }}"
+    stop = request_stop_script("cancelled")
+    return f"read cr_x cr_y <{FOLDER}/given; [ $cr_x -ge {number} ] || {{ {stop}; }}"
 
 
-def stop(number: int) -> str:
+def stop_and_fence_script(number: int) -> str:
     """Return shell code that stops the container's command.  If nothing is running, the code prints
     "idle".
 
@@ -302,4 +317,4 @@ def stop(number: int) -> str:
     """
     return f"""read cr_x <{KEPT}/fence
 [ ${{cr_x:-0}} -ge {number} ] || echo {number} 1<>{KEPT}/fence
-if [ -s {FOLDER}/stage ]; then {end("cancelled")}; else printf idle; fi"""
+if [ -s {FOLDER}/stage ]; then {request_stop_script("cancelled")}; else printf idle; fi"""

@@ -43,7 +43,7 @@ KEPT = "/.cluster-reconciler-kept"
 
 _RTMAX = 64
 
-# Listening sockets come first in these files.
+# The kernel lists listening sockets (state 0A) first, so the scan stops at any other state.
 _LISTENS = """
 cr_listens() {
   for cr_file in /proc/net/tcp /proc/net/tcp6; do
@@ -55,7 +55,9 @@ cr_listens() {
 }
 """
 
-# Silence is counted in sleeps and not by a clock, so a laptop keeps its nodes when it wakes up.
+# This script is the container's entrypoint.  It stops the node if no heartbeat arrives from the
+# reconciler for `cr_limit` seconds.  It counts one-second sleeps instead of reading a clock, so
+# that suspending a laptop does not stop its nodes.
 FIRST_PROCESS = f"""
 trap 'cr_end=stopped' TERM INT
 trap : USR1
@@ -112,11 +114,11 @@ cr_remove() {
 """Shell code that defines `cr_remove`, which deletes "./FILE" or an empty "./FOLDER/"."""
 LACKED_MEMORY = "cr_lacked_memory && cr_answer=yes"
 NOTE_READY = f"echo >{FOLDER}/ready"
-GIVE = f"echo given >{FOLDER}/stage; kill -USR1 1"
+SUBMIT_JOB = f"echo given >{FOLDER}/stage; kill -USR1 1"
 END_CHECK = "cr_kill_tree $!; wait"
 
 
-def question(code: str) -> str:
+def wrap_script_with_reply(code: str) -> str:
     """Turn the shell script `code` into a request that always gets a reply.  The reply is whatever
     the script assigns to the variable `cr_answer`.
 
@@ -125,7 +127,7 @@ def question(code: str) -> str:
     return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
 
 
-def beat(text: str, limit: int, stop_time: float) -> str:
+def heartbeat_script(text: str, limit: int, stop_time: float) -> str:
     """Return shell code that updates a container's heartbeat file, to show that the reconciler is
     still connected.
 
@@ -136,66 +138,77 @@ def beat(text: str, limit: int, stop_time: float) -> str:
     return f"echo {text} {limit} {round(stop_time * 100)} 1<>{FOLDER}/beat"
 
 
-def listens(port: int) -> str:
-    """Return shell code that answers "yes" if a program listens on the port."""
+def check_port_script(port: int) -> str:
+    """Return shell code that sets its reply, `cr_answer`, to "yes" if a program in the container
+    listens on the port.
+    """
     return f"cr_listens {port:04X} && cr_answer=yes"
 
 
-def check(command: str, spec: Spec) -> str:
+def ready_check_script(command: str, spec: Spec) -> str:
     """Return shell code that runs a ready check in the background, and prints its output and exit
     code.
     """
-    run = f"({environment.prepare(spec)}\nexec {environment.run(spec, command)}) </dev/null 2>&1"
+    exports = environment.export_variables_script(spec)
+    run = f"({exports}\nexec {environment.run_command_script(spec, command)}) </dev/null 2>&1"
     return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
 
 
-def start(spec: Spec, digest: str) -> str:
+def start_command_script(spec: Spec, digest: str) -> str:
     """Return shell code that starts the node's command in its container, at most once.
 
     `digest` is a hash of the command's configuration.  If the container has already started a
     command with a different hash, the code answers "other".  Raises ProviderError.
     """
-    write = f"echo {digest} >{FOLDER}/boot; {write_job(spec)}"
-    return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {GIVE})
+    write = f"echo {digest} >{FOLDER}/boot; {write_startup_script(spec)}"
+    return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {SUBMIT_JOB})
 read cr_x <{FOLDER}/boot && [ "$cr_x" != {digest} ] && cr_answer=other"""
 
 
-def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
+def write_startup_script(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
     """Return shell code that writes the node's startup script.  That script runs the user's
     `verify` commands, and then the main command.
 
     The lines in `first` run before the environment is set, and those in `last` just before the main
     command.  Raises ProviderError.
     """
-    opening = ["trap - INT QUIT", "exec 2>&3", "cr_apart=", *first, environment.prepare(spec)]
+    opening = [
+        "trap - INT QUIT",
+        "exec 2>&3",
+        "cr_apart=",
+        *first,
+        environment.export_variables_script(spec),
+    ]
     lines = [f": >{FOLDER}/job", *opening]
     if shell := spec.get("shell"):
-        lines += [_enter("shell"), f"command -v {quote(shell[0])} >/dev/null || exit"]
+        lines += [_record_stage_script("shell"), f"command -v {quote(shell[0])} >/dev/null || exit"]
     for number, line in enumerate(spec["verify"]):
-        lines += [_enter(f"verify-{number}"), "cr_say verifying"]
-        lines += [f"{environment.run(spec, line)} 3>&- || exit"]
+        lines += [_record_stage_script(f"verify-{number}"), "cr_say verifying"]
+        lines += [f"{environment.run_command_script(spec, line)} 3>&- || exit"]
     if spec["ready"] and (port := spec["ready"]["port"]):
-        lines += [_LISTENS, _enter("port"), f"cr_listens {port:04X} && exit 1"]
+        lines += [_LISTENS, _record_stage_script("port"), f"cr_listens {port:04X} && exit 1"]
     if "before_stop" in spec:
-        lines += _write_before_stop(spec, opening)
-    lines += ["cr_say running", *last, _enter("running"), "exec 3>&-"]
+        lines += _save_before_stop_script(spec, opening)
+    lines += ["cr_say running", *last, _record_stage_script("running"), "exec 3>&-"]
     for descriptor, stream in enumerate(("stdout", "stderr"), 1):
         for path in spec["sources"][stream]:
-            # What an earlier life has written was shown then.
-            size = f"$({{ wc -c <{path_word(path)}; }} 2>/dev/null)"
+            # After a restart, skip the log file's existing content, which was already shown.
+            size = f"$({{ wc -c <{quote_path(path)}; }} 2>/dev/null)"
             lines += [f'cr_x=0; [ -z "$cr_later" ] || cr_x={size}']
-            follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {path_word(path)}"
+            follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {quote_path(path)}"
             lines += [f"({follow} >&{descriptor} 2>/dev/null &)"]
     command = spec["command"]
     launch = []
     if "stop_signal" in spec:
-        number, name = linux_signal(spec["stop_signal"])
+        number, name = parse_linux_signal(spec["stop_signal"])
         if name == "QUIT" and "shell" not in spec:
-            command += "\nexit"  # Busybox's shell leaves QUIT ignored for its last command.
+            # Append `exit` so that the user's command is not the script's last.  Busybox's shell
+            # runs its last command with SIGQUIT ignored, so the stop signal would have no effect.
+            command += "\nexit"
         main = f"$cr_x {number} {quote(name)}"
         launch += [f"read cr_x cr_y </proc/self/stat; echo {main} >{FOLDER}/main"]
-    launch += [f"exec $cr_apart {environment.run(spec, command)}"]
-    lines += [silence.relayed("\n".join(launch))] if "silence_limit" in spec else launch
+    launch += [f"exec $cr_apart {environment.run_command_script(spec, command)}"]
+    lines += [silence.relay_output_script("\n".join(launch))] if "silence_limit" in spec else launch
     job = "\n".join(["{", *lines, "}"])
     if "\0" in job:
         raise ProviderError(
@@ -204,15 +217,15 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
     return f"printf '%s\\n' {quote(job)} >{FOLDER}/job"
 
 
-def _enter(stage: str) -> str:
-    """Return shell code that notes the job's next stage in the first line of its file.
+def _record_stage_script(stage: str) -> str:
+    """Return shell code that writes the node's startup stage, such as "running", to a file.
 
     The file is overwritten in place, because a reader that finds it empty takes the job for gone.
     """
     return f"echo {stage} 1<>{FOLDER}/stage"
 
 
-def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
+def _save_before_stop_script(spec: Spec, opening: Sequence[str]) -> list[str]:
     """Return shell lines that save the `before_stop` hook as a script, for the container to run
     when the node stops.
 
@@ -220,7 +233,7 @@ def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
     the user gets a warning.
     """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
-    run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"
+    run = f"exec $cr_apart {environment.run_command_script(spec, line)} 3>&-"
     script = "\n".join([f"# {round(seconds * 100)}", *opening, run])
     return [
         "command -v cr_start_before_stop >/dev/null || cr_say before-stop unknown",
@@ -228,12 +241,12 @@ def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
     ]
 
 
-def linux_signal(text: str) -> tuple[int, str]:
+def parse_linux_signal(text: str) -> tuple[int, str]:
     """Return the Linux number and name of a signal such as "QUIT", "3" or "RTMIN+3".
 
     Raises ProviderError.
     """
-    # Python's own numbers may be those of macOS.
+    # Avoid Python's signal numbers, which differ from the container's if this computer runs macOS.
     names = {n: signal_name(n).partition("SIG")[2] for n in range(1, LINUX_SIGRTMIN)}
     if match := re.fullmatch(r"(?:(RTMIN)\+?|(RTMAX)-?)?(\d{0,2})", text):
         offset = int(match[3] or 0)
@@ -247,11 +260,11 @@ def linux_signal(text: str) -> tuple[int, str]:
         number = next((number for number, name in names.items() if name == text), 0)
     if not 0 < number <= _RTMAX:
         raise ProviderError(
-            f"the image's STOPSIGNAL is no signal: {text!r}", advice="set stop_signal"
+            f"the image's STOPSIGNAL is not a known signal: {text!r}", advice="set stop_signal"
         )
     return number, names.get(number) or text
 
 
-def path_word(path: str) -> str:
-    """Return the shell's word for a path that may begin with `~/`."""
+def quote_path(path: str) -> str:
+    """Quote a path for the shell, so that a leading `~/` still expands to the home folder."""
     return f'"${{HOME:-/}}"{quote(path[1:])}' if path.startswith("~/") else quote(path)

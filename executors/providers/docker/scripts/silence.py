@@ -8,31 +8,39 @@ this is part of the job, so it also works under the first process of an earlier 
 import math
 from shlex import quote
 
-from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.keeper.silence import SCANS
 from cluster_reconciler.executors.node.protocol import SilenceLimit
 from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER
 
 _LIST = "ls -nRH --full-time --"
-_LACKS = "silence_limit needs cat, ls, mkfifo and xargs in the image; add coreutils and findutils"
+_MISSING_TOOLS_ERROR = (
+    "silence_limit needs cat, ls, mkfifo and xargs in the image; add coreutils and findutils"
+)
 
 PREPARE = f"""cr_path=$PATH
 for cr_x in 1 2; do
   {{ [ -p {FOLDER}/out$cr_x ] || mkfifo {FOLDER}/out$cr_x; }} &&
-    echo {FOLDER}/out$cr_x | cat | xargs {_LIST} >/dev/null || {{ echo '{_LACKS}' >&2; exit 127; }}
+    echo {FOLDER}/out$cr_x | cat | xargs {_LIST} >/dev/null || \
+{{ echo '{_MISSING_TOOLS_ERROR}' >&2; exit 127; }}
 done"""
-"""Shell code that makes the pipes, and tries the programs.  It must precede the node's `env`."""
+"""Shell code that creates the output pipes, and checks that the image has the required programs.
+It must run before the node's environment variables are set.
+"""
 
 
-def watch(limit: SilenceLimit, sources: list[str], match: str, stop: str) -> str:
-    """Return shell code that starts a process which runs `stop` after too long a silence.
+def watchdog_script(limit: SilenceLimit, sources: list[str], match: str, stop: str) -> str:
+    """Return shell code for a watchdog, which runs the code `stop` if the node's command neither
+    prints nor changes a watched file for the time in `limit`.
 
-    `sources` are the shell's words for the followed log files, and `match` defines `cr_match`.
+    `sources` has the quoted paths of the node's log files.  `match` is shell code that defines the
+    glob function `cr_match`.
     """
     seconds = math.ceil(limit["seconds"])
-    folders = ("".join(f"{part}/" for part in parts_of(glob)) for glob in limit["files"])
+    folders = ("".join(f"{part}/" for part in path_parts(glob)) for glob in limit["files"])
     matches = "".join(f"cr_match ./ {quote(glob)}\n" for glob in folders)
-    # Silence is counted in sleeps and not by a clock, so a suspended machine's time does not count.
+    # The watchdog measures time by counting one-second sleeps.  Unlike a clock, that leaves out any
+    # time during which the machine was suspended.
     return f"""( (PATH=$cr_path
 {match}
 cr_matched() {{ printf '%s\\000' "${{1%/}}"; }}
@@ -50,11 +58,13 @@ done
 {stop}) >/dev/null 2>&1 3>&- & )"""
 
 
-def relayed(command: str) -> str:
-    """Return shell code that runs the code `command` with its output in the pipes, and exits as it.
+def relay_output_script(command: str) -> str:
+    """Return shell code that runs `command` with its output sent through named pipes, whose mtimes
+    show when it last printed.  The code exits with the command's exit code.
 
-    The relays ignore TERM, so that a command can print while it stops.  The exit waits a moment for
-    them, or the last lines could come after the end.  A process that is left keeps them open.
+    The `cat` processes that read the pipes ignore SIGTERM, so that the command can print while it
+    stops.  The code waits for them, so that the last lines are logged before the exit.  That wait
+    is limited, because a leftover child process can keep the pipes open.
     """
     return f"""(trap '' TERM; PATH=$cr_path; exec cat <{FOLDER}/out1) &
 cr_relay1=$!

@@ -13,26 +13,30 @@ from contextlib import ExitStack, suppress
 from http.client import HTTPException
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Write
-from cluster_reconciler.executors.node.copies import CONTENTS, PARTIAL, name_of
+from cluster_reconciler.executors.node.copies import CONTENTS, PARTIAL, copy_name
 from cluster_reconciler.executors.node.exec.client import Client, Ended
-from cluster_reconciler.executors.node.exec.main import not_listening
+from cluster_reconciler.executors.node.exec.main import not_listening_message
 from cluster_reconciler.executors.node.frames import NODE_ENDED, FrameKind
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.trees.listing import BadStream
 from cluster_reconciler.executors.node.trees.tar import TarStream
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.exec import NO_MACHINE, Setting, check
+from cluster_reconciler.executors.providers.common.exec import (
+    NO_MACHINE,
+    ExecSettings,
+    validate_request,
+)
 from cluster_reconciler.executors.providers.docker import containers
-from cluster_reconciler.executors.providers.docker.disk import PIECE_BYTES, Disk
+from cluster_reconciler.executors.providers.docker.disk import PIECE_BYTES, ContainerDisk
 from cluster_reconciler.executors.providers.docker.engine.api import Engine
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.scripts import exec as exec_scripts
-from cluster_reconciler.executors.providers.docker.supervisor.exec_reaper import Reaper
+from cluster_reconciler.executors.providers.docker.supervisor.exec_reaper import ExecCommandRunner
 from cluster_reconciler.executors.providers.docker.supervisor.outputs import LINK_MODE
 from cluster_reconciler.messages import AttemptIdentity
 
-_STOPPED = "its container has stopped"
-_HARMLESS = re.compile(r"changed as we read it|removed before we read it")
+_STOPPED = "the node's container has stopped"
+_HARMLESS_TAR_WARNING = re.compile(r"changed as we read it|removed before we read it")
 """The warnings of GNU tar about files that change while they are read.  They make tar exit with 1,
 but are normal when copying from a running node.
 """
@@ -51,19 +55,20 @@ class ExecSessions:
         """Start a thread that serves an `exec`, `cp` or `port-forward` request in the container.
         Return the socket for talking to that thread.
         """
-        check(request)
+        validate_request(request)
         try:
             ours, theirs = socket.socketpair()
             with ours, theirs:
-                given = identity, container, Setting.of(spec), request, Client(ours.dup())
+                given = identity, container, ExecSettings.of(spec), request, Client(ours.dup())
                 threading.Thread(target=self._serve, args=given, name="exec", daemon=True).start()
                 return theirs.dup()
         except (OSError, RuntimeError) as error:
             raise ProviderError(
-                f"no connection can be made: {error}", advice="see `ulimit -a`"
+                f"cannot connect to the node: {error}",
+                advice="run `ulimit -a` to check your limits",
             ) from error
 
-    def end(self, identity: AttemptIdentity) -> None:
+    def cancel_transfers(self, identity: AttemptIdentity) -> None:
         """Cancel the node's `cp` transfers in progress, because they would delay its stop.  Other
         sessions end with the container's processes.
         """
@@ -75,17 +80,22 @@ class ExecSessions:
         self,
         identity: AttemptIdentity,
         name: str,
-        setting: Setting,
+        setting: ExecSettings,
         request: Request,
         client: Client,
     ) -> None:
+        """Carry out one `exec`, `cp` or `port-forward` request in the container `name`.  Send the
+        client the exit code or error, and disconnect.
+        """
         cancelled = threading.Event()
         self._cancelled[cancelled] = identity
         try:
             if (container := self._engine.inspect(name)) is None:
                 raise ProviderError(NO_MACHINE)
             with ExitStack() as stack:
-                session = _ExecSession(Disk(self._engine, container), setting, client, cancelled)
+                session = _ExecSession(
+                    ContainerDisk(self._engine, container), setting, client, cancelled
+                )
                 code = session.serve(request, stack)
             client.send(FrameKind.EXIT, bytes([code]))
         except Ended:
@@ -93,11 +103,12 @@ class ExecSessions:
         except ProviderError as error:
             client.fail(str(error))
         except (OSError, HTTPException, RuntimeError) as error:
-            client.fail(f"the connection to its container broke: {error}; see `status`")
+            client.fail(f"the connection to the node's container broke: {error}; see `status`")
         finally:
             del self._cancelled[cancelled]
             with client.connection, suppress(OSError):
-                client.connection.shutdown(socket.SHUT_RDWR)  # This ends the thread of the input.
+                # Shut down the socket to end the thread that reads the client's input.
+                client.connection.shutdown(socket.SHUT_RDWR)
 
 
 class _ExecSession:
@@ -107,85 +118,107 @@ class _ExecSession:
     """
 
     def __init__(
-        self, disk: Disk, setting: Setting, client: Client, cancelled: threading.Event
+        self, disk: ContainerDisk, setting: ExecSettings, client: Client, cancelled: threading.Event
     ) -> None:
         self._disk, self._setting, self._client, self._cancelled = disk, setting, client, cancelled
 
     def serve(self, request: Request, stack: ExitStack) -> int:
-        if not containers.runs(self._disk.container):
+        """Carry out the `exec`, `cp` or `port-forward` request, and return its exit code."""
+        if not containers.is_running(self._disk.container):
             if not isinstance(request, Read):
-                raise ProviderError(_STOPPED, advice="`cp` can still copy from it")
-            self._read_by_engine(self._full(request.path, None), os.fsdecode(request.path))
+                raise ProviderError(
+                    _STOPPED, advice="`cp` can still copy from the stopped container"
+                )
+            self._send_via_archive_api(
+                self._absolute_path(request.path, None), os.fsdecode(request.path)
+            )
             return 0
-        reaper = Reaper(self._disk, self._client, stack)
+        reaper = ExecCommandRunner(self._disk, self._client, stack)
         match request:
             case Run():
-                return self._run(reaper, request)
+                return self._run_command(reaper, request)
             case Connect(port):
-                self._connect(reaper, port)
+                self._forward_port(reaper, port)
             case Read(path):
-                self._read(reaper, path)
+                self._copy_from_container(reaper, path)
             case Write(path):
-                self._write(reaper, path)
+                self._copy_to_container(reaper, path)
         return 0
 
-    def _run(self, reaper: Reaper, run: Run) -> int:
+    def _run_command(self, reaper: ExecCommandRunner, run: Run) -> int:
+        """Run the user's `exec` command in the container, and return its exit code."""
         if note := self._setting.note:
             self._client.send(FrameKind.STDERR, note.encode())
         host_name = self._disk.container["Config"]["Hostname"]
-        return reaper.run(exec_scripts.command(run, self._setting, host_name), run.terminal)
+        return reaper.run(
+            exec_scripts.user_command_script(run, self._setting, host_name), run.terminal
+        )
 
-    def _connect(self, reaper: Reaper, port: int) -> None:
-        code = reaper.run_quietly(exec_scripts.connect(port))[0]
+    def _forward_port(self, reaper: ExecCommandRunner, port: int) -> None:
+        """Relay data between the client and a port in the container, through a helper program that
+        `reaper` runs there.
+        """
+        code = reaper.run_capturing_stderr(exec_scripts.connect_port_script(port))[0]
         if code == exec_scripts.NO_PROGRAM:
             raise ProviderError(
-                "its image has no python3, bash or nc, one of which must reach the port; "
-                "add one, or publish the port with `ports`"
+                "the port cannot be forwarded, because the image has no python3, bash or nc; add "
+                "one, or publish the port with `ports`"
             )
         if code and not reaper.has_sent:
-            raise ProviderError(not_listening(port))
+            raise ProviderError(not_listening_message(port))
 
-    def _read(self, reaper: Reaper, path: bytes) -> None:
-        full, shown = self._full(path, reaper), os.fsdecode(path)
+    def _copy_from_container(self, reaper: ExecCommandRunner, path: bytes) -> None:
+        """Send the container's file or folder `path` to the client as a tar stream.  `reaper` runs
+        the shell commands for this in the container.
+        """
+        full, shown = self._absolute_path(path, reaper), os.fsdecode(path)
         if not reaper.ask(exec_scripts.HAS_TAR):
-            self._read_by_engine(full, shown)
+            self._send_via_archive_api(full, shown)
             return
-        code, stderr = reaper.run_quietly(exec_scripts.pack(full, shown))
-        if code and not (code == 1 and _HARMLESS.search(stderr)):
-            raise ProviderError(_cause(stderr, code))
+        code, stderr = reaper.run_capturing_stderr(exec_scripts.pack_tar_script(full, shown))
+        if code and not (code == 1 and _HARMLESS_TAR_WARNING.search(stderr)):
+            raise ProviderError(_first_tar_error(stderr, code))
 
-    def _write(self, reaper: Reaper, path: bytes) -> None:
+    def _copy_to_container(self, reaper: ExecCommandRunner, path: bytes) -> None:
         """Copy a file or folder, which the client sends as a tar stream, to `path` in the
         container.
 
         The stream is unpacked into a temporary folder and then moved into place.  `reaper` runs the
         shell commands for this in the container.
         """
-        top, pieces = _first_of(self._client.input())
-        name, target = name_of(top.name), self._full(path, reaper)
-        if is_inside := bool(reaper.ask(exec_scripts.is_folder(target))):
+        top, pieces = _peek_first_member(self._client.read_input())
+        name, target = copy_name(top.name), self._absolute_path(path, reaper)
+        if is_inside := bool(reaper.ask(exec_scripts.is_folder_script(target))):
             above, destination = target, posixpath.join(target, name)
         else:
             destination = target.rstrip("/") if top.isdir() else target
             above = posixpath.dirname(destination)
-            if not reaper.ask(exec_scripts.is_folder(above)):
-                raise ProviderError(f"there is no folder {above}", advice="create it first")
+            if not reaper.ask(exec_scripts.is_folder_script(above)):
+                raise ProviderError(
+                    f"there is no folder {above} in the container", advice="create it first"
+                )
         stage = posixpath.join(above, PARTIAL + secrets.token_hex(6))
-        if fault := reaper.ask(exec_scripts.stage(stage)):
+        if fault := reaper.ask(exec_scripts.staging_folder_script(stage)):
             raise ProviderError(f"{destination} cannot be written: {fault}")
         if not reaper.ask(exec_scripts.HAS_TAR):
-            self._write_by_engine(stage, pieces, reaper.owner())
+            self._unpack_via_archive_api(stage, pieces, reaper.uid_and_gid())
         else:
-            code, stderr = reaper.run_quietly(exec_scripts.unpack(stage), pieces)
+            code, stderr = reaper.run_capturing_stderr(
+                exec_scripts.unpack_tar_script(stage), pieces
+            )
             if code:
-                raise ProviderError(f"{destination} cannot be written: {_cause(stderr, code)}")
+                raise ProviderError(
+                    f"{destination} cannot be written: {_first_tar_error(stderr, code)}"
+                )
         staged = stage if name == CONTENTS else posixpath.join(stage, name)
-        output = self._disk.run(exec_scripts.merge(staged, destination, follows_link=not is_inside))
+        output = self._disk.run(
+            exec_scripts.merge_files_script(staged, destination, follows_link=not is_inside)
+        )
         if output != b"":
             raise ProviderError(NODE_ENDED if output is None else os.fsdecode(output).strip())
         reaper.ask(exec_scripts.UNSTAGE)
 
-    def _read_by_engine(self, path: str, shown: str) -> None:
+    def _send_via_archive_api(self, path: str, shown: str) -> None:
         """Send the container's files at `path` to the client, using Docker's archive API.  This
         works even if the container has stopped or lacks tar.
 
@@ -198,20 +231,26 @@ class _ExecSession:
             path = info["linkTarget"]
         if posixpath.normpath(path).lstrip("/").partition("/")[0] in {"proc", "sys"}:
             raise ProviderError(
-                f"the engine cannot copy {shown}", advice="read it with `exec` and `cat`"
+                f"the Docker engine cannot copy {shown}, because it is in /proc or /sys",
+                advice="read it with `exec` and `cat`",
             )
         with self._disk.get(path) as response:
             if response is None:
                 raise ProviderError(f"{shown}: No such file or directory")
             data = response.read(PIECE_BYTES)
-            if not any(data):  # As for a name that is not UTF-8.
-                raise ProviderError(f"the engine has sent nothing for {shown}", advice="rename it")
+            # An empty archive consists only of zero bytes.
+            if not any(data):
+                raise ProviderError(
+                    f"{shown} cannot be copied: the Docker engine sent no data, which can happen "
+                    "if a file name is not UTF-8",
+                    advice="rename it",
+                )
             while data:
-                self._go_on()
+                self._raise_if_cancelled()
                 self._client.send(FrameKind.DATA, data)
                 data = response.read(PIECE_BYTES)
 
-    def _write_by_engine(
+    def _unpack_via_archive_api(
         self, folder: str, pieces: Iterator[bytes], owner: tuple[int, int]
     ) -> None:
         """Unpack a tar stream into the container's `folder`, using Docker's archive API.  The files
@@ -219,22 +258,24 @@ class _ExecSession:
         """
         stream = TarStream(pieces)
 
-        def fill(tar: tarfile.TarFile) -> None:
+        def add_members(tar: tarfile.TarFile) -> None:
+            """Copy the client's files into the archive `tar`, with the uid and gid in `owner`."""
             for member in stream.members():
                 member.uid, member.gid = owner
                 tar.addfile(member, stream if member.isreg() else None)
 
         self._client.connection.settimeout(ANSWER_S)
         try:
-            self._disk.put(folder, fill, self._go_on)
+            self._disk.put(folder, add_members, self._raise_if_cancelled)
         except BadStream as error:
             raise ProviderError(str(error)) from error
 
-    def _go_on(self) -> None:
+    def _raise_if_cancelled(self) -> None:
         if self._cancelled.is_set():
             raise ProviderError(NODE_ENDED)
 
-    def _full(self, path: bytes, reaper: Reaper | None) -> str:
+    def _absolute_path(self, path: bytes, reaper: ExecCommandRunner | None) -> str:
+        """Resolve `path` against the container's working folder, expanding a leading `~`."""
         text = os.fsdecode(path)
         if text.partition("/")[0] == "~":
             home = self._setting.env.get("HOME") or (reaper and reaper.ask(exec_scripts.HOME))
@@ -244,24 +285,27 @@ class _ExecSession:
         return posixpath.join(self._disk.folder, text)
 
 
-def _cause(stderr: str, code: int) -> str:
+def _first_tar_error(stderr: str, code: int) -> str:
     """Return tar's first error message, which names the file.  Its last one is only generic."""
     lines = [line for line in stderr.strip().split("\ntar: ") if "emoving leading" not in line]
     return lines[0].removeprefix("tar: ") if any(lines) else f"tar exited with code {code}"
 
 
-def _first_of(pieces: Iterator[bytes]) -> tuple[tarfile.TarInfo, Iterator[bytes]]:
+def _peek_first_member(pieces: Iterator[bytes]) -> tuple[tarfile.TarInfo, Iterator[bytes]]:
     """Peek at the first member of a tar stream.  Return it, and an iterator over the whole stream
     from its beginning.  Raises ProviderError.
     """
     seen: list[bytes] = []
 
-    def noted() -> Iterator[bytes]:
+    def record_pieces() -> Iterator[bytes]:
+        """Yield the tar stream's chunks, and save them in `seen` so that they can be read again."""
         for piece in pieces:
             seen.append(piece)
             yield piece
 
     try:
-        return next(TarStream(noted()).members()), itertools.chain(seen, pieces)
+        return next(TarStream(record_pieces()).members()), itertools.chain(seen, pieces)
     except (BadStream, StopIteration) as error:
-        raise ProviderError(f"the archive is empty or damaged: {error}") from error
+        raise ProviderError(
+            f"the archive of the copied files is empty or damaged: {error}"
+        ) from error

@@ -15,26 +15,26 @@ from time import monotonic, sleep
 from cluster_reconciler.executors.inside import Terminal
 from cluster_reconciler.executors.node.exec.client import Client, Ended
 from cluster_reconciler.executors.node.frames import (
+    CLIENT_POLL_S,
     DATA_BYTES_MAX,
-    LOOK_S,
     SIZE,
     FrameKind,
-    framed,
-    has_left,
+    encode_frames,
+    is_peer_closed,
 )
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Frames, start_exec
+from cluster_reconciler.executors.providers.docker.disk import ContainerDisk
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, FrameParser, start_exec
 from cluster_reconciler.executors.providers.docker.engine.connection import (
     ANSWER_S,
     EngineConnection,
-    is_ready,
+    is_socket_ready,
 )
 from cluster_reconciler.executors.providers.docker.scripts import exec as exec_scripts
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 
-ASK_S = 0.5
+EXIT_POLL_S = 0.5
 """The seconds between checks whether an `exec` command in a container is still running."""
 STDERR_BYTES_MAX = 4096
 REST_BYTES_MAX = 16 * 1024 * 1024
@@ -43,10 +43,10 @@ REST_BYTES_MAX = 16 * 1024 * 1024
 The engine drops output that is not read soon after the exit.  This size is enough for all output
 that can still be in transit.
 """
-_LATER = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
+_WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-class Exec:
+class ExecStreams:
     """The streams of a program that runs in a container through the engine's exec API.
 
     One thread may read while another writes; a lock serializes them, as TLS requires.  Methods
@@ -62,8 +62,9 @@ class Exec:
         self._turn, self._early = threading.Lock(), b""
         with start_exec(connection, exec_id, has_terminal=has_terminal) as response:
             self._socket.setblocking(False)
-            with suppress(*_LATER):
-                self._early = response.fp.read1(DATA_BYTES_MAX)  # It came with the headers.
+            with suppress(*_WOULD_BLOCK):
+                # Keep any output that was buffered together with the HTTP headers.
+                self._early = response.fp.read1(DATA_BYTES_MAX)
 
     def output(self) -> Iterator[tuple[FrameKind, bytes]]:
         """Yield the program's output in chunks, each marked as stdout (DATA) or STDERR.
@@ -71,7 +72,7 @@ class Exec:
         While the program is silent, empty chunks are yielded so that the caller can do periodic
         work.
         """
-        frames = Frames()
+        frames = FrameParser()
         data = self._early or self._receive()
         while data != b"":
             if data is None or self.has_terminal:
@@ -89,51 +90,56 @@ class Exec:
             try:
                 with self._turn:
                     rest = rest[self._socket.send(rest) :]
-            except _LATER:
-                is_ready(self._socket, selectors.EVENT_WRITE, LOOK_S)
+            except _WOULD_BLOCK:
+                is_socket_ready(self._socket, selectors.EVENT_WRITE, CLIENT_POLL_S)
 
     def end_input(self) -> None:
         """Close the program's standard input, or send Ctrl-D if it has a terminal."""
         if self.has_terminal:
             self.write(b"\x04")
         else:
-            # The TLS socket's own `shutdown` would also stop reading.
+            # Bypass `SSLSocket.shutdown`, which would end TLS in both directions.  We still need to
+            # read the program's output.
             socket.socket.shutdown(self._socket, socket.SHUT_WR)
 
     def resize(self, rows: int, columns: int) -> None:
         """Set the size of the program's terminal."""
         self._engine.call(f"POST {self._url}/resize?h={rows}&w={columns}", seconds=ANSWER_S)
 
-    def code(self) -> int:
+    def exit_code(self) -> int:
         """Return the program's exit code.  Call this after its output has ended."""
         end = monotonic() + ANSWER_S
         while (state := self._engine.call(f"GET {self._url}/json", seconds=ANSWER_S))["Running"]:
             if monotonic() > end:
-                raise ConnectionError("the engine has closed it")
+                raise ConnectionError(
+                    "the Docker engine closed the connection while the command was still running"
+                )
             sleep(0.01)
         return int(state["ExitCode"] or 0) & 0xFF
 
     def _receive(self) -> bytes | None:
+        """Read the program's next output.  Return b"" at its end, or None if none arrives soon."""
         for is_last in (False, True):
             try:
                 with self._turn:
                     return self._socket.recv(DATA_BYTES_MAX)
-            except _LATER:
+            except _WOULD_BLOCK:
                 if not is_last:
-                    is_ready(self._socket, selectors.EVENT_READ, LOOK_S)
-            except ConnectionResetError:  # It has left some input unread.
+                    is_socket_ready(self._socket, selectors.EVENT_READ, CLIENT_POLL_S)
+            except ConnectionResetError:
+                # A reset means that the program exited without reading all of its input.
                 return b""
         return None
 
 
-class Reaper:
+class ExecCommandRunner:
     """Runs one `exec` command in a container.  A separate shell there cleans up the command's
     processes afterwards.
 
     Methods raise Ended, ProviderError, OSError or HTTPException.
     """
 
-    def __init__(self, disk: Disk, client: Client, stack: ExitStack) -> None:
+    def __init__(self, disk: ContainerDisk, client: Client, stack: ExitStack) -> None:
         """Start the shell in the container that cleans up after the `exec` command.  Closing
         `stack` ends that shell, which then signals the command to stop.
         """
@@ -143,15 +149,19 @@ class Reaper:
         self._key, self._asking = secrets.token_hex(8), threading.Lock()
         self._has_left = False
         self._asked_at, self._unsent, self._room = monotonic(), bytearray(), 0
-        # It runs last, when a slow client holds up nothing else.
+        # Send the leftover output last, so that a slow client cannot delay the container's cleanup.
+        # The callback is registered first because the stack runs its callbacks in reverse order.
         stack.callback(client.connection.sendall, self._unsent)
         exec_id = disk.engine.new_exec(disk.container["Id"])
         connection = stack.enter_context(disk.engine.connection())
         try:
             self._shell = ContainerShell(connection, exec_id, str, math.inf)
-            self.ask(exec_scripts.guard(self._key))
+            self.ask(exec_scripts.install_cleanup_script(self._key))
         except (ConnectionError, Ended):
-            raise ProviderError("its command is just being stopped", advice="try again") from None
+            raise ProviderError(
+                "cannot connect to the node, because the node's command is being stopped",
+                advice="try again",
+            ) from None
 
     def ask(self, code: str) -> str:
         """Run shell code in the container, and return its answer.  Thread-safe.
@@ -161,12 +171,15 @@ class Reaper:
         """
         with self._asking:
             with suppress(ConnectionError):
-                if not self._has_left and (answer := self._shell.ask(code)) != exec_scripts.LEAVES:
+                if (
+                    not self._has_left
+                    and (answer := self._shell.ask(code)) != exec_scripts.REAPER_EXIT_WORD
+                ):
                     return answer
             self._has_left = True
         raise Ended
 
-    def owner(self) -> tuple[int, int]:
+    def uid_and_gid(self) -> tuple[int, int]:
         """Return the uid and gid of the container's user."""
         uid, gid, *_ = self.ask(node_scripts.USER).split()
         return int(uid), int(gid)
@@ -175,54 +188,71 @@ class Reaper:
         """Run the script `code` in the container, relaying the user's input and the script's
         output.  Return its exit code.
         """
-        job = self._start(code, exec_scripts.OUTLIVE_CLIENT, has_terminal=bool(terminal))
+        job = self._start_script(code, exec_scripts.OUTLIVE_CLIENT, has_terminal=bool(terminal))
         if terminal:
-            with suppress(ProviderError):  # It may have ended already.
+            # Ignore a failed resize, because the command may already have exited.
+            with suppress(ProviderError):
                 job.resize(terminal.rows, terminal.columns)
-        return self._attend(job, lambda: self._pass_on_frames(job), None)
+        return self._relay_until_exit(job, lambda: self._forward_client_frames(job), None)
 
-    def run_quietly(self, code: str, pieces: Iterator[bytes] | None = None) -> tuple[int, str]:
+    def run_capturing_stderr(
+        self, code: str, pieces: Iterator[bytes] | None = None
+    ) -> tuple[int, str]:
         """Run the shell script `code` in the container, capturing its standard error instead of
         showing it to the client.  Return the exit code and the first part of that text.
 
         Standard input comes from `pieces`, or from the client if that is None.
         """
-        job, stderr = self._start(code, has_terminal=False), bytearray()
+        job, stderr = self._start_script(code, has_terminal=False), bytearray()
 
-        def feed() -> None:
+        def feed_stdin() -> None:
             with suppress(OSError, Ended):
-                for piece in self._client.input() if pieces is None else pieces:
+                for piece in self._client.read_input() if pieces is None else pieces:
                     job.write(piece)
                 job.end_input()
 
-        return self._attend(job, feed, stderr), stderr.decode("utf-8", "surrogateescape")
+        return self._relay_until_exit(job, feed_stdin, stderr), stderr.decode(
+            "utf-8", "surrogateescape"
+        )
 
-    def _start(self, code: str, *settings: str, has_terminal: bool) -> Exec:
+    def _start_script(self, code: str, *settings: str, has_terminal: bool) -> ExecStreams:
+        """Start the shell script `code` in the container, and return its input and output.
+
+        `settings` are lines of shell code that run first, in the separate shell that cleans up
+        after the script.
+        """
         engine = self._disk.engine
-        self.ask("\n".join([*settings, exec_scripts.give(self._key, code)]))
-        words = ["/bin/sh", "-c", f". {exec_scripts.job_file(self._key)}"]
+        self.ask("\n".join([*settings, exec_scripts.save_session_script(self._key, code)]))
+        words = ["/bin/sh", "-c", f". {exec_scripts.session_script_path(self._key)}"]
         exec_id = engine.new_exec(self._disk.container["Id"], words, has_terminal=has_terminal)
         connection = self._stack.enter_context(engine.connection())
-        return Exec(engine, connection, exec_id, has_terminal=has_terminal)
+        return ExecStreams(engine, connection, exec_id, has_terminal=has_terminal)
 
-    def _attend(self, job: Exec, feed: Callable[[], None], stderr: bytearray | None) -> int:
+    def _relay_until_exit(
+        self, job: ExecStreams, feed: Callable[[], None], stderr: bytearray | None
+    ) -> int:
+        """Send the program's output to the `exec` client until it ends, and return the exit code.
+
+        `feed` runs in a thread, and supplies the program's input.  If `stderr` is given, it
+        collects the start of the standard error, which the client then does not get.
+        """
         threading.Thread(target=feed, name="exec-input", daemon=True).start()
         unsent, client = self._unsent, self._client.connection
         for kind, data in job.output():
             if kind == FrameKind.STDERR and stderr is not None:
                 stderr += data[: STDERR_BYTES_MAX - len(stderr)]
             elif data:
-                unsent += framed(kind, data)
+                unsent += encode_frames(kind, data)
                 self.has_sent = True
-            self._look()
+            self._check_client_and_command()
             while unsent:
                 with suppress(BlockingIOError):
                     del unsent[: client.send(unsent, socket.MSG_DONTWAIT)]
                 if len(unsent) <= self._room:
                     break
-                is_ready(client, selectors.EVENT_WRITE, LOOK_S)
-                self._look()
-        code = job.code()
+                is_socket_ready(client, selectors.EVENT_WRITE, CLIENT_POLL_S)
+                self._check_client_and_command()
+        code = job.exit_code()
         try:
             self.ask(exec_scripts.HANG_UP)
         except Ended:
@@ -230,21 +260,29 @@ class Reaper:
                 raise
         return code
 
-    def _look(self) -> None:
-        if has_left(self._client.connection):
+    def _check_client_and_command(self) -> None:
+        """Raise Ended if the client has left, and periodically check whether the command has
+        exited.
+        """
+        if is_peer_closed(self._client.connection):
             raise Ended
-        if monotonic() > self._asked_at + ASK_S:
+        if monotonic() > self._asked_at + EXIT_POLL_S:
             try:
                 if self.ask(exec_scripts.HAS_ENDED):
                     self._room = REST_BYTES_MAX
                     self.ask(exec_scripts.HANG_UP)
-            except TimeoutError:  # The network stalls, or the engine waits for us to read.
+            except TimeoutError:
+                # Docker may be unable to answer until we read more of the command's output.
+                # Enlarge the output buffer (`_room`), so that we can keep reading even if the
+                # client is slow.
                 self._room = REST_BYTES_MAX
             self._asked_at = monotonic()
 
-    def _pass_on_frames(self, job: Exec) -> None:
+    def _forward_client_frames(self, job: ExecStreams) -> None:
+        """Pass the `exec` client's input, terminal resizes and signals on to the program."""
         for kind, data in self._client.frames:
-            with suppress(OSError, ProviderError, Ended, struct.error):  # A command need not read.
+            # Ignore errors, because the command may exit without reading its input.
+            with suppress(OSError, ProviderError, Ended, struct.error):
                 if kind == FrameKind.DATA:
                     job.write(data)
                 elif kind == FrameKind.END:
@@ -252,4 +290,4 @@ class Reaper:
                 elif kind == FrameKind.RESIZE and job.has_terminal:
                     job.resize(*SIZE.unpack(data))
                 elif kind == FrameKind.SIGNAL and data.isalnum():
-                    self.ask(exec_scripts.signal(data.decode()))
+                    self.ask(exec_scripts.send_signal_script(data.decode()))

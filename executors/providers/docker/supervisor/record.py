@@ -6,8 +6,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.node import reasons
-from cluster_reconciler.executors.node.machine import how_it_ended
-from cluster_reconciler.executors.providers.docker.disk import Disk
+from cluster_reconciler.executors.node.machine import describe_exit_code
+from cluster_reconciler.executors.providers.docker.disk import ContainerDisk
 from cluster_reconciler.messages import EndCause, LifeEnd
 from cluster_reconciler.messages.lives import Software
 
@@ -30,8 +30,8 @@ _ENDS = {
     "check": (EndCause.CHECK, "its check failed"),
 }
 _EXITS = {
-    "shell": (EndCause.START, "the image lacks its shell"),
-    "port": (EndCause.CHECK, "its port is taken"),
+    "shell": (EndCause.START, "the image lacks the group's shell"),
+    "port": (EndCause.CHECK, "the node's port is taken"),
     "verify": (EndCause.CHECK, "`verify` failed"),
 }
 
@@ -61,13 +61,13 @@ class ContainerLife(Struct, frozen=True):
     software: Software | None = None
 
     @property
-    def is_exit(self) -> bool:
+    def has_ended_by_itself(self) -> bool:
         """Return whether the container's command exited or failed to start, as opposed to being
         stopped.
         """
         return self.end not in _ENDS
 
-    def as_end(self, late: float = 0.0) -> LifeEnd:
+    def to_life_end(self, late: float = 0.0) -> LifeEnd:
         """Convert this record to a `LifeEnd`, which says how and how long ago the command ended.
         `late` is the number of seconds since the record was read from the container.
 
@@ -76,9 +76,9 @@ class ContainerLife(Struct, frozen=True):
         code = None
         if self.end == "running":
             cause = EndCause.EXIT
-            reason = how_it_ended(self.code)
+            reason = describe_exit_code(self.code)
             code = self.code
-        elif self.is_exit:
+        elif self.has_ended_by_itself:
             other = EndCause.START, "its command cannot be started"
             cause, reason = _EXITS.get(self.end.partition("-")[0], other)
         else:
@@ -90,7 +90,7 @@ class ContainerLife(Struct, frozen=True):
         )
 
 
-def parse(line: str, age: float = 0.0) -> ContainerLife | None:
+def parse_command_record(line: str, age: float = 0.0) -> ContainerLife | None:
     """Parse a container's one-line status file, which describes its latest command.  Return None if
     no command has started.
 
@@ -107,12 +107,13 @@ def parse(line: str, age: float = 0.0) -> ContainerLife | None:
         return None
 
 
-def read(disk: Disk) -> ContainerLife | None:
+def read_command_record(disk: ContainerDisk) -> ContainerLife | None:
     """Read the record of the latest command in the container, or return None if none has started.
     This also works on a stopped container.  Raises ProviderError.
     """
-    if (note := disk.note("life")) is None:
+    if (note := disk.read_state_file("life")) is None:
         return None
-    life = parse(note.data.partition(b"\n")[0].decode(errors="replace"), note.age)
-    digits = disk.container["Image"].removeprefix("sha256:")  # Podman may leave that out.
+    life = parse_command_record(note.data.partition(b"\n")[0].decode(errors="replace"), note.age)
+    # Podman may omit the "sha256:" prefix.
+    digits = disk.container["Image"].removeprefix("sha256:")
     return life and replace(life, software=Software(image_id=f"sha256:{digits}"))

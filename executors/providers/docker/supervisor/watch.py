@@ -13,15 +13,15 @@ from time import monotonic
 
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import UnaskedEnd
-from cluster_reconciler.executors.providers.docker.containers import runs, stop_time_of
+from cluster_reconciler.executors.providers.docker.containers import is_running, stop_time_of
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import EngineConnection
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.supervisor.life_session import LifeSession
-from cluster_reconciler.executors.providers.docker.supervisor.session import Session
+from cluster_reconciler.executors.providers.docker.supervisor.session import ContainerSession
 from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 
-BEAT_S = 5.0
+HEARTBEAT_S = 5.0
 RETRY_S = 1.0
 RETRY_MIN_S = 0.1
 """The shortest pause before reconnecting to a container, in seconds.  It is short because the
@@ -29,7 +29,7 @@ connection closes whenever the command ends, and a restart needs a new one.
 """
 
 
-class Contact:
+class ContainerConnection:
     """Maintains the connection to a helper shell in a container, through which the node's command
     is started and supervised.
     """
@@ -53,9 +53,9 @@ class Contact:
         """The engine's description of the container from when its supervision began.  It is not
         updated.
         """
-        self.session: Session | None = None
+        self.session: ContainerSession | None = None
         self.engine, self.waits = engine, waits
-        self.every = min(BEAT_S, lost_after / 4)
+        self.every = min(HEARTBEAT_S, lost_after / 4)
         self.wake, self.stopped = threading.Event(), threading.Event()
         self._lost_after, self.alone_max = lost_after, alone_max
         self.silent_since: float | None = None
@@ -68,14 +68,14 @@ class Contact:
         self.wake.set()
         if session := self.session:
             session.uploader.is_cancelled = True
-        self.cut()
+        self.interrupt()
 
-    def cut(self) -> None:
+    def interrupt(self) -> None:
         """Interrupt the current connection to the container's shell."""
         if connection := self._connection:
-            connection.cut()
+            connection.interrupt()
 
-    def attend(
+    def serve_or_diagnose(
         self,
         serve: Callable[[ContainerShell], UnaskedEnd | None],
         look: Callable[[str], UnaskedEnd | None],
@@ -86,35 +86,44 @@ class Contact:
         Return the callback's result: why the node has ended, or None if it may still be running.
         """
         try:
-            return self._talk(serve)
+            return self._connect_and_serve(serve)
         except (ProviderError, OSError, HTTPException) as error:
             if self.stopped.is_set():
                 return None
             if isinstance(error, TimeoutError):
-                self.waits(Wait("an answer of its container", unreachable=True))
+                self.waits(Wait("a response from its container", unreachable=True))
             try:
                 return look(str(error))
             except ProviderError:
                 self.silent_since = None
                 url = self.engine.location.url
-                self.waits(Wait(f"an answer of the Docker engine at {url}", unreachable=True))
+                self.waits(Wait(f"a response from the Docker engine at {url}", unreachable=True))
                 return None
 
-    def _talk(self, serve: Callable[[ContainerShell], UnaskedEnd | None]) -> UnaskedEnd | None:
+    def _connect_and_serve(
+        self, serve: Callable[[ContainerShell], UnaskedEnd | None]
+    ) -> UnaskedEnd | None:
+        """Open a shell in the container, call `serve(shell)`, and return its result.
+
+        The result says why the node has ended, or is None.  If `stop` was called, skip `serve`.
+        """
         exec_id = self.engine.new_exec(self.container)
         with self.engine.connection() as self._connection:
             if self.stopped.is_set():
                 return None
-            shell = ContainerShell(self._connection, exec_id, self._beat, self.every)
+            shell = ContainerShell(self._connection, exec_id, self._heartbeat_script, self.every)
             self.silent_since = None
             self.waits(None)
             return serve(shell)
 
-    def _beat(self) -> str:
+    def _heartbeat_script(self) -> str:
+        """Return shell code that tells the container that the reconciler is still connected."""
         stop_time = stop_time_of(self.details, self.session.spec if self.session else None)
-        return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
+        return node_scripts.heartbeat_script(
+            secrets.token_hex(4), math.ceil(self.alone_max), stop_time
+        )
 
-    def silence(self, details: Json, fault: str) -> UnaskedEnd | None:
+    def record_no_answer(self, details: Json, fault: str) -> UnaskedEnd | None:
         """Record that the container has failed to answer, for the reason `fault`.  `details` is the
         result of inspecting the container.
 
@@ -127,35 +136,36 @@ class Contact:
         fault = "it is paused" if details["State"].get("Paused") else fault
         if (left := self.silent_since + self._lost_after - monotonic()) <= 0:
             return UnaskedEnd(f"its container did not answer for {self._lost_after:g} s: {fault}")
-        self.waits(Wait(f"an answer of its container: {fault}", left, unreachable=True))
+        self.waits(Wait(f"a response from its container: {fault}", left, unreachable=True))
         return None
 
 
-class NodeWatch:
+class SingleUseContainerWatch:
     """Supervises, in its own thread, a container that stops when its command ends."""
 
-    def __init__(self, contact: Contact) -> None:
+    def __init__(self, contact: ContainerConnection) -> None:
         self.contact = contact
         self.thread = threading.Thread(target=self._run, name="docker-watch", daemon=True)
         self.thread.start()
 
-    def begin(self, session: Session) -> None:
+    def start_session(self, session: ContainerSession) -> None:
         """Have the background thread start the command that `session` describes, or just monitor it
         if it is already running.
         """
         self.contact.session = session
         self.contact.wake.set()
 
-    def finish(self) -> None:
+    def flush_logs(self) -> None:
         """Forward the container's remaining log lines to the reconciler."""
         if session := self.contact.session:
             session.output.finish()
 
     def _run(self) -> None:
+        """Supervise the container, reconnecting as needed, until its node ends or is stopped."""
         contact = self.contact
         try:
             while not contact.stopped.is_set():
-                end = contact.attend(self._serve, self._look)
+                end = contact.serve_or_diagnose(self._supervise_command, self._diagnose_disconnect)
                 if end and contact.session and not contact.stopped.is_set():
                     contact.session.fail(end.reason, end.exit_code)
                     with suppress(NoEngineAnswer):
@@ -165,41 +175,44 @@ class NodeWatch:
         except Exception as error:  # noqa: BLE001 - a node that nobody watches must not stay ready
             contact.wake.wait()
             if contact.session and not contact.stopped.is_set():
-                contact.session.fail(_cannot_be_watched(error))
+                contact.session.fail(_watch_failure_message(error))
         finally:
             contact.waits(None)
 
-    def _serve(self, shell: ContainerShell) -> UnaskedEnd | None:
+    def _supervise_command(self, shell: ContainerShell) -> UnaskedEnd | None:
+        """Send heartbeats until there is a command to start, and then start and monitor it."""
         contact = self.contact
         while not contact.wake.wait(contact.every):
             shell.ask()
         return UnaskedEnd(contact.session.run(shell)) if contact.session else None
 
-    def _look(self, fault: str) -> UnaskedEnd | None:
+    def _diagnose_disconnect(self, fault: str) -> UnaskedEnd | None:
         """Find out why the connection to the container's shell broke with the error `fault`.
         Return why the node has ended, or None if it may still be running.
         """
         contact = self.contact
         if (session := contact.session) is None:
             return None
-        session.output.begin()  # In a container that is stopping, no shell gets that far.
+        # The log says why the command ended.  If the container stopped before we could connect, we
+        # are not reading its log yet, so start now.
+        session.output.ensure_following()
         session.output.has_ended.wait(0.5)
         details = contact.engine.inspect(contact.container)
         if contact.stopped.is_set():
             return None
-        if not runs(details) and not session.output.has_ended.is_set():
+        if not is_running(details) and not session.output.has_ended.is_set():
             session.output.finish()
-        if details is None or not runs(details) or session.output.end:
+        if details is None or not is_running(details) or session.output.end:
             return session.why_ended(details)
-        return contact.silence(details, fault)
+        return contact.record_no_answer(details, fault)
 
 
-class LifeWatch:
+class ReusedContainerWatch:
     """Monitors a container that is reused for successive commands, and starts each command in it.
     The work is done in a background thread.
     """
 
-    def __init__(self, contact: Contact) -> None:
+    def __init__(self, contact: ContainerConnection) -> None:
         self.contact = contact
         self.life: LifeSession | None = None
         self._served: LifeSession | None = None
@@ -207,36 +220,37 @@ class LifeWatch:
         self.thread = threading.Thread(target=self._run, name="docker-watch", daemon=True)
         self.thread.start()
 
-    def begin(self, session: Session) -> None:
+    def start_session(self, session: ContainerSession) -> None:
         """Switch to monitoring the command that `session` describes, and start it in the container
         if necessary.
         """
-        self.let_go()
+        self.stop_supervising()
         self.contact.session, self.life = session, LifeSession(session)
         self.contact.wake.set()
 
-    def let_go(self) -> None:
+    def stop_supervising(self) -> None:
         """Stop supervising the container's current command: cancel its upload, start and checks."""
         if life := self.life:
-            life.let_go()
+            life.stop_supervising()
             if self._served is life:
-                self.contact.cut()
+                self.contact.interrupt()
 
-    def finish(self) -> None:
+    def flush_logs(self) -> None:
         """Forward the rest of the current command's output to the reconciler."""
         if life := self.life:
-            life.finish()
+            life.flush_output()
 
     def _run(self) -> None:
+        """Supervise the container's commands until stopped, reconnecting whenever necessary."""
         contact = self.contact
         while not contact.stopped.is_set():
-            life = self._open_life()
+            life = self._active_life_session()
             try:
-                end = contact.attend(self._serve, self._look)
+                end = contact.serve_or_diagnose(self._supervise_commands, self._diagnose_disconnect)
             except Exception as error:  # noqa: BLE001 - a node that nobody watches must not stay ready
-                end = UnaskedEnd(_cannot_be_watched(error))
+                end = UnaskedEnd(_watch_failure_message(error))
             if end:
-                life = life or self._open_life()
+                life = life or self._active_life_session()
                 if life and not contact.stopped.is_set():
                     life.session.fail(end.reason)
             pause = max((monotonic() - self._talked_at) / 4, RETRY_MIN_S)
@@ -244,18 +258,22 @@ class LifeWatch:
             contact.wake.clear()
         contact.waits(None)
 
-    def _open_life(self) -> LifeSession | None:
+    def _active_life_session(self) -> LifeSession | None:
+        """Return the supervisor of the current command, or None if it has ended or is being
+        stopped.
+        """
         life = self.life
         return life if life and not life.is_over else None
 
-    def _serve(self, shell: ContainerShell) -> None:
+    def _supervise_commands(self, shell: ContainerShell) -> None:
+        """Start and monitor each requested command, and send heartbeats between commands."""
         contact = self.contact
         try:
             while not contact.stopped.is_set():
                 contact.wake.clear()
-                if life := self._open_life():
+                if life := self._active_life_session():
                     self._served = life
-                    life.live(shell)
+                    life.start_and_supervise(shell)
                     self._served = None
                 else:
                     contact.wake.wait(contact.every)
@@ -263,22 +281,27 @@ class LifeWatch:
         finally:
             self._served, self._talked_at = None, monotonic()
 
-    def _look(self, fault: str) -> UnaskedEnd | None:
+    def _diagnose_disconnect(self, fault: str) -> UnaskedEnd | None:
+        """After losing the container's shell, report the command's result if it has ended.
+
+        Otherwise, return why the node is lost once the container has been silent for too long.
+        """
         contact = self.contact
-        if (life := self._open_life()) is None:
+        if (life := self._active_life_session()) is None:
             contact.silent_since = None
             return None
         details = contact.engine.inspect(contact.container)
         if not contact.stopped.is_set():
-            life.conclude(details)
+            life.report_if_ended(details)
         if details is None or life.is_over:
             contact.waits(None)
             return None
-        return contact.silence(details, fault)
+        return contact.record_no_answer(details, fault)
 
 
-Watch = NodeWatch | LifeWatch
+Watch = SingleUseContainerWatch | ReusedContainerWatch
 
 
-def _cannot_be_watched(error: Exception) -> str:
-    return f"its container cannot be watched: {error!r}"
+def _watch_failure_message(error: Exception) -> str:
+    """Return the node's failure message for an unexpected error in its monitoring thread."""
+    return f"the node's container cannot be watched: {error!r}"

@@ -11,17 +11,17 @@ from cluster_reconciler.executors.images import IMAGE
 from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.provider import Notices, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.stop_limits import (
-    Deadline,
+    KillDeadline,
     StopLimits,
     warn_killed,
 )
 from cluster_reconciler.executors.providers.docker.containers import (
-    has_lives,
-    image_id,
-    runs,
+    is_running,
+    outlives_command,
+    short_image_id,
     stop_time_of,
 )
-from cluster_reconciler.executors.providers.docker.disk import Disk
+from cluster_reconciler.executors.providers.docker.disk import ContainerDisk
 from cluster_reconciler.executors.providers.docker.engine.api import (
     Engine,
     EngineRefused,
@@ -33,11 +33,11 @@ from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.providers.docker.supervisor.guard import ContainerGuard
 from cluster_reconciler.executors.providers.docker.supervisor.life_session import LifeSession
-from cluster_reconciler.executors.providers.docker.supervisor.session import Session
+from cluster_reconciler.executors.providers.docker.supervisor.session import ContainerSession
 from cluster_reconciler.executors.providers.docker.supervisor.watch import (
-    Contact,
-    LifeWatch,
-    NodeWatch,
+    ContainerConnection,
+    ReusedContainerWatch,
+    SingleUseContainerWatch,
     Watch,
 )
 from cluster_reconciler.messages import AttemptIdentity
@@ -50,7 +50,7 @@ killed.  The container's entrypoint has normally killed the command by then.
 KILL_S = 10.0
 
 
-class Watches:
+class SupervisedContainers:
     """Tracks the containers that a provider supervises, and stops their commands.  It is
     thread-safe.
     """
@@ -77,18 +77,23 @@ class Watches:
         it.  Raises NoEngineAnswer after `close`.
         """
 
-        def waits(wait: Wait | None) -> None:
+        def report_wait(wait: Wait | None) -> None:
+            """Tell the reconciler what the node is waiting for.  None means no wait."""
             self._notices().waits(identity, wait)
 
         with self._lock:
             if self._closed:
-                raise NoEngineAnswer("the Docker provider is closed", advice="make another one")
-            if identity not in self._watches:
-                contact = Contact(self._engine, container, self._lost_after, self.alone_max, waits)
-                self._set_terms(identity, contact)
-                self._watches[identity] = (LifeWatch if has_lives(container) else NodeWatch)(
-                    contact
+                raise NoEngineAnswer(
+                    "the Docker provider is closed", advice="create a new provider object"
                 )
+            if identity not in self._watches:
+                contact = ContainerConnection(
+                    self._engine, container, self._lost_after, self.alone_max, report_wait
+                )
+                self._apply_unattended_policy(identity, contact)
+                self._watches[identity] = (
+                    ReusedContainerWatch if outlives_command(container) else SingleUseContainerWatch
+                )(contact)
             return self._watches[identity]
 
     def finish_jobs(self, finishes: bool) -> None:
@@ -99,29 +104,34 @@ class Watches:
             self.finishes_jobs = finishes
             for identity, watch in self._watches.copy().items():
                 if not watch.contact.stopped.is_set():
-                    self._set_terms(identity, watch.contact)
+                    self._apply_unattended_policy(identity, watch.contact)
 
-    def _set_terms(self, identity: AttemptIdentity, contact: Contact) -> None:
+    def _apply_unattended_policy(
+        self, identity: AttemptIdentity, contact: ContainerConnection
+    ) -> None:
+        """Set how long the container may run without a reconciler, and whether our exit kills
+        it.
+        """
         holds = self.finishes_jobs and identity in self.jobs
         contact.alone_max = FOREVER if holds else self.alone_max
         if self.is_guarded and not holds:
-            self._guard.hold(contact.container)
+            self._guard.register(contact.container)
         else:
-            self._guard.release(contact.container)
+            self._guard.unregister(contact.container)
 
-    def session(self, identity: AttemptIdentity) -> Session | None:
+    def session_of(self, identity: AttemptIdentity) -> ContainerSession | None:
         """Return the object that supervises the node's latest command, or None if this process has
         neither started nor attached to one.
         """
         watch = self._watches.get(identity)
         return watch.contact.session if watch else None
 
-    def life(self, identity: AttemptIdentity) -> LifeSession | None:
+    def life_session_of(self, identity: AttemptIdentity) -> LifeSession | None:
         """Return the object that supervises the latest command in the node's reusable container.
         Return None if there is none, or the container is not reusable.
         """
         watch = self._watches.get(identity)
-        return watch.life if isinstance(watch, LifeWatch) else None
+        return watch.life if isinstance(watch, ReusedContainerWatch) else None
 
     def containers(self, identities: Iterable[AttemptIdentity]) -> dict[AttemptIdentity, Json]:
         """Return the engine's description of each node's container, omitting nodes that are not
@@ -140,18 +150,18 @@ class Watches:
         if (watch := self._watches.get(identity)) is None:
             return {}
         session = watch.contact.session
-        described = {IMAGE: str(image_id(watch.contact.details["Image"]))}
+        described = {IMAGE: str(short_image_id(watch.contact.details["Image"]))}
         if session and session.life is None and session.uploader.fingerprint:
             described["code"] = session.uploader.fingerprint
         return described
 
-    def let_go(self, identity: AttemptIdentity) -> None:
+    def stop_supervising(self, identity: AttemptIdentity) -> None:
         """Stop supervising the node's current command: cancel its upload, start and checks."""
         watch = self._watches.get(identity)
-        if isinstance(watch, LifeWatch):
-            watch.let_go()
+        if isinstance(watch, ReusedContainerWatch):
+            watch.stop_supervising()
 
-    def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
+    def stop_command(self, identity: AttemptIdentity, disk: ContainerDisk, fence: int) -> None:
         """Stop the command in the container that `disk` gives access to, and wait for its processes
         to exit.
 
@@ -159,52 +169,63 @@ class Watches:
         that a delayed one cannot undo the stop.
         """
 
-        def is_idle() -> bool:
+        def request_stop_and_check_idle() -> bool:
+            """Ask the container's command to stop, and return whether none is running any more."""
             try:
-                return disk.run(lives.stop(fence), ANSWER_S) == b"idle"
-            except ProviderError:  # The end of a life also ends a shell that is just starting.
+                return disk.run(lives.stop_and_fence_script(fence), ANSWER_S) == b"idle"
+            except ProviderError:
+                # This error can be harmless: when the node's command ends, our script can be killed
+                # with the container's other processes.  Return False, so that the caller polls
+                # again.
                 return False
 
-        def stop_time() -> float:
-            latest = record.read(disk)
+        def read_grace_period() -> float:
+            """Return the `stop_time` of the container's latest command, or 0 if it has none."""
+            latest = record.read_command_record(disk)
             return latest.stop_time if latest else 0.0
 
-        self.let_go(identity)
+        self.stop_supervising(identity)
         container = disk.container
-        if not (runs(container) and self._until_idle(identity.node, container, is_idle, stop_time)):
-            latest, note = record.read(disk), disk.note("fence")
+        if not (
+            is_running(container)
+            and self._wait_until_idle(
+                identity.node, container, request_stop_and_check_idle, read_grace_period
+            )
+        ):
+            latest, note = record.read_command_record(disk), disk.read_state_file("fence")
             digits = re.match(rb"\d+", note.data) if note else None
             fenced = int(digits[0]) if digits else 0
             if fence > max(fenced, latest.number if latest else 0):
-                disk.keep({"fence": b"%d\n" % fence})
-        if life := self.life(identity):
-            life.finish()
+                disk.write_state_files({"fence": b"%d\n" % fence})
+        if life := self.life_session_of(identity):
+            life.flush_output()
             _warn_if_killed(life.session)
 
     def stop(self, identity: AttemptIdentity, name: str) -> None:
         """Stop supervising the node, and stop its container, which is called `name`."""
-        watch, session = self._watches.get(identity), self.session(identity)
+        watch, session = self._watches.get(identity), self.session_of(identity)
         if watch:
             watch.contact.stop()
         container = self._engine.inspect(name)
-        if container and runs(container):
+        if container and is_running(container):
 
             def terminate() -> bool:
-                # TERM is repeated, because a first process that has only just started ignores it.
-                # The node's processes get it once.
+                """Send SIGTERM to the container.  Return False, so that polling continues."""
+                # Send SIGTERM at every poll, because a container that has just started ignores it.
+                # Repeating is safe: the container's first process forwards only one to the command.
                 self._engine.signal(container["Id"], "TERM")
                 return False
 
             stop_time = partial(stop_time_of, container, session.spec if session else None)
-            self._until_idle(identity.node, container, terminate, stop_time)
+            self._wait_until_idle(identity.node, container, terminate, stop_time)
         if watch:
-            self._guard.release(watch.contact.container)
+            self._guard.unregister(watch.contact.container)
             watch.thread.join(CLOSE_S)
-            watch.finish()
+            watch.flush_logs()
         if session:
             _warn_if_killed(session)
 
-    def _until_idle(
+    def _wait_until_idle(
         self,
         node: str,
         container: Json,
@@ -219,18 +240,22 @@ class Watches:
         """
         began, stop_time, is_killed = 0.0, cache(stop_time), False
         if container["State"].get("Paused"):
-            with suppress(EngineRefused):  # An earlier TERM may have done it.
+            # Unpause the container, so that its command can exit.  Ignore a refusal, because an
+            # earlier SIGTERM may already have unpaused it.
+            with suppress(EngineRefused):
                 self._engine.call(f"POST /containers/{container['Id']}/unpause")
         while is_killed or not is_idle():
             began = began or monotonic()
             sleep(min(0.03 + (monotonic() - began) / 5, 0.5))
-            if not runs(self._engine.inspect(container["Id"])):
+            if not is_running(self._engine.inspect(container["Id"])):
                 return False
-            overdue = Deadline(began + stop_time() + OVERDUE_S, "stop_time")
+            overdue = KillDeadline(began + stop_time() + OVERDUE_S, "stop_time")
             end, setting = min(overdue, self.limits.deadline(began, stop_time()))
             now = monotonic()
             if is_killed and now > end + KILL_S:
-                raise ProviderError(f"the container {container['Id'][:12]} does not end after KILL")
+                raise ProviderError(
+                    f"the container {container['Id'][:12]} is still running after SIGKILL"
+                )
             if not is_killed and now > end:
                 is_killed = True
                 warn_killed(node, now - began, setting)
@@ -262,7 +287,8 @@ class Watches:
                 watch.contact.session.output.stop(max(0.0, end - monotonic()))
 
 
-def _warn_if_killed(session: Session) -> None:
+def _warn_if_killed(session: ContainerSession) -> None:
+    """Warn once if the node's command was killed because it outlasted its grace period."""
     if session.output.was_killed:
         session.output.was_killed = False
         warn_killed(session.context.identity.node, session.spec["stop_time"], "stop_time")

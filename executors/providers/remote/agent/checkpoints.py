@@ -14,29 +14,34 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster_reconciler.executors.checkpoints import CopyOrder, name_of_copy
+from cluster_reconciler.executors.checkpoints import CopyOrder, new_checkpoint_folder_name
 from cluster_reconciler.executors.node.agent.send_checkpoints import WHOLE
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.base_folder import Base
+from cluster_reconciler.executors.providers.common.base_folder import BaseFolder
 from cluster_reconciler.executors.providers.common.outputs import Transfer
-from cluster_reconciler.executors.providers.common.staging import remove
-from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
-from cluster_reconciler.executors.providers.remote.agent.download import About, receive_tree
+from cluster_reconciler.executors.providers.common.staging import remove_tree
+from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk_connection
+from cluster_reconciler.executors.providers.remote.agent.download import (
+    DownloadHeader,
+    receive_tree,
+)
 from cluster_reconciler.executors.providers.remote.agent.link import Unreachable
-from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.messages import Fetched, Saved
 
 
-class _Header(Struct, frozen=True):
+class _CheckpointHeader(Struct, frozen=True):
+    """The fingerprint (`mark`) of a node's checkpoint files, and their age in seconds."""
+
     mark: Annotated[str, Meta(pattern=r"\A[0-9a-f]{12}\Z")]
     ago: Annotated[float, Meta(ge=0, le=1e10)]
 
 
-def has_news(links: Links, node: RemoteNode, order: CopyOrder) -> bool:
+def has_new_checkpoints(links: LinkPool, node: RemoteNode, order: CopyOrder) -> bool:
     """Ask the node's machine whether its checkpoint files have changed since they were last
     downloaded.  Return False if it has none or is unreachable.
     """
@@ -47,43 +52,51 @@ def has_news(links: Links, node: RemoteNode, order: CopyOrder) -> bool:
         return False
 
 
-def copy(node: RemoteNode, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
+def download_checkpoints(node: RemoteNode, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
     """Download the node's current checkpoints into a new folder.
 
     If the connection breaks, the next copy reuses what has already arrived.
     """
     base = node.copied if node.copied and node.copied.folder == order.last else None
-    base = base or (Base(order.last, links=True) if order.last else None)
+    base = base or (BaseFolder(order.last, links=True) if order.last else None)
     transfer = Transfer(os.path.join(order.home, "next"), base)
     written = 0.0
     transfer.cancelled = order.cancelled
     request = {"t": "send_checkpoints", "name": node.name, "life": order.life, "paths": order.paths}
     request |= {"patience": order.patience, "quiet": quiet, "compares": base is not None}
 
-    def bring(transfer: Transfer) -> Sequence[str]:
+    def download(transfer: Transfer) -> Sequence[str]:
+        """Receive the node's checkpoint files, and raise ProviderError unless all have arrived."""
         nonlocal written
-        with open_bulk(node.link, request, order.cancelled) as bulk:
-            reader = SectionReader(bulk.pieces())
+        with open_bulk_connection(node.link, request, order.cancelled) as bulk:
+            reader = SectionReader(bulk.read_chunks())
             header = msgspec.json.decode(
-                b"".join(itertools.islice(reader.section(), 2)), type=_Header
+                b"".join(itertools.islice(reader.read_section(), 2)), type=_CheckpointHeader
             )
             written = time.time() - header.ago
-            receive_tree(node.link, bulk, reader, transfer, About())
+            receive_tree(node.link, bulk, reader, transfer, DownloadHeader())
             for path, error in transfer.failed.items():
-                raise ProviderError(f"{path[:200]!r} cannot be read: {error}")
-            if [*itertools.islice(reader.section(), 2)] != [WHOLE]:
-                raise ProviderError("its machine has not confirmed the copy")
-        transfer.folder = f"{order.home}/{name_of_copy(header.mark)}"
+                raise ProviderError(f"the checkpoint file {path[:200]!r} cannot be read: {error}")
+            if [*itertools.islice(reader.read_section(), 2)] != [WHOLE]:
+                raise ProviderError(
+                    "checkpoint download discarded: the node's machine did not confirm that it "
+                    "was complete"
+                )
+        transfer.folder = f"{order.home}/{new_checkpoint_folder_name(header.mark)}"
         return ()
 
     try:
-        fetched = transfer.run(bring)
+        fetched = transfer.run(download)
         if not isinstance(fetched, Fetched) or not fetched.files:
-            remove(transfer.folder)
-            raise ProviderError(f"{node.link.name}: it has sent no file")
+            remove_tree(transfer.folder)
+            raise ProviderError(
+                f"{node.link.name}: no new checkpoint was saved, because the machine sent no files"
+            )
     except (Fault, OSError, msgspec.MsgspecError) as error:
         raise ProviderError(f"{node.link.name}: {error}") from error
-    if not order.cancelled.is_set():  # The next life may have made a copy by now.
+    # Do not delete other copies of the checkpoint if this download was cancelled: the command may
+    # have restarted, and a newer copy may have been saved by now.
+    if not order.cancelled.is_set():
         order.prune(transfer.folder)
     node.copied = transfer.as_base(links=True)
     return Saved(order.life, transfer.folder, timedelta(seconds=max(0.0, time.time() - written)))

@@ -15,19 +15,19 @@ from contextlib import suppress
 from functools import partial
 
 from cluster_reconciler.executors.inside import Request, Sync
-from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecOrder
+from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecRequest
 from cluster_reconciler.executors.node.exec.tunnels import PIECE_BYTES
-from cluster_reconciler.executors.node.frames import LOOK_S, FrameKind, has_left
+from cluster_reconciler.executors.node.frames import CLIENT_POLL_S, FrameKind, is_peer_closed
 from cluster_reconciler.executors.node.trees.listing import BadStream
 from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.exec import Setting, first_bytes
-from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
+from cluster_reconciler.executors.providers.common.exec import ExecSettings, encode_exec_input
+from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk_connection
 from cluster_reconciler.executors.providers.remote.agent.link import (
     AgentFailed,
     Link,
     Message,
-    happens,
+    await_event,
 )
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
@@ -46,36 +46,43 @@ _relays: set[asyncio.Task[None]] = set()
 async def open_exec(node: RemoteNode, request: Request | Sync) -> socket.socket:
     """Start an exec or a file sync in the node, and return the client's socket to it."""
     link = node.link
-    await happens(link.tried, LOGIN_S)  # A reconciler that has just started is still connecting.
+    # If the reconciler has only just started, it is still connecting.  Wait for the outcome.
+    await await_event(link.tried, LOGIN_S)
     if not link.up.is_set():
-        raise ProviderError(link.trouble())
+        raise ProviderError(link.failure_message())
     folder = f"{link.machine.get('root')}/{node.name}"
-    setting = Setting.of(node.session.spec if node.session else None)
-    where: ExecOrder = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
-    where["env"] = link.variables()
+    setting = ExecSettings.of(node.session.spec if node.session else None)
+    where: ExecRequest = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
+    where["env"] = link.address_env_variables()
     try:
-        first = first_bytes(request, setting, where, compiled=False)
+        first = encode_exec_input(request, setting, where, compiled=False)
         ours, theirs = socket.socketpair()
     except OSError as error:
-        raise ProviderError(f"no connection can be made: {error}; see `ulimit -a`") from error
+        raise ProviderError(
+            f"cannot connect to the node: {error}; run `ulimit -a` to check your limits on "
+            "processes and open files"
+        ) from error
 
-    def on_link() -> None:
-        task = asyncio.create_task(_Relay(link, ours).run(first, name=node.name))
+    def relay_over_link() -> None:
+        """Start relaying the client's data to and from the node, over the existing connection."""
+        task = asyncio.create_task(_TunnelRelay(link, ours).run(first, name=node.name))
         _relays.add(task)
         task.add_done_callback(_relays.discard)
 
     if isinstance(request, Sync) and request.is_large:
         order = {"t": "sync", "work": where["work"], "home": setting.env.get("HOME")}
         order |= {"path": request.path.hex(), "name": request.name.hex()}
-        instead = partial(asyncio.get_running_loop().call_soon_threadsafe, on_link)
+        instead = partial(asyncio.get_running_loop().call_soon_threadsafe, relay_over_link)
         arguments = node, {**order, "is_lenient": request.is_lenient}, Client(ours), instead
-        threading.Thread(target=_relay_beside, args=arguments, name="exec", daemon=True).start()
+        threading.Thread(
+            target=_relay_over_new_connection, args=arguments, name="exec", daemon=True
+        ).start()
     else:
-        on_link()
+        relay_over_link()
     return theirs
 
 
-def _relay_beside(
+def _relay_over_new_connection(
     node: RemoteNode, order: Message, client: Client, instead: Callable[[], object]
 ) -> None:
     """Relay a large file sync between the client and the node's machine, over a dedicated
@@ -86,25 +93,31 @@ def _relay_beside(
     """
     bulk = None
     try:
-        with open_bulk(node.link, order, node.is_leaving) as bulk:
-            reader, turn = SectionReader(bulk.pieces()), client.input() if order["name"] else ()
+        with open_bulk_connection(node.link, order, node.is_leaving) as bulk:
+            reader, turn = (
+                SectionReader(bulk.read_chunks()),
+                client.read_input() if order["name"] else (),
+            )
             while True:
                 for data in turn:
                     bulk.write(data)
-                for data in reader.section():
+                for data in reader.read_section():
                     client.send(FrameKind.DATA, data)
-                turn = client.input()
+                turn = client.read_input()
     except (AgentFailed, BadStream) as error:
         client.fail(str(error))
     except (Ended, Fault, ProviderError, OSError):
-        if bulk is None:  # A host may refuse more logins just when its files must be saved.
-            with suppress(RuntimeError):  # The provider is closed.
+        # If the new connection (`bulk`) never opened, `instead()` uses the existing one.  The user
+        # can then still copy files from a host that refuses new logins.
+        if bulk is None:
+            # Ignore RuntimeError, which means that the provider has closed its event loop.
+            with suppress(RuntimeError):
                 instead()
                 return
     client.connection.close()
 
 
-class _Relay:
+class _TunnelRelay:
     """Copies data between a client's socket and a tunnel to the node, until either side closes."""
 
     def __init__(self, link: Link, client: socket.socket) -> None:
@@ -113,10 +126,12 @@ class _Relay:
         client.setblocking(False)
 
     async def run(self, first: bytes, **opening: object) -> None:
+        """Open the tunnel, send `first`, and then copy data both ways until one side closes."""
         with self._client:
             try:
-                self._ask("open", **opening)  # If it fails, so do the reads.
-                work = self._copy_output(), self._copy_input(first), self._until_left()
+                # Do not wait for the answer: if opening the tunnel fails, the reads fail too.
+                self._send_tunnel_request("open", **opening)
+                work = self._copy_output(), self._copy_input(first), self._wait_for_disconnect()
                 ends = [*map(asyncio.create_task, work)]
                 self._tasks.update(ends)
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -127,18 +142,19 @@ class _Relay:
         with suppress(ProviderError):
             await self._link.ask("tunnel", key=self._key, do="close")
 
-    def _ask(self, do: str, **fields: object) -> asyncio.Task[Message]:
+    def _send_tunnel_request(self, do: str, **fields: object) -> asyncio.Task[Message]:
         """Send a request to the remote end of the tunnel, and return an asyncio task for the
         answer.  Requests are sent in the order of the calls.
         """
 
-        def forget(task: asyncio.Task[Message]) -> None:
+        def discard_task_if_succeeded(task: asyncio.Task[Message]) -> None:
+            """Stop tracking a request's asyncio task, unless it failed or was cancelled."""
             if not task.cancelled() and task.exception() is None:
                 self._tasks.discard(task)
 
         task = asyncio.create_task(self._link.ask("tunnel", key=self._key, do=do, **fields))
         self._tasks.add(task)
-        task.add_done_callback(forget)
+        task.add_done_callback(discard_task_if_succeeded)
         return task
 
     async def _copy_output(self) -> None:
@@ -147,26 +163,34 @@ class _Relay:
         Several read requests are kept in flight to hide the network's latency.  Each answer that
         comes back full adds one more, up to `PIECES_AT_ONCE`.
         """
-        reads = deque([self._ask("read"), self._ask("read"), self._ask("read")])
+        reads = deque(
+            [
+                self._send_tunnel_request("read"),
+                self._send_tunnel_request("read"),
+                self._send_tunnel_request("read"),
+            ]
+        )
         while data := base64.b64decode((await reads.popleft())["data"]):
             await asyncio.get_running_loop().sock_sendall(self._client, data)
             is_growing = len(data) == PIECE_BYTES and len(reads) + 1 < PIECES_AT_ONCE
-            reads.extend(self._ask("read") for _ in range(1 + is_growing))
+            reads.extend(self._send_tunnel_request("read") for _ in range(1 + is_growing))
 
     async def _copy_input(self, first: bytes) -> None:
+        """Send `first` to the node, and then the client's input until that ends."""
         writes: deque[asyncio.Task[Message]] = deque()
-        async for data in self._input(first):
-            writes.append(self._ask("write", data=base64.b64encode(data).decode()))
+        async for data in self._input_chunks(first):
+            writes.append(self._send_tunnel_request("write", data=base64.b64encode(data).decode()))
             if len(writes) >= PIECES_AT_ONCE:
                 await writes.popleft()
 
-    async def _input(self, first: bytes) -> AsyncIterator[bytes]:
+    async def _input_chunks(self, first: bytes) -> AsyncIterator[bytes]:
+        """Yield `first`, and then the client's input, in chunks of at most `PIECE_BYTES`."""
         for start in range(0, len(first), PIECE_BYTES):
             yield first[start : start + PIECE_BYTES]
         while data := await asyncio.get_running_loop().sock_recv(self._client, PIECE_BYTES):
             yield data
 
-    async def _until_left(self) -> None:
+    async def _wait_for_disconnect(self) -> None:
         """Wait until the client disconnects, even if the node is not reading the client's input."""
-        while not has_left(self._client):  # noqa: ASYNC110 - no event tells of it
-            await asyncio.sleep(LOOK_S)
+        while not is_peer_closed(self._client):  # noqa: ASYNC110 - no event tells of it
+            await asyncio.sleep(CLIENT_POLL_S)

@@ -8,25 +8,30 @@ from typing import cast
 from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import HostGpu
-from cluster_reconciler.executors.node.gpus.records import Claim, Device, Reservation, Survey
+from cluster_reconciler.executors.node.gpus.records import (
+    Device,
+    GpuClaim,
+    GpuReservation,
+    GpuSurvey,
+)
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, variables
+from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, gpu_environment
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue
 from cluster_reconciler.executors.providers.remote.agent.link import Link, Message
-from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.messages import AttemptIdentity
 
 ANSWER_S = 3.0
 
 
-class HostSite(Struct, frozen=True):
-    """Lists, reserves and releases the GPUs of an SSH host.  Implements `Site`.
+class SshHostGpus(Struct, frozen=True):
+    """Lists, reserves and releases the GPUs of an SSH host.  Implements `GpuHost`.
 
-    In each `Claim` passed to this class, `home` must be the name of the node's directory on the
+    In each `GpuClaim` passed to this class, `home` must be the name of the node's directory on the
     host.
     """
 
-    links: Links
+    links: LinkPool
     link: Link
 
     @property
@@ -34,35 +39,36 @@ class HostSite(Struct, frozen=True):
         """Return the host's name."""
         return self.link.name
 
-    def survey(self) -> Survey:
+    def list_gpus(self) -> GpuSurvey:
         """Return the host's GPUs and who uses them."""
-        return cast("Survey", self.links.run(self.link.ask("gpus")))
+        return cast("GpuSurvey", self.links.run(self.link.ask("gpus")))
 
-    def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
+    def claim_gpus(self, claim: GpuClaim, uuids: Sequence[str]) -> bool:
         """Try to reserve the GPUs `uuids` for the node named in `claim`, and return whether that
         succeeded.
         """
-        return bool(self._ask("take_gpus", claim=claim, uuids=uuids)["is_taken"])
+        return bool(self._ask_host_agent("take_gpus", claim=claim, uuids=uuids)["is_taken"])
 
-    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Withdraw an idle node's claim on these GPUs, so that other nodes can use them."""
-        self._ask("lend_gpus", key=claim["key"], uuids=uuids)
+    def lend(self, claim: GpuClaim, uuids: Sequence[str]) -> None:
+        """Release the GPUs that an idle node holds, so that other nodes can use them meanwhile."""
+        self._ask_host_agent("lend_gpus", key=claim["key"], uuids=uuids)
 
-    def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Add a reservation for these GPUs to the host's waiting line."""
-        self._ask("queue_for_gpus", turn=reservation, uuids=uuids)
+    def reserve_next_turn(self, reservation: GpuReservation, uuids: Sequence[str]) -> None:
+        """Add `reservation` to the host's queue of nodes that wait for these GPUs."""
+        self._ask_host_agent("queue_for_gpus", turn=reservation, uuids=uuids)
 
-    def let_go(self, key: str) -> None:
+    def release_locks(self, key: str) -> None:
         """Release the GPUs that are held on the host under the id `key`.
 
         Errors are ignored.  If the host is unreachable, our helper process there soon exits, which
         has the same effect.
         """
         with suppress(ProviderError):
-            self._ask("let_go_gpus", key=key)
+            self._ask_host_agent("let_go_gpus", key=key)
 
-    def _ask(self, request: str, **fields: object) -> Message:
-        return self.links.run(self.link.ask_within(ANSWER_S, request, **fields))
+    def _ask_host_agent(self, request: str, **fields: object) -> Message:
+        """Send a request to our helper program on the SSH host, and wait for its answer."""
+        return self.links.run(self.link.ask_agent_within(ANSWER_S, request, **fields))
 
 
 class NodeGpus(Struct, frozen=True):
@@ -72,38 +78,42 @@ class NodeGpus(Struct, frozen=True):
 
     queue: GpuQueue
     identity: AttemptIdentity
-    site: HostSite
+    site: SshHostGpus
     requirement: GpuRequirement | None
 
-    def adopt(self, uuids: Sequence[str]) -> dict[str, str]:
+    def adopt_held_gpus(self, uuids: Sequence[str]) -> dict[str, str]:
         """Record that the node already holds these GPUs, and return the environment variables that
         select them.
         """
-        self.queue.note(self.identity, self.site, uuids)
-        return variables(uuids) if uuids else {}
+        self.queue.record_grant(self.identity, self.site, uuids)
+        return gpu_environment(uuids) if uuids else {}
 
-    async def for_start(self) -> dict[str, str]:
+    async def gpu_variables_for_start(self) -> dict[str, str]:
         """Return the environment variables that give the node's command its GPUs."""
-        if self.requirement is None and self.queue.site_of(self.identity) is None:
+        if self.requirement is None and self.queue.gpu_host_of(self.identity) is None:
             return {}
-        return await asyncio.to_thread(self.queue.variables, self.identity, self.requirement)
+        return await asyncio.to_thread(
+            self.queue.confirmed_gpu_environment, self.identity, self.requirement
+        )
 
 
-async def inventory(link: Link, nodes: Mapping[str, str]) -> tuple[HostGpu, ...]:
+async def list_host_gpus(link: Link, nodes: Mapping[str, str]) -> tuple[HostGpu, ...]:
     """List the host's GPUs and who is using each.  The result is empty if the host does not answer
     in time.
 
     `nodes` maps directory names to node names, so that this run's nodes can be shown by name.
     """
 
-    def user_of(device: Device) -> str:
+    def describe_gpu_user(device: Device) -> str:
+        """Return the node or other user that occupies the GPU, or the GPU's fault."""
         if holder := device["holder"]:
             return nodes.get(holder["home"].rpartition("/")[2], holder["title"])
         return device["fault"] or device["user"]
 
     with suppress(ProviderError):
-        devices = (await link.ask_within(ANSWER_S, "gpus"))["devices"]
+        devices = (await link.ask_agent_within(ANSWER_S, "gpus"))["devices"]
         return tuple(
-            HostGpu(device["index"], device["name"], user_of(device)) for device in devices
+            HostGpu(device["index"], device["name"], describe_gpu_user(device))
+            for device in devices
         )
     return ()

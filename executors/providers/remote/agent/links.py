@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from cluster_reconciler.executors.machines import Address
 from cluster_reconciler.executors.outages import HostLogin
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
-from cluster_reconciler.executors.providers.common.abandoned import Abandoned
+from cluster_reconciler.executors.providers.common.abandoned import AbandonedDirectoryNames
 from cluster_reconciler.executors.providers.remote.agent.link import Link, LinkSettings
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCodeUploads
 from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop
@@ -27,11 +27,11 @@ BOOT_S = 5.0
 """The seconds for which a new machine may be unreachable before a progress line is printed."""
 
 
-class Links:
+class LinkPool:
     """Owns a provider's connections to machines, and the thread that runs their event loop.
 
-    Any thread may call `run`, `soon`, `close`, `login_of` and `tries`.  The other methods must run
-    on the event loop thread.
+    Any thread may call `run`, `call_soon`, `close`, `login_of` and `has_link_to`.  The other
+    methods must run on the event loop thread.
     """
 
     def __init__(self, settings: LinkSettings) -> None:
@@ -57,7 +57,7 @@ class Links:
         self._awaited: dict[Link, ReachPhase] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread = threading.Thread(target=self._live, name="links", daemon=True)
+        self._thread = threading.Thread(target=self._run_event_loop, name="links", daemon=True)
         self._is_closed = False
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -70,7 +70,8 @@ class Links:
                 raise ProviderError(CLOSED)
             if self._loop is None:
                 self._loop = new_event_loop()
-                # Names are looked up in threads, and a few slow ones must not take them all.
+                # The loop runs DNS lookups in these threads.  Allow many threads, so that a few
+                # slow lookups do not block the others.
                 self._loop.set_default_executor(ThreadPoolExecutor(64, "links"))
                 self._thread.start()
             result = asyncio.run_coroutine_threadsafe(work, self._loop)
@@ -79,7 +80,7 @@ class Links:
         except CancelledError:
             raise ProviderError(CLOSED, Disposition.AMBIGUOUS) from None
 
-    def soon(self, call: Callable[[], None]) -> None:
+    def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule a call on the connections' event loop thread, without waiting.  The call is
         dropped if that thread is not running.
         """
@@ -102,7 +103,7 @@ class Links:
         settings = self.settings
         return HostLogin(host, settings.python, settings.ssh_config, settings.state_dir)
 
-    def tries(self, login: HostLogin) -> bool:
+    def has_link_to(self, login: HostLogin) -> bool:
         """Return whether the provider already has a connection equivalent to `login`, even one that
         is currently down.  The host, SSH config and state directory must all be the same.
         """
@@ -114,12 +115,17 @@ class Links:
         )
         return is_alike and any(link.name == login.host for link in links)
 
-    def take(self, address: Address) -> Link:
-        """Return the link to this address, opening it if needed.  Release it with `give_back`."""
+    def acquire(self, address: Address) -> Link:
+        """Return the shared connection to the machine at `address`, opening it if needed.
+
+        Call `release` when the connection is no longer needed.
+        """
         if address not in self._links:
-            self._links[address] = link = Link(address, self.settings, self._changed)
-            if self.settings.shares_hosts:  # A rented machine ends with its node.
-                link.abandoned = Abandoned(self.login_of(link.name))
+            self._links[address] = link = Link(address, self.settings, self._report_link_change)
+            # An SSH host outlasts its nodes.  Save the names of the node folders that still have to
+            # be deleted there, so that a later reconciler can delete them.
+            if self.settings.shares_hosts:
+                link.abandoned = AbandonedDirectoryNames(self.login_of(link.name))
         self._users[address] += 1
         return self._links[address]
 
@@ -131,31 +137,31 @@ class Links:
         for link in self._links.values():
             link.settings = settings
 
-    def connected(self) -> list[Link]:
+    def connected_links(self) -> list[Link]:
         """Return the machine connections that are currently up."""
         return [link for link in self._links.values() if link.up.is_set()]
 
-    async def try_now(self, link: Link | None = None) -> None:
+    async def reconnect_now(self, link: Link | None = None) -> None:
         """Retry the broken connection `link` now, without waiting for its backoff or its current
         try.  With no argument, end the backoff of all broken connections.
         """
         if link:
-            link.start_over()
+            link.restart_connecting()
             return
         for target in self._links.values():
-            target.try_now()
+            target.skip_backoff()
 
-    def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
+    def schedule_directory_removal(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
         """Arrange for the node directory `name` to be deleted when its machine is reachable again.
 
         For an SSH host, this is also noted in a local file, so that a later reconciler can do it if
         this one has exited by then.
         """
-        if isinstance(link.abandoned, Abandoned):
+        if isinstance(link.abandoned, AbandonedDirectoryNames):
             link.abandoned.store(name, tags, link.machine.get("root", ""))
-        link.abandon(name)
+        link.remove_when_reachable(name)
 
-    async def give_back(self, link: Link) -> None:
+    async def release(self, link: Link) -> None:
         """Release a shared connection to a machine, and close it if nobody else is using it."""
         self._users[link.address] -= 1
         if not self._users[link.address]:
@@ -170,18 +176,20 @@ class Links:
         self.notices = notices
         self._warned.clear()
         for link in self._links.values():
-            self._changed(link)
+            self._report_link_change(link)
 
-    def _changed(self, link: Link) -> None:
+    def _report_link_change(self, link: Link) -> None:
         """Notify the user and the provider that a connection has failed or recovered.
 
         Failed reconnects do not repeat the warning, even if the error text varies.  The user is
         warned again only if a different step fails, such as the login.
         """
-        if link.is_ending:  # Nothing is wrong with the link, and the listing has the cause.
+        # Do not warn if the machine is shutting down.  The provider's next poll of its machines
+        # will report why the machine has ended.
+        if link.is_ending:
             self.broke()
         elif link.fault is None:
-            if isinstance(link.abandoned, Abandoned):
+            if isinstance(link.abandoned, AbandonedDirectoryNames):
                 link.abandoned.reload(link.machine)
             if self._warned.pop(link, None) and self.warns:
                 self.notices.warn(f"link {id(link)}", None)
@@ -190,20 +198,23 @@ class Links:
             is_late = monotonic() >= link.down_since + BOOT_S
             if is_late and self.warns and self._awaited.get(link) != link.fault.phase:
                 self._awaited[link] = link.fault.phase
-                self.notices.progress(f"no login yet to {link.trouble()}")
+                self.notices.progress(f"no login yet to {link.failure_message()}")
         elif self._warned.get(link) != link.fault.phase:
             if link not in self._warned:
                 self.broke()
             self._warned[link] = link.fault.phase
             if self.warns:
-                self.notices.warn(f"link {id(link)}", link.trouble())
+                self.notices.warn(f"link {id(link)}", link.failure_message())
 
-    def _live(self) -> None:
+    def _run_event_loop(self) -> None:
+        """Run the asyncio loop for all connections to machines, and close them when it stops."""
         loop = self._loop
-        assert loop is not None, "`run` has made it"
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:  # It ends all tasks.
+        assert loop is not None, "the event loop must be created before its thread starts"
+        # Closing the runner cancels all remaining tasks.
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
             loop.run_forever()
             runner.run(self._close_links())
 
     async def _close_links(self) -> None:
+        """Close the connections to all of the provider's machines concurrently."""
         await asyncio.gather(*(link.close() for link in self._links.values()))

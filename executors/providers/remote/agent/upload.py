@@ -5,43 +5,47 @@ thread of its own.  Both send only what the machine lacks, and so resume after a
 """
 
 import asyncio
-import base64
 import math
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.agent.uploads import run_of
-from cluster_reconciler.executors.node.reasons import disk_advice
+from cluster_reconciler.executors.node.agent.caches import cache_name_from_tags
+from cluster_reconciler.executors.node.reasons import full_disk_advice
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.delivery import CODE
-from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, Source, Tree
+from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, FileSource, Tree
 from cluster_reconciler.executors.provider import ProviderError, Wait
-from cluster_reconciler.executors.providers.common.reporter import copy_text
-from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
+from cluster_reconciler.executors.providers.common.reporter import upload_progress_text
+from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk_connection
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Unreachable
+from cluster_reconciler.executors.providers.remote.agent.upload_parts import UploadPartSender
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
+from cluster_reconciler.executors.sources.fingerprints import SETTLED_NS
 
 T = TypeVar("T")
 
-INLINE_BYTES_MAX = 128 * 1024
-"""The most bytes to upload over a machine's main connection.  Larger uploads get their own
-connection, so that they do not delay heartbeats.
+INLINE_BYTES_MAX, RELAYED_INLINE_BYTES_MAX = 8 * 10**6, 512 * 1024
+"""The most bytes of files to upload over a machine's main connection, and over one that a scheduler
+relays.  Larger uploads get their own connection, which is faster.
 """
 INLINE_ENTRIES_MAX, INLINE_TREE_BYTES_MAX = 5000, 10**9
 """The most entries and bytes that a file tree may have to be uploaded over a machine's main
-connection.  Such an upload reports no progress, so it must finish quickly.
+connection.  There, the copy out of the cache reports no progress, so it must finish quickly.
 """
 TRIES_MAX = 3
 """The retry limit for an upload, both when its connection keeps breaking without progress and when
 a file keeps changing.
 """
+COARSE_TICK_NS = 2 * 10**9
+"""The longest step of the timestamps on a file system that stores no fractions of a second."""
 SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
 """An upload counts as stalled after this many seconds without progress.  The node's status then
@@ -49,7 +53,7 @@ shows when the upload will time out.
 """
 
 
-class Cargo(Struct, frozen=True):
+class UploadPayload(Struct, frozen=True):
     """A tree of files to upload to a node."""
 
     kind: str
@@ -67,13 +71,16 @@ class Cargo(Struct, frozen=True):
 class _Unreadable(Exception):
     """Raised to abort an upload when a local file cannot be read.
 
-    It is deliberately not an OSError, because `stream.content`, which reads the files, catches
-    those and skips the file.
+    It is deliberately not an OSError, because `stream.encode_content`, which reads the files,
+    catches those and skips the file.
     """
 
 
 class Uploader:
-    """Uploads trees of files to one node.  Use it only on the event loop thread of `Links`."""
+    """Uploads code or input files to one remote node.
+
+    Use it only on the event loop thread that handles all connections (see `LinkPool`).
+    """
 
     def __init__(
         self,
@@ -89,10 +96,10 @@ class Uploader:
         self._link = link
         self._show = show
         self._shared = shared
-        self._run = run_of({**tags})
+        self._run = cache_name_from_tags({**tags})
         self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
-    async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
+    async def upload_tree(self, make: Callable[[bool, threading.Event], UploadPayload]) -> str:
         """Upload a tree of files to the node, and return its version.  Raises ProviderError.
 
         The callback `make(is_retry, cancelled)` lists the files, on a worker thread.  If a file
@@ -100,20 +107,27 @@ class Uploader:
         """
         tries = 0
         while True:
-            cargo = await _in_thread(partial(make, tries > 0))
+            cargo = await _run_in_thread(partial(make, tries > 0))
+            if self._link.settings.keep_cache and cargo.kind != CODE:
+                unsettled = await asyncio.to_thread(
+                    seconds_until_mtimes_reliable, cargo.tree, time.time_ns()
+                )
+                await asyncio.sleep(unsettled)
             try:
-                await self._in_turn(cargo)
+                await self._upload_in_turn(cargo)
             except _Unreadable as unreadable:
                 error, tries = unreadable.args[0], tries + 1
                 is_changed = isinstance(error, (listing.Changed, FileNotFoundError))
                 if not is_changed or tries >= TRIES_MAX:
-                    advice = "stop what writes to it" if is_changed else "check that file"
+                    advice = (
+                        "stop the process that writes to it" if is_changed else "check that file"
+                    )
                     cause = f"{cargo.title} cannot be copied: {error}"
                     raise ProviderError(cause, advice=advice) from error
             else:
                 return cargo.version
 
-    async def _in_turn(self, cargo: Cargo) -> None:
+    async def _upload_in_turn(self, cargo: UploadPayload) -> None:
         """Upload the files in `cargo` once it is their turn, and show progress in the node's
         status.
 
@@ -124,24 +138,25 @@ class Uploader:
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
         upload = _Upload(self._link, cargo, node)
-        line = _LINES.setdefault(self._link, _UploadLine())
+        line = _UPLOAD_QUEUES.setdefault(self._link, _UploadQueue())
         before = shared.line if shared else line
 
-        async def send() -> None:
-            if not (shared and await shared.sends_first(self._run, cargo.version, upload)):
+        async def upload_after_earlier_ones() -> None:
+            """Run the upload once those ahead of it, to the machine or shared disk, are done."""
+            if not (shared and await shared.upload_if_first(self._run, cargo.version, upload)):
                 async with line.turn:
                     await line.run(upload)
 
-        sending = asyncio.create_task(send())
-        seen = (line.first or upload).mark
+        sending = asyncio.create_task(upload_after_earlier_ones())
+        seen = (line.first or upload).progress_marker
         moved_at = monotonic()
         try:
             while not sending.done():
                 first = line.first or (before.first if not upload.has_begun else None) or upload
-                mark = first.mark
+                mark = first.progress_marker
                 moved_at = moved_at if mark == seen else monotonic()
                 limit = math.inf if monotonic() - moved_at < STALLED_S else None
-                self._show(Wait(first.words(), limit), mark != seen)
+                self._show(Wait(first.progress_text(), limit), mark != seen)
                 seen = mark
                 await asyncio.wait([sending], timeout=SHOW_S)
             sending.result()
@@ -149,14 +164,32 @@ class Uploader:
             sending.cancel()
 
 
-class _UploadLine:
+def seconds_until_mtimes_reliable(tree: Tree, now_ns: int) -> float:
+    """Return how many seconds to wait until any new write would change a file's timestamp.
+
+    Inputs are cached by their metadata.  Two writes within one tick of the file system's clock get
+    the same timestamp, so reading a file between them would cache outdated content.
+    """
+    wait_ns = 0
+    for entry in tree.entries:
+        tick_ns = SETTLED_NS if entry.mtime_ns % 10**9 else COARSE_TICK_NS + SETTLED_NS
+        if entry.size and abs(now_ns - entry.mtime_ns) < tick_ns:
+            wait_ns = max(wait_ns, entry.mtime_ns + tick_ns - now_ns)
+    return wait_ns / 10**9
+
+
+class _UploadQueue:
+    """Lets uploads to one destination run one at a time."""
+
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
         self.first: _Upload | None = None
 
     async def run(self, upload: "_Upload") -> None:
-        """Run the upload, and expose it as `self.first` meanwhile.  Uploads run one at a time, so
-        the caller must hold the lock `self.turn`.
+        """Run one upload, and let the uploads that wait behind it see its progress.
+
+        They find it in `self.first`.  Uploads run one at a time, so the caller must hold the lock
+        `self.turn`.
         """
         self.first = upload
         try:
@@ -176,12 +209,12 @@ class SharedCodeUploads:
         """Prepare to upload code to the shared disk.  `ask` sends a request to the cluster's login
         host, which can write to that disk.
         """
-        self.line = _UploadLine()
+        self.line = _UploadQueue()
         self._ask = ask
         self._sent: dict[str, set[str]] = {}
         """The code versions already on the shared disk, by run."""
 
-    async def sends_first(self, run: str, version: str, upload: "_Upload") -> bool:
+    async def upload_if_first(self, run: str, version: str, upload: "_Upload") -> bool:
         """Run `upload` and return True, if this process has not yet put this `version` of the run's
         code on the shared disk.  Otherwise do nothing and return False.
 
@@ -192,13 +225,15 @@ class SharedCodeUploads:
         async with self.line.turn:
             if version in self._sent.setdefault(run, set()):
                 return False
-            with suppress(ProviderError, TimeoutError):  # Each node then gets its own upload.
+            # Create the code cache on the shared disk.  Ignore a failure, which only means that
+            # each node gets its own upload.
+            with suppress(ProviderError, TimeoutError):
                 await asyncio.wait_for(self._ask("share_code", run=run), SHARE_S)
             await self.line.run(upload)
             self._sent[run].add(version)
             return True
 
-    async def drop(self, run: str, *, has_ended: bool) -> None:
+    async def delete_cached_code_if_unused(self, run: str, *, has_ended: bool) -> None:
         """Delete the run's cached code from the shared disk, unless a node of the run still uses
         that disk.
 
@@ -211,14 +246,17 @@ class SharedCodeUploads:
                 await self._ask("drop_code", run=run)
 
 
-_LINES: WeakKeyDictionary[Link, _UploadLine] = WeakKeyDictionary()
+_UPLOAD_QUEUES: WeakKeyDictionary[Link, _UploadQueue] = WeakKeyDictionary()
 
 
 class _Upload:
-    def __init__(self, link: Link, cargo: Cargo, node: Mapping[str, str]) -> None:
+    """One upload of a file tree to a machine, with its progress and retries."""
+
+    def __init__(self, link: Link, cargo: UploadPayload, node: Mapping[str, str]) -> None:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
         self._request: dict[str, object] = {**node, "kind": cargo.kind, "version": cargo.version}
         self._request["may_defer"] = cargo.may_defer
+        self._request.update(keep_cache=link.settings.keep_cache, sender=link.settings.sender)
         self._progress = stream.TransferProgress()
         self._news = 0
         self.has_begun = False
@@ -228,12 +266,13 @@ class _Upload:
         """
 
     @property
-    def mark(self) -> object:
+    def progress_marker(self) -> object:
         """Return a value that changes whenever the upload makes progress."""
         return self._request["name"], self._progress.size, self._news
 
-    def words(self) -> str:
-        return copy_text(self._cargo.title, self._link.name, self._progress)
+    def progress_text(self) -> str:
+        """Return a text for the node's status that says how far this upload has got."""
+        return upload_progress_text(self._cargo.title, self._link.name, self._progress)
 
     async def run(self) -> None:
         """Upload the files, over the machine's main connection if they are small and otherwise over
@@ -241,93 +280,128 @@ class _Upload:
         """
         self.has_begun = True
         try:
-            await self._link.ask("hold_cache", cache=self._request["cache"])
-            if not await self._send_inline():
-                await _in_thread(self._send_beside)
+            try:
+                await self._send()
+            except AgentFailed as error:
+                # If the disk is full, delete the old caches that the `keep_cache` setting
+                # preserved, and retry.  The host cannot always foresee a full disk, because it does
+                # not know the user's quota.
+                if not (full_disk_advice(error) and await self._evict_kept_caches()):
+                    raise
+                await self._send()
         except BadStream as error:
-            cause = f"{self._link.name}: its answer is damaged ({error})"
-            raise ProviderError(cause, advice="see whether a login script prints late") from error
-        except OSError as error:  # A path beyond the limits.
+            cause = f"{self._link.name}: the machine's answer is damaged ({error})"
+            raise ProviderError(
+                cause,
+                advice="check whether a login script prints output in the background",
+            ) from error
+        except OSError as error:
+            # This happens, for example, if a file's path is too long or too deeply nested to send.
             raise ProviderError(f"{self._cargo.title} cannot be copied: {error}") from error
 
-    async def _send_inline(self) -> bool:
+    async def _send(self) -> None:
+        """Upload the files over the open connection, or over a new one if they are too large."""
+        if not await self._send_over_main_connection():
+            await self._link.ask("hold_cache", cache=self._request["cache"])
+            await _run_in_thread(self._send_over_new_connection)
+
+    async def _evict_kept_caches(self) -> bool:
+        """Ask the host to delete the upload caches that `keep_cache` has retained.  Return whether
+        that freed any space.
+        """
+        return bool(self._request["cache"] and (await self._link.ask("evict_caches"))["has_freed"])
+
+    async def _send_over_main_connection(self) -> bool:
         """Upload the files over the connection that is already open.  Return False if they are too
         large for that.
         """
         entries = self._tree.entries
         if len(entries) > INLINE_ENTRIES_MAX or self._tree.size > INLINE_TREE_BYTES_MAX:
             return False
-        wanted: dict[int, int] = {}
-        for _ in range(2):  # The first request only finds out what is lacking.
-            if not (data := await asyncio.to_thread(self._inline, wanted)):
-                break
-            answer = await self._link.ask("upload", **self._request, stream=data)
-            if "wanted" not in answer:
-                return True
-            reader = stream.SectionReader([base64.b64decode(answer["wanted"])])
-            # Send whole files: a partial file may be gone by the next request, leaving a hole.
-            wanted = dict.fromkeys(stream.wanted_in(reader.section(), entries), 0)
-        return False
+        limit = RELAYED_INLINE_BYTES_MAX if self._link.is_relayed else INLINE_BYTES_MAX
+        with closing(UploadPartSender(self._link, self._request, self._note_progress)) as sender:
+            reply = await sender.send_section(self._encoded_file_list())
+            wanted = stream.decode_wanted_files(
+                stream.SectionReader([reply]).read_section(), entries
+            )
+            if self._remaining_bytes(wanted) > limit:
+                return False
+            if wanted:
+                await sender.send_section(
+                    stream.encode_content(self._tree, wanted, self._progress, _read_file_or_abort)
+                )
+        return True
 
-    def _inline(self, wanted: dict[int, int]) -> str:
-        data = b""
-        for blocks in (
-            self._listing(),
-            stream.content(self._tree, wanted, stream.TransferProgress(), _read),
-        ):
-            for block in blocks:
-                data += block
-                if len(data) > INLINE_BYTES_MAX:
-                    return ""
-        return base64.b64encode(data).decode()
+    def _note_progress(self) -> None:
+        """Count a reply from the machine as a sign that the upload is advancing."""
+        self._news += 1
 
-    def _listing(self) -> Iterator[bytes]:
-        return stream.section(listing.packed(self._tree.entries))
+    def _remaining_bytes(self, wanted: Mapping[int, int]) -> int:
+        """Return how many bytes of the upload the machine still lacks.
 
-    def _send_beside(self, cancelled: threading.Event) -> None:
+        `wanted` maps the index of each requested file to the offset from which it is needed.
+        """
+        return sum(self._tree.entries[index].size - offset for index, offset in wanted.items())
+
+    def _encoded_file_list(self) -> Iterator[bytes]:
+        """Return the list of the upload's files, without their contents, as bytes to send."""
+        return stream.encode_section(listing.pack_entries(self._tree.entries))
+
+    def _send_over_new_connection(self, cancelled: threading.Event) -> None:
+        """Upload the files over a separate connection, and reconnect if it breaks.
+
+        Raises ProviderError after too many tries without progress, or if the machine is unreachable
+        or reports an error.
+        """
         link, tries = self._link, 0
         while True:
             lacking = self._lacking
             try:
                 return self._send_once(cancelled)
             except AgentFailed as error:
-                cause = f"the folder cannot be copied: {error}{disk_advice(error)}"
+                cause = f"the folder cannot be copied: {error}{full_disk_advice(error)}"
                 raise AgentFailed(f"{link.name}: {cause}") from error
             except Fault as fault:
                 tries = 1 if self._lacking < lacking else tries + 1
-                # The link may not have noticed the same break yet.
+                # The upload's own connection failed.  Wait to see whether the main connection,
+                # `link`, fails too.  That would mean that the machine is unreachable.
                 until = monotonic() + (link.silence if tries > TRIES_MAX else RETRY_S)
                 while link.up.is_set() and monotonic() < until and not cancelled.wait(0.1):
                     pass
                 if not link.up.is_set():
-                    raise Unreachable(link.trouble()) from fault
+                    raise Unreachable(link.failure_message()) from fault
                 if tries > TRIES_MAX:
                     cause = f"{self._cargo.title} cannot be copied: {link.name}: {fault}"
                     raise ProviderError(cause) from fault
 
     def _send_once(self, cancelled: threading.Event) -> None:
-        with open_bulk(self._link, {"t": "receive", **self._request}, cancelled) as bulk:
-            reader = stream.SectionReader(bulk.pieces())
+        """Open a separate connection, send the file list, and upload what the machine lacks."""
+        with open_bulk_connection(self._link, {"t": "receive", **self._request}, cancelled) as bulk:
+            reader = stream.SectionReader(bulk.read_chunks())
             entries = self._tree.entries
-            for block in self._listing():
+            for block in self._encoded_file_list():
                 bulk.write(block)
-            wanted = stream.wanted_in(reader.section(), entries)
-            lacking = sum(entries[index].size - offset for index, offset in wanted.items())
-            self._lacking = min(self._lacking, lacking)
-            for block in stream.content(self._tree, wanted, self._progress, _read):
+            wanted = stream.decode_wanted_files(reader.read_section(), entries)
+            self._lacking = min(self._lacking, self._remaining_bytes(wanted))
+            for block in stream.encode_content(
+                self._tree, wanted, self._progress, _read_file_or_abort
+            ):
                 bulk.write(block)
-            for _ in reader.section():
-                self._news += 1
+            for _ in reader.read_section():
+                self._note_progress()
 
 
-def _read(entry: Entry, source: Source, start: int) -> Iterable[tuple[int, bytes]]:
+def _read_file_or_abort(
+    entry: Entry, source: FileSource, start: int
+) -> Iterable[tuple[int, bytes]]:
+    """Yield a local file's pieces from offset `start`.  A read error aborts the whole upload."""
     try:
-        yield from listing.content_of(entry, source, start)
+        yield from listing.read_file_pieces(entry, source, start)
     except OSError as error:
         raise _Unreadable(error) from error
 
 
-async def _in_thread(work: Callable[[threading.Event], T]) -> T:
+async def _run_in_thread(work: Callable[[threading.Event], T]) -> T:
     """Run `work` on a new thread and return its result.
 
     `work` gets an event that is set when the caller stops waiting.  An upload may take hours, so it
@@ -337,19 +411,22 @@ async def _in_thread(work: Callable[[threading.Event], T]) -> T:
     cancelled = threading.Event()
     outcome: asyncio.Future[T] = loop.create_future()
 
-    def run() -> None:
+    def run_and_deliver_result() -> None:
+        """Call `work`, and pass its result or exception to the waiting coroutine."""
         try:
             result = work(cancelled)
         except Exception as error:  # noqa: BLE001 - the waiter raises it
-            settle(outcome.set_exception, error)
+            deliver_outcome(outcome.set_exception, error)
         else:
-            settle(outcome.set_result, result)
+            deliver_outcome(outcome.set_result, result)
 
-    def settle(how: Callable[..., None], value: object) -> None:
-        with suppress(RuntimeError):  # The loop is closed.
+    def deliver_outcome(how: Callable[..., None], value: object) -> None:
+        """Have the event loop complete the awaited future with `how(value)`, unless it is done."""
+        # RuntimeError means that the event loop is closed, so nobody awaits the result.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(lambda: None if outcome.done() else how(value))
 
-    threading.Thread(target=run, name="upload", daemon=True).start()
+    threading.Thread(target=run_and_deliver_result, name="upload", daemon=True).start()
     try:
         return await outcome
     finally:

@@ -22,13 +22,13 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.uncoded import may_be_end_of_machine
 
-OLD_S = 10.0
+SHUTDOWN_WINDOW_S = 10.0
 """If a command exits less than this many seconds before its machine is seen to shut down, the
 shutdown may have caused the exit.
 """
 
 
-class HeldEnd(Struct):
+class DelayedEndReport(Struct):
     """The delayed reports of a command's end.  They are held back until it is known whether the
     scheduler killed the command.
     """
@@ -41,7 +41,7 @@ class HeldEnd(Struct):
     reports: list[Callable[[], None]]
 
 
-class PendingExit:
+class ExitReportDelayer:
     """Delays the report of a command's exit until the cause is known.
 
     The command may have ended by itself, or a scheduler such as Slurm may have killed it.  This
@@ -49,7 +49,7 @@ class PendingExit:
     """
 
     def __init__(self) -> None:
-        self.held: HeldEnd | None = None
+        self.held: DelayedEndReport | None = None
         self._lock = threading.RLock()
         self._context: BootstrapContext | None = None
         self._is_lost = False
@@ -60,8 +60,8 @@ class PendingExit:
         that exits around then or later may not have finished its work.
         """
 
-    def guard(
-        self, context: BootstrapContext, should_hold: Callable[[HeldEnd], bool]
+    def with_delayable_exit_report(
+        self, context: BootstrapContext, should_hold: Callable[[DelayedEndReport], bool]
     ) -> BootstrapContext:
         """Wrap `context`, through which a node reports to the reconciler, so that the report of its
         command's exit or failure can be delayed.
@@ -70,26 +70,37 @@ class PendingExit:
         `release` is called.
         """
 
-        def hold(held: HeldEnd) -> None:
+        def hold_or_send_report(held: DelayedEndReport) -> None:
+            """Send the report of the command's end now, unless `should_hold` wants it delayed.
+
+            The report is dropped if the node is already lost, or another report is being delayed.
+            """
             with self._lock:
                 if not self._is_lost and self.held is None:
                     self.held = held
                     if not should_hold(held):
-                        self.release()
+                        self.send_delayed_report()
 
-        def report(observation: SessionObservation) -> None:
+        def report_or_delay(observation: SessionObservation) -> None:
+            """Pass an event to the reconciler.  A failure or a recent exit may be delayed."""
             pass_on = partial(context.report, observation)
             if isinstance(observation, BootstrapFailed):
-                hold(HeldEnd(monotonic(), may_be_end_of_machine(observation.reason), [pass_on]))
+                hold_or_send_report(
+                    DelayedEndReport(
+                        monotonic(), may_be_end_of_machine(observation.reason), [pass_on]
+                    )
+                )
             elif (
                 isinstance(observation, CommandEnded)
-                and observation.end.ago.total_seconds() < OLD_S
+                and observation.end.ago.total_seconds() < SHUTDOWN_WINDOW_S
             ):
-                hold(HeldEnd(monotonic(), observation.end.cause is EndCause.LOST, [pass_on]))
+                hold_or_send_report(
+                    DelayedEndReport(monotonic(), observation.end.cause is EndCause.LOST, [pass_on])
+                )
             else:
                 pass_on()
 
-        def lost(reason: str) -> None:
+        def report_lost(reason: str) -> None:
             """Tell the reconciler that the node is lost, unless it already knows.
 
             If the report of the command's end is being delayed, delay this one too, so that they
@@ -102,11 +113,11 @@ class PendingExit:
                     context.lost(reason)
 
         with self._lock:
-            self.release()
+            self.send_delayed_report()
             self._context, self._is_running = context, True
-        return replace(context, report=report, lost=lost)
+        return replace(context, report=report_or_delay, lost=report_lost)
 
-    def release(self) -> None:
+    def send_delayed_report(self) -> None:
         """Tell the reconciler that the command has ended, if that report was being delayed to learn
         the cause.
         """
@@ -116,7 +127,7 @@ class PendingExit:
                 for report in held.reports:
                     report()
 
-    def lose(
+    def report_machine_lost(
         self,
         reason: str,
         *,
@@ -149,7 +160,7 @@ class PendingExit:
         held = self.held
         return self._ending_since is not None or (held is not None and held.is_abnormal)
 
-    def is_unreliable(self, end: LifeEnd) -> bool:
+    def exited_during_shutdown(self, end: LifeEnd) -> bool:
         """Return whether the command exited while the scheduler was shutting down its machine.
 
         The command may then have exited in response to SIGTERM, so its exit code does not show
@@ -157,4 +168,8 @@ class PendingExit:
         """
         since = self._ending_since
         ended_at = monotonic() - end.ago.total_seconds()
-        return since is not None and end.cause is EndCause.EXIT and ended_at > since - OLD_S
+        return (
+            since is not None
+            and end.cause is EndCause.EXIT
+            and ended_at > since - SHUTDOWN_WINDOW_S
+        )

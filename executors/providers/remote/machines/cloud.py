@@ -10,20 +10,23 @@ from functools import partial
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
-from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
-from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
+from cluster_reconciler.executors.providers.remote.agent.outage_timeout import format_seconds
+from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, RemoteRunner
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
-from cluster_reconciler.executors.providers.remote.machines.leases import Leases
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
+from cluster_reconciler.executors.providers.remote.machines.expiry import end_from_final_message
+from cluster_reconciler.executors.providers.remote.machines.leases import MachineLeases
+from cluster_reconciler.executors.providers.remote.machines.listing import (
+    MachineLister,
+    MachineListing,
+)
 from cluster_reconciler.executors.providers.remote.machines.records import (
     KEPT_ITS_DISK,
     LeaseRecord,
     LeaseRecords,
 )
-from cluster_reconciler.executors.providers.remote.machines.timers import job_time
-from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.remote.machines.timers import max_job_seconds
+from cluster_reconciler.executors.providers.remote.pacing import run_in_background
 from cluster_reconciler.messages import (
     AttemptIdentity,
     Disposition,
@@ -36,7 +39,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import UNTIL_SPENT
 
-LOOK_S, LOOK_MAX_S = 1.0, 10.0
+POLL_S, POLL_MAX_S = 1.0, 10.0
 """The minimum and maximum seconds between polls of the cloud while a machine's connection is
 broken.  Polling repeats because the cloud may be slow to notice that a machine has ended.
 """
@@ -56,167 +59,185 @@ class CloudRecord(LeaseRecord):
     """
 
     @property
-    def holds_work(self) -> bool:
-        """Return whether a job's command may have started on the machine."""
+    def may_hold_job_results(self) -> bool:
+        """Return whether a job's command may have started on the machine, and so left results."""
         if (session := self.runner.session(self.identity)) is None:
             return self.lifecycle.is_job and not self.is_new
         return self.lifecycle.is_job and not (session.asked.life and session.asked.life.is_setup)
 
-    def has_moved(self, entry: Machine) -> bool:
+    def has_new_address(self, entry: Machine) -> bool:
         """Return whether the machine has come back online at a different address."""
-        if not self.was_kept or self.answers:
+        if not self.was_kept or self.is_connected:
             return False
         node = self.node
         if node is None or not node.session:
             return False
         return entry.alive and entry.address not in {None, node.link.address}
 
-    def offline_wait(self) -> Wait | None:
+    def offline_wait_status(self) -> Wait | None:
         """Return the status to show while waiting for an offline machine, or None if the machine is
         online or the wait has timed out.
         """
-        if not (seconds := self.offline_timeout()):
+        if not (seconds := self.offline_seconds_left()):
             return None
         cause = (self.listed and self.listed.cause) or "it is offline"
         left = None if self.keeps_disk and self.kept_for else seconds
-        return Wait(f"an answer of its machine, although {cause}", left, unreachable=True)
+        return Wait(f"a response from its machine, although {cause}", left, unreachable=True)
 
     @property
-    def may_be_hidden(self) -> bool:
+    def may_be_unlisted_yet(self) -> bool:
         """Return whether the machine was created so recently that the cloud's API may not know
         about it yet.  A "not found" answer then proves nothing.
         """
         return not self.was_seen and monotonic() < self.settled_at
 
 
-class Cloud:
+class CloudMachineSource:
     """Rents machines from a cloud, and watches for their loss.  Implements `MachineSource`."""
 
-    def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
+    def __init__(self, machines: CheckedMachines, runner: RemoteRunner) -> None:
         self._machines, self._runner = machines, runner
         self.records = LeaseRecords(CloudRecord, machines, runner)
-        self._listing = MachineLister(machines, runner.ownership, self._take)
-        self.leases = leases = Leases(self.records, self._listing)
-        leases.excuse = self._excuse
-        leases.believes, runner.links.broke = self._believes, self._wake
+        self._listing = MachineLister(machines, runner.ownership, self._handle_listing)
+        self.leases = leases = MachineLeases(self.records, self._listing)
+        leases.excuse = self._reason_to_wait
+        leases.believes, runner.links.broke = self._is_really_gone, self._request_poll
         self._lock = threading.Lock()
         self._woken = threading.Event()
         self._is_polling = False
         self._guard = EmptyListingGuard()
         self._warning: str | None = None
-        # A cloud adds nothing to these steps.
+        # These methods need nothing specific to clouds, so they come straight from `MachineLeases`.
         self.expect, self.prepare_lease = leases.expect, leases.prepare
-        self.find_lease, self.list_leases = leases.find, leases.of_run
+        self.find_lease, self.list_leases = leases.find, leases.list_for_run
         self.start, self.fetch, self.take_back = leases.start, leases.fetch, leases.take_back
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Rent a machine for the node."""
         created = self.leases.create(identity, spec, partial(self.find_lease, identity))
-        if self._guard.is_on:  # It may be the replacement that ends the guard's trial.
-            self._wake()
+        # Poll now if the cloud has been returning an empty list of machines, which may be an API
+        # glitch.  If the list shows this new machine, the API works, and the missing machines are
+        # really gone.
+        if self._guard.is_active:
+            self._request_poll()
         return created
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
         """Return the machine's endpoint, or an answer that it is not ready yet or is gone."""
         record = self.records.get(identity) or self.records.new(identity, machine=machine)
         is_first = not (record.was_looked_up or record.is_new)
-        if (answer := self.leases.look_up(record, machine)) is not None:
+        if (answer := self.leases.try_login(record, machine)) is not None:
             return answer
-        if (listed := self._listing.recent(identity.run_id)) is None:
-            record.waits(Wait(f"an answer of {self._machines.name}.list"))
+        if (listed := self._listing.recent_listing(identity.run_id)) is None:
+            record.show_wait(Wait(f"a response from {self._machines.name}.list"))
             return EndpointLookup()
         entry = listed.find(identity, record.machine)
-        if entry is None and record.is_due(listed.began):
-            # The first answer about an inherited lease only starts the executor's settle time.
+        if entry is None and record.should_be_listed(listed.began):
+            # The cloud's list omits the machine.  Believe that without `_is_really_gone` if we have
+            # no record of the machine, or at the first lookup after a takeover (`is_first`).  A
+            # mistake at that lookup is harmless: the caller waits `settle_time` before it acts.
             is_trusted = identity not in self.records or (is_first and self._machines.settle_time)
-            if is_trusted or self._believes(record, listed):
-                listed = self._listing.fresh(identity.run_id)
+            if is_trusted or self._is_really_gone(record, listed):
+                listed = self._listing.fresh_listing(identity.run_id)
                 entry = listed.find(identity, record.machine)
-            if entry is None and (is_trusted or self._believes(record, listed)):
+            if entry is None and (is_trusted or self._is_really_gone(record, listed)):
                 return LeaseAbsent()
             if entry is None:
-                record.waits(Wait("a listing that has any machine", unreachable=True))
+                record.show_wait(Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
         if entry is not None and entry.never_starts and not record.has_had_login:
-            return self.leases.boots.never_starts(record, entry)
+            return self.leases.boots.report_cannot_start(record, entry)
         if entry is not None and not entry.alive:
-            return self._not_alive(record, entry)
+            return self._lookup_stopped_machine(record, entry)
         if self._runner.session(identity) is None:
             self.leases.boots.show_wait(record, entry)
         if entry is None or not entry.is_queued:
             return EndpointLookup()
         return EndpointLookup(is_queued=True, is_placed=entry.is_placed)
 
-    def _not_alive(self, record: CloudRecord, entry: Machine) -> Lookup:
+    def _lookup_stopped_machine(self, record: CloudRecord, entry: Machine) -> Lookup:
+        """Answer an address lookup for a stopped or offline machine, or raise if it is dead."""
         if entry.is_over and record.identity not in self.records:
             return LeaseAbsent()
-        if entry.is_offline and (wait := record.offline_wait()):
-            record.waits(wait)
+        if entry.is_offline and (wait := record.offline_wait_status()):
+            record.show_wait(wait)
             return EndpointLookup(is_queued=True)
-        if entry.is_offline and record.answers:
-            return EndpointLookup()  # It has answered during the listing.
+        if entry.is_offline and record.is_connected:
+            # Ignore the outdated "offline" state.  The machine has reconnected while the cloud's
+            # list was being fetched.
+            return EndpointLookup()
         reason = self._why_stopped(record, entry)
-        self._give_up(record, reason)
+        self._declare_dead(record, reason)
         raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
 
-    def _excuse(self, record: CloudRecord) -> Wait | None:
+    def _reason_to_wait(self, record: CloudRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
 
         There are two reasons: the machine is offline with a job's results on it, or its job may
         still be running without a reconciler.
         """
         if record.kept_for:
-            return record.offline_wait()
+            return record.offline_wait_status()
         node, spec = record.node, record.spec
-        if node is None or not self.leases.timers.finishes(spec):
+        if node is None or not self.leases.timers.may_finish_unattended(spec):
             return None
         life = node.session.asked.life if node.session is not None else None
         if life is None or life.is_setup:
             return None
-        left = node.link.down_since + job_time(spec) - monotonic() if job_time(spec) else None
+        left = (
+            node.link.down_since + max_job_seconds(spec) - monotonic()
+            if max_job_seconds(spec)
+            else None
+        )
         if left is not None and left <= 0:
             return None
-        what = f"an answer of {node.link.name}, where its job may still run; `down` ends it"
+        what = f"a response from {node.link.name}, where its job may still run; `down` ends it"
         return Wait(what, left, unreachable=True)
 
     def _why_stopped(self, record: CloudRecord, entry: Machine) -> str:
+        """Return the failure message for a stopped machine, noting if it has kept its disk."""
         if record.keeps_disk and entry.can_resume:
             return f"{self.records.name_of(entry.id)} {KEPT_ITS_DISK}"
         return self.records.why_stopped(entry)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown."""
-        record = self.records.of(identity)
-        # Without a `setup`, the upload is part of the command's start.  A gang may have begun.
+        record = self.records.get_or_blank(identity)
+        # Normally, no work starts until the upload to the machine has finished.  But with `setup`,
+        # the upload is part of the setup, and in a gang, other members can start earlier.
         is_plain = not (record.lifecycle.setup_line or record.lifecycle.together)
         node = record.node if is_plain and record.has_died and record.bill.offer else None
-        if node and (unbegun := node.end_before_start(life)):
+        if node and (unbegun := node.result_if_lost_before_start(life)):
+            # The rented machine was lost during the upload.  Report that the command never began,
+            # so that the loss does not count against `retries`.
             return unbegun
-        with self.leases.noting_outage(identity):
+        with self.leases.flag_provider_outage(identity):
             end = self.leases.stop(record, machine, life)
-            return self.leases.expiry.explain(record, machine, end) or listed_end(record)
+            return self.leases.expiry.result_given_wall_time(
+                record, machine, end
+            ) or end_from_final_message(record)
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
         """Remove the node and destroy its machine.  Return whether the machine is gone."""
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.machine not in {machine, None}:
-            return self.leases.destroy_extra(identity, machine)
+            return self.leases.destroy_duplicate(identity, machine)
         if not record.is_ending:
-            if self.leases.rescues(record, machine):
+            if self.leases.poll_undeclared_download(record, machine):
                 return False
             self.leases.remove_node(record, machine)
-            self._keep(record, 0.0)
-        if record.may_be_hidden:
+            self._set_offline_wait(record, 0.0)
+        if record.may_be_unlisted_yet:
             self._listing.refresh(identity.run_id)
-        is_hidden = record.may_be_hidden
-        self.leases.destroy_extra_machines(record)
+        is_hidden = record.may_be_unlisted_yet
+        self.leases.destroy_duplicates(record)
         is_gone = self._machines.destroy(machine)
-        self._listing.forget(identity)
-        return is_gone and not is_hidden and self.leases.finish(record, machine)
+        self._listing.invalidate_cache(identity)
+        return is_gone and not is_hidden and self.leases.clean_up_after_destroy(record, machine)
 
     # -- listings ---------------------------------------------------------------------------------
 
-    def _wake(self) -> None:
+    def _request_poll(self) -> None:
         """Poll the cloud's machine list now, and keep polling while any machine's state is unclear.
         Never blocks.
         """
@@ -224,74 +245,90 @@ class Cloud:
             self._woken.set()
             if not self._is_polling:
                 self._is_polling = True
-                in_background("poller", self._poll)
+                run_in_background("poller", self._run_polling_loop)
 
-    def _poll(self) -> None:
-        pause = LOOK_S
+    def _run_polling_loop(self) -> None:
+        """Keep listing the cloud's machines while any machine is offline or may be gone."""
+        pause = POLL_S
         while True:
             with self._lock:
-                living = (record for record in self.records.held() if not record.has_died)
+                living = (record for record in self.records.active_records() if not record.has_died)
                 runs = {
                     record.identity.run_id
                     for record in living
-                    if self._guard.is_on or record.is_cut_off or record.kept_for
+                    if self._guard.is_active or record.has_lost_connection or record.kept_for
                 }
                 if not runs or self._machines.closed.is_set():
                     self._is_polling = False
                     return
                 self._woken.clear()
             for run_id in runs:
-                with suppress(ProviderError):  # The regular listing warns of it.
-                    self._listing.fresh(run_id)
-            wait_for_event(self._machines.closed, LOOK_S)
-            is_woken = wait_for_event(self._woken, pause - LOOK_S)
-            pause = LOOK_S if is_woken else min(1.5 * pause, LOOK_MAX_S)
+                # Ignore errors, because the periodic lease check warns about failed listings.
+                with suppress(ProviderError):
+                    self._listing.fresh_listing(run_id)
+            wait_for_event(self._machines.closed, POLL_S)
+            is_woken = wait_for_event(self._woken, pause - POLL_S)
+            pause = POLL_S if is_woken else min(1.5 * pause, POLL_MAX_S)
 
-    def _take(self, listed: Listed) -> None:
-        self.leases.take(listed)
+    def _handle_listing(self, listed: MachineListing) -> None:
+        """Update each machine's state from the cloud's latest list, and report dead ones."""
+        self.leases.handle_listing(listed)
         records = self.records
         with self._lock:
             if listed.machines or listed.ended:
-                self._guard.end()
-            self._guard.spared &= {record.identity for record in records.held()}
+                self._guard.reset()
+            self._guard.spared &= {record.identity for record in records.active_records()}
             self._warn_of_empty_listing()
         for record in records.of_run(listed.run_id):
             entry = listed.find(record.identity, record.machine)
             node = record.node
-            is_due = entry is None and record.is_due(listed.began) and record.is_cut_off
+            is_due = (
+                entry is None
+                and record.should_be_listed(listed.began)
+                and record.has_lost_connection
+            )
             is_missed = is_due and node is not None and listed.began >= node.link.down_since
             record.misses = record.misses + 1 if is_missed else 0
             if entry is not None:
-                records.note(record, entry)
-            self._keep(record, self._time_to_keep(record))
+                records.update_from_listing(record, entry)
+            self._set_offline_wait(record, self._offline_wait_seconds(record))
             if entry is not None:
-                if not entry.alive and not record.offline_timeout():
-                    self._give_up(record, self._why_stopped(record, entry))
-                elif record.has_moved(entry):
-                    record.can_resume = True  # Resuming reconnects, and reads the job's result.
-                    self._give_up(record, f"{records.name_of(entry.id)} has a new address")
+                if not entry.alive and not record.offline_seconds_left():
+                    self._declare_dead(record, self._why_stopped(record, entry))
+                elif record.has_new_address(entry):
+                    # The machine is back at a new address.  Declare it dead with `can_resume` set,
+                    # which makes the recovery code reconnect to it and read the job's result.
+                    record.can_resume = True
+                    self._declare_dead(record, f"{records.name_of(entry.id)} has a new address")
             elif (
                 record.misses >= MISSES_MIN
                 and not record.has_died
-                and self._believes(record, listed)
+                and self._is_really_gone(record, listed)
             ):
                 reason = f"is gone: provider {self._runner.kind} does not list it any more"
-                self._give_up(record, f"{records.name_of(record.machine)} {reason}")
+                self._declare_dead(record, f"{records.name_of(record.machine)} {reason}")
 
-    def _time_to_keep(self, record: CloudRecord) -> float:
+    def _offline_wait_seconds(self, record: CloudRecord) -> float:
         """Return how many seconds to wait for an offline machine to come back, so that a job's
         results on it are not lost.
 
         Return 0 if waiting costs money and the run has no total budget to cap that cost.  When
         nodes must run together, they all wait, so waiting is free only if all their machines are.
         """
-        if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
+        if (
+            not record.offline_since
+            or record.has_died
+            or record.is_ending
+            or not record.may_hold_job_results
+        ):
             return 0.0
         waiting = [record]
         group = group_of(record.identity.node)
         if record.lifecycle.together:
             waiting = [
-                member for member in self.records.held() if group_of(member.identity.node) == group
+                member
+                for member in self.records.active_records()
+                if group_of(member.identity.node) == group
             ]
         is_free = self._machines.traits.is_free or all(member.bill.rate == 0 for member in waiting)
         if not is_free and self.leases.timers.spending.seconds_left() is None:
@@ -299,7 +336,7 @@ class Cloud:
         timeout = UNTIL_SPENT if record.keeps_disk else record.lifecycle.resume_timeout
         return timeout.total_seconds()
 
-    def _keep(self, record: CloudRecord, seconds: float) -> None:
+    def _set_offline_wait(self, record: CloudRecord, seconds: float) -> None:
         """Set how many seconds we wait for an offline machine that holds a job's work, and warn the
         user about the wait.
 
@@ -309,27 +346,28 @@ class Cloud:
         warning = None
         if seconds:
             record.was_kept = True
-            record.waits(record.offline_wait())
+            record.show_wait(record.offline_wait_status())
             warning = (
                 f"{record.identity.node}: {self.records.name_of(record.machine)} is offline, and "
                 f"holds the job's work. It is kept "
             )
             if record.keeps_disk:
-                warning += "until it returns; `down --abandon-outputs` gives that work up"
+                warning += "until it returns; `down --abandon-outputs` discards that work"
             else:
-                warning += f"for at most {rounded(seconds)}"
+                warning += f"for at most {format_seconds(seconds)}"
             if record.lifecycle.outputs and not record.keeps_disk:
                 warning += (
                     "; to go on without that work, lower fetch_timeout and run `apply`, or end "
                     "the run with `down --abandon-outputs`"
                 )
-        elif before and record.answers:
-            record.waits(None)
-        # Repeat the warning, because a takeover lists machines before notices have a listener.
+        elif before and record.is_connected:
+            record.show_wait(None)
+        # Send the warning even if it is unchanged.  During a takeover, this method first runs
+        # before the warning handler is installed, so the first warning may be lost.
         if seconds or before:
             self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
-    def _believes(self, record: CloudRecord, listed: Listed) -> bool:
+    def _is_really_gone(self, record: CloudRecord, listed: MachineListing) -> bool:
         """Return whether to conclude that a machine is gone, given that the cloud's list omits it.
 
         A list that shows other machines is believed.  A completely empty list may be an API glitch,
@@ -338,24 +376,27 @@ class Cloud:
         with self._lock:
             if listed.machines or listed.ended:
                 return True
-            if is_wrong := self.records.is_refuted(listed):
+            if is_wrong := self.records.is_wrongly_empty(listed):
                 self._guard.spared.add(record.identity)
-            gives_up = not is_wrong and self._guard.gives_up(record.identity, monotonic())
+            gives_up = not is_wrong and self._guard.should_treat_as_lost(
+                record.identity, monotonic()
+            )
             self._warn_of_empty_listing()
             return gives_up
 
     def _warn_of_empty_listing(self) -> None:
+        """Set or clear the warning that the cloud's list of machines may be wrongly empty."""
         if (text := self._guard.warning(self._runner.kind)) != self._warning:
             self._warning = text
             self._runner.links.notices.warn(f"doubt of {self._runner.kind}", text)
 
-    def _give_up(self, record: CloudRecord, reason: str) -> None:
+    def _declare_dead(self, record: CloudRecord, reason: str) -> None:
         """Declare the machine dead, so that the node on it fails with `reason`.
 
         Do nothing if we are still connected to the machine, or are already destroying it.
         """
-        if not record.is_ending and not record.answers:
+        if not record.is_ending and not record.is_connected:
             record.has_died = True
-            reason = self.leases.timers.explain(record, reason)
+            reason = self.leases.timers.explain_loss(record, reason)
             if (node := record.node) is not None:
-                self._runner.links.run(node.machine_has_stopped(reason))
+                self._runner.links.run(node.mark_machine_stopped(reason))

@@ -18,24 +18,33 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
-from cluster_reconciler.executors.providers.common.ownership import DIGEST, name_tag
+from cluster_reconciler.executors.providers.common.ownership import DIGEST, run_name_hash_tag
 from cluster_reconciler.executors.providers.remote.agent.link import (
     AgentFailed,
     Unreachable,
-    happens,
+    await_event,
 )
-from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, Session
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, RemoteSession
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
 from cluster_reconciler.executors.providers.remote.clock import wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.addresses import (
-    Addresses,
-    LastAddresses,
+    AddressResolver,
+    LastAddressStore,
     NoAddressYet,
 )
-from cluster_reconciler.executors.providers.remote.machines.expiry import Expiry, lost_outputs
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
-from cluster_reconciler.executors.providers.remote.machines.logins import Boots, Resumptions
-from cluster_reconciler.executors.providers.remote.machines.orders import MachineOrders
+from cluster_reconciler.executors.providers.remote.machines.expiry import (
+    CommandEndResolver,
+    explain_lost_outputs,
+)
+from cluster_reconciler.executors.providers.remote.machines.listing import (
+    MachineLister,
+    MachineListing,
+)
+from cluster_reconciler.executors.providers.remote.machines.logins import (
+    BootMonitor,
+    StoppedMachineRestarter,
+)
+from cluster_reconciler.executors.providers.remote.machines.orders import MachineRequester
 from cluster_reconciler.executors.providers.remote.machines.records import (
     KEPT_ITS_DISK,
     LeaseRecord,
@@ -44,7 +53,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 )
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
-from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.remote.pacing import run_in_background
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -61,7 +70,7 @@ from cluster_reconciler.messages import (
 )
 
 CONNECT_S = 5.0
-WITNESS_S = 15.0
+EXISTENCE_CHECK_S = 15.0
 """The seconds to wait for a login that checks whether a machine missing from the provider's list
 still exists.
 """
@@ -69,7 +78,7 @@ LOGIN_PAUSE_MAX_S = 10.0
 """The longest pause between two refused logins to a booting machine."""
 
 
-class Leases(Generic[R]):
+class MachineLeases(Generic[R]):
     """Creates, connects to and destroys machines, for both clouds and schedulers.
 
     Any thread may call it, but calls for the same machine must not overlap.  The protocol
@@ -79,7 +88,7 @@ class Leases(Generic[R]):
     def __init__(self, records: LeaseRecords[R], listing: MachineLister) -> None:
         machines, runner = records.machines, records.runner
         self.records, self.listing = records, listing
-        self.believes: Callable[[R, Listed], bool] = lambda _record, _listed: True
+        self.believes: Callable[[R, MachineListing], bool] = lambda _record, _listed: True
         """A callback that returns whether a machine missing from the provider's list can be assumed
         to be gone.
         """
@@ -92,17 +101,18 @@ class Leases(Generic[R]):
         thread.
         """
         self._machines, self._runner, self._links = machines, runner, runner.links
-        # A plug-in without traits may have been written for five tags, and a limit on their length.
-        self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
+        # A plug-in without `traits` might accept only our five standard tags, which have a limited
+        # length.  Give it no extra tag for the run's name.
+        self.name_tag = run_name_hash_tag(runner.run_name) if machines.has_traits else {}
         self.timers = SelfDestructTimers(runner.links, machines.traits)
-        self.orders = MachineOrders(records, self.timers)
-        self.boots = Boots(machines)
+        self.orders = MachineRequester(records, self.timers)
+        self.boots = BootMonitor(machines)
         address = machines.traits.shared_disk
         self.disk = None if address is None else SharedDisk(address, records, listing)
-        self.expiry = Expiry(records, listing, self.disk)
-        self._addresses = Addresses(machines)
-        self._last_addresses = LastAddresses(runner.ownership)
-        self._resumptions = Resumptions(machines, runner.links, self.timers)
+        self.expiry = CommandEndResolver(records, listing, self.disk)
+        self._addresses = AddressResolver(machines)
+        self._last_addresses = LastAddressStore(runner.ownership)
+        self._resumptions = StoppedMachineRestarter(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
         """The ids of accidentally duplicated machines that are being destroyed but are not gone
         yet, by attempt.
@@ -110,7 +120,7 @@ class Leases(Generic[R]):
         self._destroys: dict[str, Future[bool]] = {}
         """The destroy calls in progress for duplicate machines of running nodes, by machine id."""
 
-    # -- orders -----------------------------------------------------------------------------------
+    # -- creating and finding machines ------------------------------------------------------------
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
@@ -118,14 +128,14 @@ class Leases(Generic[R]):
         """Start tracking a node that an earlier reconciler process created."""
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
         record.keeps_disk = self.timers.keeps_disk(spec)
-        listed = self.listing.newest(identity.run_id)
+        listed = self.listing.cached_listing(identity.run_id)
         entry = listed.find(identity, lease_id) if listed is not None else None
         if entry is not None:
-            self.records.note(record, entry)
+            self.records.update_from_listing(record, entry)
         if lease_id is not None and self._machines.traits.self_destruct:
-            in_background("connect", partial(self._connect, record, lease_id))
+            run_in_background("connect", partial(self._connect_with_retries, record, lease_id))
 
-    def _connect(self, record: R, machine: str) -> None:
+    def _connect_with_retries(self, record: R, machine: str) -> None:
         """Keep trying to connect to a machine that an earlier reconciler rented.  Without a
         connection, its self-destruct timer would not be renewed.
         """
@@ -133,7 +143,7 @@ class Leases(Generic[R]):
             with record.lock, suppress(ProviderError):
                 if record.is_ending or record.has_died or record.has_had_login:
                     return
-                node = self._node(record, machine, is_urgent=False)
+                node = self._connect_node(record, machine, is_urgent=False)
                 if node is not None and node.link.machine:
                     return
             if wait_for_event(self._machines.closed, CONNECT_S):
@@ -145,8 +155,8 @@ class Leases(Generic[R]):
         """Validate the spec and prepare to request a machine.  Return None if the request can be
         made now, or `CreateDeferred` if it must wait.
         """
-        self._runner.check(spec)
-        if self.records.of(identity).machine is not None:
+        self._runner.validate_options(spec)
+        if self.records.get_or_blank(identity).machine is not None:
             return None
         return self.orders.prepare(identity, spec, price_max)
 
@@ -164,7 +174,7 @@ class Leases(Generic[R]):
         """
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.is_unconfirmed:
-            reason = "an earlier order may have made a machine, which is not listed yet"
+            reason = "an earlier request may have made a machine, which is not listed yet"
             try:
                 find()
             except ProviderError as error:
@@ -179,77 +189,83 @@ class Leases(Generic[R]):
                 if record.machine is None and not record.is_unconfirmed:
                     del self.records[identity]
                     self._runner.forget(identity)
-        assert record.machine is not None, "it is made or found"
-        return LeaseCreated(self.records.lease(record.machine, record))
+        assert record.machine is not None, "a machine must have been created or found by now"
+        return LeaseCreated(self.records.lease_facts(record.machine, record))
 
     def find(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Ask the provider for the node's machine, and return its details, or None if there is
         none.
         """
-        listed = self.listing.fresh(identity.run_id)
-        record = self.records.of(identity)
+        listed = self.listing.fresh_listing(identity.run_id)
+        record = self.records.get_or_blank(identity)
         entry = listed.find(identity, record.machine)
         if entry is not None and entry.is_over:
             return None
         if entry is not None or listed.began >= record.settled_at:
             record.is_unconfirmed = False
         if entry is None:
-            if record.machine is not None and self._is_there(record, listed):
-                return LeaseCreated(self.records.lease(record.machine, record))
+            if record.machine is not None and self._still_exists(record, listed):
+                return LeaseCreated(self.records.lease_facts(record.machine, record))
             return None
         if not record.was_looked_up:
             record.machine = entry.id
-        self.records.note(record, entry)
-        return LeaseCreated(self.records.lease(entry.id, record))
+        self.records.update_from_listing(record, entry)
+        return LeaseCreated(self.records.lease_facts(entry.id, record))
 
-    def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
+    def list_for_run(self, run_id: RunId) -> Sequence[ListedLease]:
         """List the run's machines, each with its node and its state.
 
         A machine that no longer exists may have left a directory on the cluster's shared disk.  The
         first call lists such machines too, with the state `DEAD`.
         """
-        # Read the directories first, so that the listing includes each of their running machines.
-        directories = self.disk.first_survey(run_id) if self.disk else {}
+        # Read the directories before listing the machines.  Otherwise we could see a new machine's
+        # directory but not the machine itself, and would report it as dead.
+        directories = self.disk.list_directories_once(run_id) if self.disk else {}
         leases = []
-        for identity, machines in self.listing.for_lease_check(run_id).machines.items():
+        for identity, machines in self.listing.list_for_lease_check(run_id).machines.items():
             for machine in machines:
                 record = self.records.get(identity)
                 if record is None or record.machine not in {machine.id, None}:
                     record = self.records.new(identity, listed=machine)
                 state = LeaseState.LIVE if machine.alive or machine.is_offline else LeaseState.DEAD
-                lease = self.records.lease(machine.id, record)
+                lease = self.records.lease_facts(machine.id, record)
                 digest = machine.tags.get(DIGEST, "")
                 detail = machine.waiting if machine.alive else machine.cause
-                # A cloud cannot tell a stop by the machine's own timer from any other.
+                # With `unattended = "finish"`, a machine powers itself off after its job.  The
+                # cloud does not know that reason, so replace the cloud's explanation with ours.
                 if machine.can_resume and self._links.settings.finishes_jobs:
                     detail = f"{self.records.name_of(machine.id)} {KEPT_ITS_DISK}"
                 leases.append(ListedLease(identity, lease, state, detail, digest))
-        return leases + self.disk.leftovers(run_id, directories, leases) if self.disk else leases
+        return (
+            leases + self.disk.dead_leases_with_directories(run_id, directories, leases)
+            if self.disk
+            else leases
+        )
 
-    def take(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
+    def handle_listing(self, listed: MachineListing, *, may_be_lifted: bool = False) -> None:
         """Act on a new list of machines from the provider.
 
         This updates each machine's time limit; pass `may_be_lifted` if a limit may have been
         removed.  If the list shows that one of our nodes has accidentally got a second machine,
         that duplicate is destroyed.
         """
-        self.expiry.take_limits(listed, may_be_lifted=may_be_lifted)
+        self.expiry.schedule_wall_time_stops(listed, may_be_lifted=may_be_lifted)
         self._destroys = {
             key: call for key, call in self._destroys.copy().items() if not call.done()
         }
         for record in self.records.of_run(listed.run_id):
             if not record.was_looked_up:
                 continue
-            for extra in _others_in(listed, record):
+            for extra in _duplicate_machine_ids(listed, record):
                 if extra not in self._destroys and not record.is_ending:
                     text = f"has a second machine, {extra}, which is destroyed"
                     self._links.notices.progress(f"{record.identity.node} {text}")
                     destroy = partial(self._machines.destroy, extra)
-                    self._destroys[extra] = in_background("extra machine", destroy)
+                    self._destroys[extra] = run_in_background("extra machine", destroy)
 
     # -- logins -----------------------------------------------------------------------------------
 
-    def look_up(self, record: R, machine: str) -> EndpointLookup | None:
+    def try_login(self, record: R, machine: str) -> EndpointLookup | None:
         """Try to log in to the machine.  There are three possible results:
 
         - An `EndpointLookup` with the machine's address, if the login worked.
@@ -258,34 +274,40 @@ class Leases(Generic[R]):
         """
         record.was_looked_up = True
         try:
-            node = self._node(record, machine, is_urgent=False)
+            node = self._connect_node(record, machine, is_urgent=False)
         except NoAddressYet as late:
-            record.waits(Wait(f"its address: {late}"))
+            record.show_wait(Wait(f"its address: {late}"))
             return EndpointLookup()
-        self.orders.check_price(record)
+        self.orders.raise_if_price_over_limit(record)
         if node is None:
             return None
         answer = self._runner.endpoint(node, None)
         if answer is None or answer.endpoint is None:
             return None
-        # The listing that gave the address may reach the record only during the login.
+        # Add the physical host to the answer, so that later rentals can avoid a faulty host.
         can_avoid = self._machines.traits.sells or self._machines.can.create_avoiding
+        # Read `record.host` only now, because it can be empty until we have logged in.
         if can_avoid and record.host:
             answer = replace(answer, endpoint=replace(answer.endpoint, hardware=record.host))
-        if record.is_unused:  # A machine on which no command can start is given back at once.
+        # Test the new machine with `claim_slot`, which creates the node's directory.  If that
+        # fails, no command could start there, so we release the machine at once.
+        if record.is_unused:
             try:
-                with suppress(Unreachable):  # The start tries it again.
-                    self._links.run(node.claim())
+                # Ignore a broken connection.  The directory is then created when the node starts.
+                with suppress(Unreachable):
+                    self._links.run(node.claim_slot())
             except AgentFailed as error:
                 reason = f"{error}; set state_dir to a folder that you may write to"
                 raise ProviderError(reason, Disposition.ATTEMPT_ENDING, needs_user=True) from error
         record.has_had_login = True
         self._addresses.forget(machine)
-        self._last_addresses.keep(record.identity, machine, node.link)
-        self.records.report_rate(record)
+        self._last_addresses.save(record.identity, machine, node.link)
+        self.records.report_hourly_price(record)
         return answer
 
-    def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> RemoteNode | None:
+    def _connect_node(
+        self, record: R, machine: str, *, is_urgent: bool = True
+    ) -> RemoteNode | None:
         """Return the object through which we control the node on this machine, starting to connect
         if necessary.  Return None if the machine has no address.
 
@@ -299,47 +321,50 @@ class Leases(Generic[R]):
                 return node
             try:
                 if self._machines.traits.lists_addresses:
-                    address = self.listing.address(identity, machine, is_urgent=is_urgent)
+                    address = self.listing.listed_address(identity, machine, is_urgent=is_urgent)
                 else:
-                    address = self._addresses.of(machine, is_urgent=is_urgent)
+                    address = self._addresses.query_address(machine, is_urgent=is_urgent)
             except ProviderError:
                 if node is None:
                     raise
                 return node
             if node is not None and address is None and node.link.machine:
                 return node
-            address = address or self._last_address(record, machine)
+            address = address or self._saved_address_if_offline(record, machine)
             if address != (node and node.link.address):
                 self._disconnect(record)
                 if address is not None:
                     record.machine, record.was_seen = record.machine or machine, True
                     self.records.setdefault(identity, record)
-                    configure = partial(self._configure, record, record.machine)
+                    configure = partial(self._configure_node, record, record.machine)
                     earlier = None if record.is_new and not record.has_stored_start else 0.0
-                    node = self._runner.add(identity, record.spec, address, earlier, configure)
-                    self.timers.keep(node, record, record.spec)
+                    node = self._runner.connect_node(
+                        identity, record.spec, address, earlier, configure
+                    )
+                    self.timers.start_renewing(node, record, record.spec)
             return record.node
 
-    def _configure(self, record: R, machine: str, node: RemoteNode) -> None:
+    def _configure_node(self, record: R, machine: str, node: RemoteNode) -> None:
+        """Set up a new `RemoteNode` for its machine's outages, wall time and shared disk."""
         if record.is_new:
             node.timeout.is_new = True
             node.link.lasting_pause_max = LOGIN_PAUSE_MAX_S
         node.excuse = partial(self.excuse, record)
-        node.on_attach.append(self.expiry.wall_times.plan)
+        node.on_attach.append(self.expiry.wall_times.schedule_stops)
         if self.disk is not None:
-            self.disk.configure(record, machine, node)
+            self.disk.configure_node(record, machine, node)
         self.configure(record, machine, node)
 
-    def _last_address(self, record: R, machine: str) -> Address | None:
+    def _saved_address_if_offline(self, record: R, machine: str) -> Address | None:
         """Return the address that an earlier reconciler saved for this machine, if the provider now
         omits the machine or lists it as offline.
         """
         is_unknown = record.listed is None or record.listed.is_offline
         if is_unknown and not record.is_new and record.identity in self.records:
-            return self._last_addresses.of(record.identity, machine)
+            return self._last_addresses.load(record.identity, machine)
         return None
 
-    def _is_there(self, record: R, listed: Listed) -> bool:
+    def _still_exists(self, record: R, listed: MachineListing) -> bool:
         """Check whether a machine still exists although it is missing from the provider's list.
 
         Return True if we can connect to the machine, and normally False if we cannot.  But if the
@@ -348,15 +373,15 @@ class Leases(Generic[R]):
         """
         if record.machine is None or record.is_ending:
             return False
-        if record.node is None and self._last_address(record, record.machine):
-            self._node(record, record.machine)
+        if record.node is None and self._saved_address_if_offline(record, record.machine):
+            self._connect_node(record, record.machine)
         if (node := record.node) is not None:
-            self._links.run(happens(node.link.tried, WITNESS_S))
-        if record.answers:
+            self._links.run(await_event(node.link.tried, EXISTENCE_CHECK_S))
+        if record.is_connected:
             return True
-        if record.was_seen and self.records.is_refuted(listed):
-            cause = f"provider {self._runner.kind} lists no machine, although some answer"
-            raise ProviderError(f"its machine does not answer, and {cause}")
+        if record.was_seen and self.records.is_wrongly_empty(listed):
+            cause = f"provider {self._runner.kind} lists no machine, although some machines answer"
+            raise ProviderError(f"the node's machine does not answer, and {cause}")
         return False
 
     def _node_unless_gone(self, record: R, machine: str) -> RemoteNode | None:
@@ -364,36 +389,48 @@ class Leases(Generic[R]):
 
         Raises ProviderError if the machine has no address but may still be running.
         """
-        node = self._node(record, machine)
+        node = self._connect_node(record, machine)
         if node is None and record.has_ended_for_good:
             return None
         if node is None or not (node.link.machine or record.listed):
-            listed = self.listing.fresh(record.identity.run_id)
+            listed = self.listing.fresh_listing(record.identity.run_id)
             if (entry := listed.find(record.identity)) is None:
-                node = record.node if self._is_there(record, listed) else None
+                node = record.node if self._still_exists(record, listed) else None
             elif node is None:
-                # Nothing runs on a machine that is just being restarted.
+                # The machine has no address.  If `can_resume` is set, it was stopped and is only
+                # now powering on, so it cannot be running the command.
                 is_up = entry.alive and not record.can_resume
-                if is_up or record.offline_timeout():
-                    raise ProviderError("its machine has no address now")
+                if is_up or record.offline_seconds_left():
+                    raise ProviderError(
+                        "the node's machine may still be running, but cannot be reached, "
+                        "because its provider currently reports no address for it"
+                    )
         if node is not None and self.is_being_ended(record):
-            self._links.run(node.machine_has_stopped())  # Its link may have outlived that news.
+            # The machine is shutting down, so mark it as stopped.  We cannot rely on an earlier
+            # call, because `mark_machine_stopped` does nothing while the machine is still
+            # connected.
+            self._links.run(node.mark_machine_stopped())
         return node
 
     def _disconnect(self, record: R) -> None:
+        """Disconnect from the node's machine, after reading any last log lines on a shared disk."""
         if self.disk is not None:
-            self.disk.before_disconnect(record)
+            self.disk.forward_last_log_lines(record)
         self._runner.disconnect(record.identity)
 
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's command, after adjusting the machine's self-destruct timer to the
-        command's time limits.
+        """Start the node's command on its machine.
+
+        First adapt the machine's self-destruct timer, which ends the rental if the reconciler stays
+        away, to the command's time limits.
         """
-        record = self.records.of(context.identity)
-        if (node := self._node(record, session.lease_id)) is not None:
-            self.timers.keep(node, record, record.spec and replace(record.spec, boot=session.boot))
+        record = self.records.get_or_blank(context.identity)
+        if (node := self._connect_node(record, session.lease_id)) is not None:
+            self.timers.start_renewing(
+                node, record, record.spec and replace(record.spec, boot=session.boot)
+            )
         self._runner.start(node, record.spec, session, context)
 
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
@@ -404,36 +441,42 @@ class Leases(Generic[R]):
         MachineOff.  Calling again powers the machine on.  That costs money, so do it only if the
         result is needed.
         """
-        self._stop_if_stuck(record)
+        self._mark_for_power_off_if_stalled(record)
         if record not in self._resumptions:
             end = self._stop_command(record, machine, life)
             if end is not None or not record.can_resume or self.disk is not None:
                 return end
-            if self._resumptions.is_first_stop(record.identity):
-                raise MachineOff("its machine is stopped")
-        if self._resume(record, machine):
+            if self._resumptions.record_first_stop_request(record.identity):
+                raise MachineOff("the node's machine is stopped")
+        if self._power_on_and_connect(record, machine):
             return self._stop_command(record, machine, life)
         if record in self._resumptions:
-            raise MachineOff("its machine is being started")
+            raise MachineOff("the node's machine is being started")
         return None
 
     def _stop_command(self, record: R, machine: str, life: int) -> LifeEnd | None:
+        """Ask the machine to stop the node's command, and return how it ended, if known.
+
+        Raises Unreachable if the machine keeps the result on its disk, but does not answer now.
+        """
         node = self._node_unless_gone(record, machine)
         end = self._runner.stop(node, life)
-        if record.keeps_disk and node is not None and not (record.answers or record.has_died):
-            raise Unreachable(f"its result cannot be read now: {node.link.trouble()}")
-        if record.answers:
-            self._resumptions.note_progress(record)
+        if record.keeps_disk and node is not None and not (record.is_connected or record.has_died):
+            raise Unreachable(
+                f"the node's result cannot be read now: {node.link.failure_message()}"
+            )
+        if record.is_connected:
+            self._resumptions.note_fetch_progress(record)
         return end
 
-    def _stop_if_stuck(self, record: R) -> None:
+    def _mark_for_power_off_if_stalled(self, record: R) -> None:
         """Mark a machine to be powered off if fetching its results has stalled.
 
         Some machines are not destroyed until their results have been fetched.  Without this check,
         such a machine could run at full price forever.
         """
-        is_listed = not self.listing.calls(record.identity.run_id).error
-        if record.keeps_disk and self._resumptions.must_stop(record, is_listed=is_listed):
+        is_listed = not self.listing.request_state(record.identity.run_id).error
+        if record.keeps_disk and self._resumptions.decide_power_off(record, is_listed=is_listed):
             with record.lock:
                 self._disconnect(record)
             record.can_resume = record.has_died = True
@@ -442,15 +485,17 @@ class Leases(Generic[R]):
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """Fetch the outputs from the machine, or else from the shared disk."""
-        record = self.records.of(identity)
+        record = self.records.get_or_blank(identity)
         disk = self.disk
         fetch = partial(self._fetch_from_machine, record, machine, paths, folder)
-        with self.noting_outage(identity):
+        with self.flag_provider_outage(identity):
             answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
         if isinstance(answer, Fetching):
-            self._resumptions.note_progress(record, answer.done)
+            self._resumptions.note_fetch_progress(record, answer.done)
         if isinstance(answer, NotFetched):
-            return lost_outputs(record) or NotFetched(self.timers.explain(record, answer.reason))
+            return explain_lost_outputs(record) or NotFetched(
+                self.timers.explain_loss(record, answer.reason)
+            )
         return answer
 
     def _fetch_from_machine(
@@ -462,18 +507,18 @@ class Leases(Generic[R]):
         If the machine is powered off but still has its disk, it is powered on first.
         """
         find_node = partial(self._node_unless_gone, record, machine)
-        self._stop_if_stuck(record)
+        self._mark_for_power_off_if_stalled(record)
         if record not in self._resumptions:
             answer = self._runner.fetch(record.identity, find_node, paths, folder)
             if not (isinstance(answer, NotFetched) and record.can_resume and record.listed):
                 return answer
-        if self._resume(record, machine):
+        if self._power_on_and_connect(record, machine):
             return self._runner.fetch(record.identity, find_node, paths, folder)
         if record in self._resumptions:
             return Fetching(0, 0)
         return NotFetched("its machine was stopped, and is gone now")
 
-    def _resume(self, record: R, machine: str) -> bool:
+    def _power_on_and_connect(self, record: R, machine: str) -> bool:
         """Ask the cloud to power on a stopped machine, and return whether we can connect to it yet.
 
         False may also mean that the machine no longer exists.  In that case `record` is removed
@@ -481,29 +526,30 @@ class Leases(Generic[R]):
         """
         identity, node = record.identity, None
         if record not in self._resumptions and record.listed is not None:
-            with record.lock:  # It may get another address.
+            # Forget the old address, because the machine may get another when it restarts.
+            with record.lock:
                 self._disconnect(record)
                 self._addresses.forget(machine)
-            self._resumptions.keep(record, record.listed)
-        is_paused = self._resumptions.is_paused(record)
+            self._resumptions.request_power_on_or_off(record, record.listed)
+        is_paused = self._resumptions.should_stay_powered_off(record)
         if record.listed is not None and record.listed.alive and not is_paused:
             with suppress(NoAddressYet):
-                node = self._node(record, machine, is_urgent=False)
-        if node is not None and self._links.run(happens(node.link.up, RECONNECT_S)):
-            self._resumptions.end(identity)
-            self._last_addresses.keep(identity, machine, node.link)
+                node = self._connect_node(record, machine, is_urgent=False)
+        if node is not None and self._links.run(await_event(node.link.up, RECONNECT_S)):
+            self._resumptions.stop_waiting_for_power_on(identity)
+            self._last_addresses.save(identity, machine, node.link)
             record.can_resume = record.has_died = False
-            self.records.report_rate(record)
+            self.records.report_hourly_price(record)
             return True
-        if (listed := self.listing.recent(identity.run_id)) is not None:
+        if (listed := self.listing.recent_listing(identity.run_id)) is not None:
             if (entry := listed.find(identity, machine)) is not None:
-                self._resumptions.keep(record, entry)
+                self._resumptions.request_power_on_or_off(record, entry)
             elif self.believes(record, listed):
-                self._resumptions.end(identity)
+                self._resumptions.stop_waiting_for_power_on(identity)
         return False
 
     @contextmanager
-    def noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
+    def flag_provider_outage(self, identity: AttemptIdentity) -> Iterator[None]:
         """Flag a ProviderError raised in the `with` block if the provider as a whole seems to be
         down.
 
@@ -513,21 +559,22 @@ class Leases(Generic[R]):
         try:
             yield
         except ProviderError as error:
-            if self.listing.calls(identity.run_id).error:
+            if self.listing.request_state(identity.run_id).error:
                 error.error = replace(error.error, is_away=True)
             raise
 
-    # -- the end ----------------------------------------------------------------------------------
+    # -- destroying machines ----------------------------------------------------------------------
 
-    def destroy_extra(self, identity: AttemptIdentity, machine: str) -> bool:
+    def destroy_duplicate(self, identity: AttemptIdentity, machine: str) -> bool:
         """Destroy a duplicate machine that the node does not use.  Return whether it is gone."""
         is_gone = self._machines.destroy(machine)
         if is_gone and self.disk is not None:
-            self._links.run(self.disk.remove(identity, machine, fetched=()))
+            self._links.run(self.disk.remove_directory(identity, machine, fetched=()))
         return is_gone
 
-    def rescues(self, record: R, machine: str) -> bool:
-        """Download the files of a job whose `outputs` may lack its result, before its machine goes.
+    def poll_undeclared_download(self, record: R, machine: str) -> bool:
+        """Download the files that a job wrote but did not list in `outputs`, because they would be
+        lost when its machine is destroyed.
 
         Return True while the download is running.  Call this until it returns False, and only then
         call `remove_node`.
@@ -536,16 +583,20 @@ class Leases(Generic[R]):
         job = record.lifecycle
         if is_known and not job.is_job:
             return False
-        # Only a fetch raises such a doubt, so no other machine is worth waiting for.
+        # With these settings, the fetch of `outputs` can find that the job never wrote them.  The
+        # job's real results might then be in its other files.
         may_be_doubted = job.requires_written or bool(job.checkpoints)
+        # That fetch can only have run if we have reached the machine.
         was_reached = record.node is not None and not record.has_died
+        # In all other cases, a job that lists its results in `outputs` needs no further download.
         if job.names_results and not (may_be_doubted and was_reached):
             return False
-        with suppress(Exception):  # A rented machine must go, whatever happens on it.
-            node = record.node if record.is_new else self._node(record, machine)
+        # Ignore all errors, so that a failed download cannot prevent destroying a paid machine.
+        with suppress(Exception):
+            node = record.node if record.is_new else self._connect_node(record, machine)
             if node is not None:
-                self._links.run(happens(node.link.tried, RECONNECT_S))
-                return self._runner.rescues(node)
+                self._links.run(await_event(node.link.tried, RECONNECT_S))
+                return self._runner.poll_undeclared_download(node)
         return False
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
@@ -555,22 +606,22 @@ class Leases(Generic[R]):
         Raises MachineSpoiled if the machine cannot be reused.  That includes a machine powered on
         just to read a result, because it would not shut itself down at the spending limit.
         """
-        record = self.records.of(identity)
-        if self.rescues(record, machine):
+        record = self.records.get_or_blank(identity)
+        if self.poll_undeclared_download(record, machine):
             return False
         if record.has_died or record.was_resumed or self.is_being_ended(record):
             raise MachineSpoiled(f"{self.records.name_of(machine)} has stopped")
         try:
-            node = self._node(record, machine)
+            node = self._connect_node(record, machine)
         except ProviderError as error:
             raise MachineSpoiled(str(error)) from error
-        self._runner.take_back(identity, node)
+        self._runner.prepare_machine_for_reuse(identity, node)
         if self.disk is not None:
-            self.disk.after_turn(record)
+            self.disk.forget_task_directory(record)
         return True
 
     def remove_node(self, record: R, machine: str) -> bool:
-        """Prepare a machine for destruction: remove the node from it, and disconnect.
+        """Stop the node, delete its directory and disconnect, before its machine is destroyed.
 
         Return False if the removal failed, so that the node's command may still be running.  That
         failure is not raised, because the machine must be destroyed regardless.
@@ -580,22 +631,27 @@ class Leases(Generic[R]):
             self._runner.fetches.give_up(identity)
             self._resumptions.forget(identity)
             is_unreached = record.is_new and record.node is None
-            with suppress(Exception):  # A rented machine must go, whatever happens on it.
-                node = None if is_unreached else self._node(record, machine)
+            # Ignore all errors, so that a failed cleanup cannot prevent destroying a paid machine.
+            with suppress(Exception):
+                node = None if is_unreached else self._connect_node(record, machine)
                 if node is not None:
-                    self._warn_of_new_machine(node.session)
-                    record.has_died |= record.is_cut_off
+                    self._warn_of_rental_per_restart(node.session)
+                    record.has_died |= record.has_lost_connection
                     self._runner.remove(node)
-                    self.timers.release(node, partial(self._has_ended_itself, record))
+                    self.timers.expire_after_removal(
+                        node, partial(self._record_self_destruct, record)
+                    )
                 is_quiet = True
             record.is_ending = True
-            self._disconnect(record)  # Otherwise the machine's end would cause a link warning.
+            # Disconnect first, or destroying the machine would cause a warning about a broken
+            # connection.
+            self._disconnect(record)
             self._addresses.forget(machine)
             self.boots.forget(identity)
-            self.orders.end(record)
+            self.orders.record_failed_host(record)
         return is_quiet
 
-    def _has_ended_itself(self, record: R) -> None:
+    def _record_self_destruct(self, record: R) -> None:
         """Stop counting a machine's running cost, because its self-destruct timer should have shut
         it down by now.  If the machine keeps its disk, the disk's price still counts.
 
@@ -603,25 +659,29 @@ class Leases(Generic[R]):
         """
         if record.identity in self.records:
             disk = record.bill.stopped_price(record.listed) if record.keeps_disk else None
-            self.records.report_rate(record, disk or 0.0)
+            self.records.report_hourly_price(record, disk or 0.0)
 
-    def destroy_extra_machines(self, record: R) -> None:
-        """Destroy any duplicate machines that were created for this node, such as by a retried
-        request.
+    def destroy_duplicates(self, record: R) -> None:
+        """Destroy any extra machines that were created for this node, as by a retried request.
 
-        Duplicates that are not gone yet are remembered for the next call.  The node's cleanup
-        (`finish`) is not complete until all are gone.
+        Duplicates that are not gone yet are remembered for the next call.  `clean_up_after_destroy`
+        returns False until all are gone.
         """
         identity = record.identity
-        # The duplicates of an attempt that this process does not run may still be adopted.
+        # Look for duplicates only if this process manages the node.  Otherwise a takeover might
+        # still choose one of the duplicates as the node's machine.
         is_ours = record.spec is not None or record.was_looked_up
-        others = _others_in(self.listing.newest(identity.run_id), record) if is_ours else []
+        others = (
+            _duplicate_machine_ids(self.listing.cached_listing(identity.run_id), record)
+            if is_ours
+            else []
+        )
         extra = (*self._extra.get(identity, ()), *others)
         self._extra[identity] = {
             machine for machine in extra if not self._machines.destroy(machine)
         }
 
-    def finish(self, record: R, machine: str) -> bool:
+    def clean_up_after_destroy(self, record: R, machine: str) -> bool:
         """Clean up after a node's machine was destroyed, and return True.
 
         A retried request may have created extra machines for the node.  Until those are gone too,
@@ -634,23 +694,24 @@ class Leases(Generic[R]):
         self._runner.forget(record.identity)
         self._last_addresses.forget(record.identity)
         if record.bill.offer is not None and record.machine == machine:
-            self.orders.market.give_back(record.bill.offer)
+            self.orders.market.release(record.bill.offer)
         if self.disk is not None:
-            self.disk.clear(record, machine)
+            self.disk.clean_up_directory(record, machine)
         return True
 
-    def _warn_of_new_machine(self, session: Session | None) -> None:
+    def _warn_of_rental_per_restart(self, session: RemoteSession | None) -> None:
+        """Warn the user if every restart of the command rents a new machine."""
         if self._machines.traits.is_free or session is None or session.end is None:
             return
         if session.end.exit_code is not None and session.asked.boot.lifecycle is None:
             self._links.notices.warn(
                 f"restarts at {self._runner.kind}",
-                f"provider {self._runner.kind} rents a new machine each time that a command ends; "
+                f"provider {self._runner.kind} rents a new machine every time a command exits; "
                 'set restart_on = "same-machine" in the group to keep the machine',
             )
 
 
-def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
+def _duplicate_machine_ids(listed: MachineListing | None, record: LeaseRecord) -> list[str]:
     """Return the ids of duplicate machines that the provider lists for the node in `record`.
 
     A duplicate arises when a create request and its retry both take effect.  The machine that the

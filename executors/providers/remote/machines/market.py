@@ -13,12 +13,12 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.remote.pacing import run_in_background
 from cluster_reconciler.executors.renting import FEW_OFFERS, Offer
 from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
-AGE_S = 120.0
+OFFER_AGE_MAX_S = 120.0
 """The maximum age in seconds of cached offers from which a machine may be rented."""
 QUOTE_S = 1800.0
 """The seconds for which offers stay cached while nothing can be rented, as when all are too
@@ -28,23 +28,26 @@ RETRY_S, RETRY_MAX_S, RETRY_SHARE = 5.0, 300.0, 1 / 4
 """The delay before repeating a search that found nothing to rent: the fraction RETRY_SHARE of the
 time waited so far, kept between RETRY_S and RETRY_MAX_S seconds.
 """
-UNASKED_S = 300.0
+UNUSED_EXPIRY_S = 300.0
 """The seconds after which the cached rental offers for a kind of node are dropped if no node has
 asked for them.
 """
-SOON_S = 2.0
-GONE_S = 120.0
+SEARCH_WAIT_S = 2.0
+SKIP_OFFER_S = 120.0
 """The seconds for which an offer that could not be rented is skipped."""
 
 
 class _OfferSearch(Struct):
+    """One search for rental offers, which may still be running."""
+
     count: int
     """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
-    ended: float = field(default_factory=lambda: monotonic() + AGE_S)
+    ended: float = field(default_factory=lambda: monotonic() + OFFER_AGE_MAX_S)
     """The monotonic time at which the search for rental offers finished, used to tell their age.
 
-    A running search has a placeholder, its start plus `AGE_S`, so that even a hung search expires.
+    A running search has a placeholder, its start plus `OFFER_AGE_MAX_S`, so that even a hung search
+    expires.
     """
     has_served: bool = False
     """Whether one of this search's offers was chosen for rental.  If so, searching again may give
@@ -52,7 +55,7 @@ class _OfferSearch(Struct):
     """
 
 
-class _Demand(Struct):
+class _OfferCache(Struct):
     """Caches the latest search for rental offers that meet one set of machine requirements, and
     decides when another search is worthwhile.
     """
@@ -67,7 +70,7 @@ class _Demand(Struct):
     is_refused: bool = False
     """Whether renting fails for a reason that newer offers cannot fix, such as a lack of credit."""
 
-    def is_final(self, search: _OfferSearch) -> bool:
+    def is_too_soon_to_search_again(self, search: _OfferSearch) -> bool:
         """Return whether to accept the result of this search for offers for now, because it is too
         soon to search again.
         """
@@ -75,13 +78,13 @@ class _Demand(Struct):
         return monotonic() < search.ended + pause and (self.is_refused or not search.has_served)
 
 
-class Market:
+class OfferMarket:
     """Searches for machines to rent, and tracks which are taken or unavailable.  Thread-safe."""
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
         self._lock = threading.Lock()
-        self._demands: dict[bytes, _Demand] = {}
+        self._demands: dict[bytes, _OfferCache] = {}
         self.taken: set[str] = set()
         """The ids of the offers that can be rented only once, and that are already reserved for our
         nodes.
@@ -90,7 +93,7 @@ class Market:
         """The offers that could not be rented, by id: until when each is skipped, and why."""
         self.failed_hosts: set[str] = set()
 
-    def best(
+    def best_offer(
         self,
         shape: DesiredNodeShape,
         avoided: frozenset[str],
@@ -107,13 +110,13 @@ class Market:
         `price_max` is not a filter.  An offer above that price will not be rented yet, so it may
         come from an older cached search.
         """
-        demand = self._demand(shape)
+        demand = self._cache_for_shape(shape)
         shunned = avoided | self.failed_hosts
-        search = self._search(demand, shape)
-        while search.answer is not None and wait_for_future(search.answer, SOON_S):
+        search = self._ensure_search(demand, shape)
+        while search.answer is not None and wait_for_future(search.answer, SEARCH_WAIT_S):
             age = monotonic() - search.ended
             count = search.count
-            is_final = demand.is_final(search)
+            is_final = demand.is_too_soon_to_search_again(search)
             if (error := search.answer.exception()) is None:
                 offers = search.answer.result()
                 used = {*self.taken, *self._gone}
@@ -121,73 +124,91 @@ class Market:
                     offer.id in used or offer.host in shunned for offer in offers
                 )
                 if self._machines.can.first_offers and count > search.count <= len(offers):
-                    is_final = False  # Better ones may come after these.
+                    # The search returned only the first `search.count` offers, and some of them are
+                    # taken or on avoided hosts.  Allow a larger search, to find more usable offers.
+                    is_final = False
                 try:
-                    ranked = self.ranked(offers, shape, needs_price=needs_price)
+                    ranked = self.rank_offers(offers, shape, needs_price=needs_price)
                 except ProviderError:
                     if is_final:
                         raise
                 else:
                     best = min(ranked, key=lambda offer: offer.host in avoided)
                     is_order = (best.price or 0.0) <= price_max and not demand.is_refused
-                    is_fresh = age < (AGE_S if is_order else QUOTE_S)
+                    is_fresh = age < (OFFER_AGE_MAX_S if is_order else QUOTE_S)
                     if is_fresh and (is_final or best.host not in shunned):
                         return best
-            elif age < RETRY_S or (is_final and _definite(error).error.needs_user):
-                raise _definite(error)
-            search = self._search(demand, shape, search, count)
-        if monotonic() > search.ended + AGE_S:
-            self._search(demand, shape, search)
+            elif age < RETRY_S or (is_final and _as_definite_error(error).error.needs_user):
+                raise _as_definite_error(error)
+            search = self._ensure_search(demand, shape, search, count)
+        if monotonic() > search.ended + OFFER_AGE_MAX_S:
+            self._ensure_search(demand, shape, search)
         return None
 
-    def _demand(self, shape: DesiredNodeShape) -> _Demand:
+    def _cache_for_shape(self, shape: DesiredNodeShape) -> _OfferCache:
+        """Return the cache of offers for the machine requirements in `shape`, or a new one.
+
+        Caches that have not been used for a while are dropped.
+        """
         with self._lock:
             now = monotonic()
             known = self._demands.items()
             self._demands = {
-                key: demand for key, demand in known if now < demand.asked_at + UNASKED_S
+                key: demand for key, demand in known if now < demand.asked_at + UNUSED_EXPIRY_S
             }
-            demand = self._demands.setdefault(_key(shape), _Demand(now, now))
+            demand = self._demands.setdefault(_shape_cache_key(shape), _OfferCache(now, now))
             demand.asked_at = now
             return demand
 
-    def _search(
+    def _ensure_search(
         self,
-        demand: _Demand,
+        demand: _OfferCache,
         shape: DesiredNodeShape,
         instead_of: _OfferSearch | None = None,
         count: int = FEW_OFFERS,
     ) -> _OfferSearch:
+        """Return the current search for rental offers, starting one if there is none.
+
+        To replace an outdated search, pass it as `instead_of`.  `count` is the number of offers to
+        request.
+        """
         with self._lock:
             search = demand.search
             if search is None or search is instead_of:
                 demand.search = search = _OfferSearch(count)
-                search.answer = in_background("offers", partial(self._ask, shape, search))
+                search.answer = run_in_background(
+                    "offers", partial(self._fetch_offers, shape, search)
+                )
             return search
 
-    def _ask(self, shape: DesiredNodeShape, search: _OfferSearch) -> Sequence[Offer]:
+    def _fetch_offers(self, shape: DesiredNodeShape, search: _OfferSearch) -> Sequence[Offer]:
+        """Ask the cloud for offers that fit `shape`, and note in `search` when it finished."""
         try:
             return self._machines.offers(shape, search.count)
         finally:
             search.ended = monotonic()
 
-    def forget(self, shape: DesiredNodeShape) -> None:
+    def forget_offers(self, shape: DesiredNodeShape) -> None:
         """Discard the cached search for rental machines that meet the requirements in `shape`."""
         with self._lock:
-            self._demands.pop(_key(shape), None)
+            self._demands.pop(_shape_cache_key(shape), None)
 
-    def ranked(
+    def rank_offers(
         self, offers: Sequence[Offer], shape: DesiredNodeShape, *, needs_price: bool
     ) -> list[Offer]:
         """Return the offers that may be rented, best first.  Raises ProviderError if none may."""
         if not offers:
-            raise ProviderError("no offer fits; ask for less, or try later")
+            raise ProviderError(
+                "no offer fits the group's requirements; ask for fewer resources, or try later"
+            )
         limit = max_price_of(shape)
         if needs_price or limit is not None:
             offers = [offer for offer in offers if offer.price is not None]
             if not offers:
                 key = "budget" if needs_price else MAX_PRICE
-                reason = f"the price of its machine is unknown, so `{key}` cannot be kept"
+                reason = (
+                    f"the price of the node's machine is unknown, so `{key}` cannot be enforced"
+                )
                 advice = f"run `doctor` to see why, or remove `{key}`"
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
         if limit is not None:
@@ -195,7 +216,7 @@ class Market:
             offers = [offer for offer in offers if (offer.price or 0.0) <= limit]
             if not offers:
                 reason = f"no offer fits {MAX_PRICE} = {dollars(limit)}"
-                advice = f"the cheapest costs {dollars(cheapest)} per hour, so raise it"
+                advice = f"the cheapest costs {dollars(cheapest)} per hour, so raise that limit"
                 raise ProviderError(f"{reason}; {advice}", needs_user=True)
         with self._lock:
             self._gone = {
@@ -213,27 +234,27 @@ class Market:
             raise ProviderError(reason, retry_after=RETRY_S)
         return sorted(free, key=lambda offer: offer.host in self.failed_hosts)
 
-    def take(self, offer: Offer, shape: DesiredNodeShape) -> None:
+    def reserve_offer(self, offer: Offer, shape: DesiredNodeShape) -> None:
         """Record that we are going to rent the machine in `offer`.
 
-        If only one such machine exists, other nodes cannot choose it until `give_back` is called.
+        If only one such machine exists, other nodes cannot choose it until `release` is called.
         """
         with self._lock:
             if offer.is_single:
                 self.taken.add(offer.id)
-            demand = self._demands.get(_key(shape))
+            demand = self._demands.get(_shape_cache_key(shape))
             if demand and demand.search:
                 demand.search.has_served = True
 
-    def note_order(self, shape: DesiredNodeShape, refusal: ProviderError | None) -> None:
+    def record_rental_result(self, shape: DesiredNodeShape, refusal: ProviderError | None) -> None:
         """Record the outcome of a request to rent a machine.  `refusal` is its error, or None on
         success.
         """
-        if demand := self._demands.get(_key(shape)):
+        if demand := self._demands.get(_shape_cache_key(shape)):
             demand.is_refused = refusal is not None and refusal.error.needs_user
             demand.since = demand.since if refusal else monotonic()
 
-    def give_back(self, offer: Offer, why_gone: str | None = None) -> None:
+    def release(self, offer: Offer, why_gone: str | None = None) -> None:
         """Let other nodes choose this rental offer again.  Call this only when it is certain that
         we have not rented the machine.
 
@@ -243,10 +264,11 @@ class Market:
         with self._lock:
             self.taken.discard(offer.id)
             if why_gone is not None:
-                self._gone[offer.id] = monotonic() + GONE_S, why_gone
+                self._gone[offer.id] = monotonic() + SKIP_OFFER_S, why_gone
 
 
-def _key(shape: DesiredNodeShape) -> bytes:
+def _shape_cache_key(shape: DesiredNodeShape) -> bytes:
+    """Encode a node's machine requirements as the key under which their offers are cached."""
     return msgspec.json.encode(shape, order="sorted")
 
 
@@ -260,7 +282,7 @@ def max_price_of(shape: DesiredNodeShape) -> float | None:
         raise ProviderError(reason, needs_user=True) from None
 
 
-def _definite(error: BaseException) -> ProviderError:
+def _as_definite_error(error: BaseException) -> ProviderError:
     """Convert an error from a search for offers into a ProviderError which says that the call
     certainly had no effect.
     """

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import TIMEOUT_S
 from cluster_reconciler.executors.providers.remote.machines.market import (
     RETRY_S,
-    Market,
+    OfferMarket,
     max_price_of,
 )
 from cluster_reconciler.executors.providers.remote.machines.records import (
@@ -27,11 +27,11 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 )
 from cluster_reconciler.executors.providers.remote.machines.timers import (
     SelfDestructTimers,
-    job_time,
+    max_job_seconds,
 )
-from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
-from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
-from cluster_reconciler.executors.renting import Offer, ShapeToRent, without_limit
+from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import RecentlyFailedHosts
+from cluster_reconciler.executors.providers.remote.pacing import CLOSED, CallRateLimiter, NoTurn
+from cluster_reconciler.executors.renting import Offer, ShapeToRent, unlimited_cost_message
 from cluster_reconciler.messages import (
     AttemptIdentity,
     CreateDeferred,
@@ -45,8 +45,8 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
-SEARCH = timedelta(seconds=0.25)
-STANDING_BY = 3
+SEARCH_PAUSE = timedelta(seconds=0.25)
+CONTENDERS_PER_TURN = 3
 """How many waiting nodes compete each time that the rate limit allows one new machine.  With only
 one, the chance would be wasted if that node had been deleted.
 """
@@ -78,7 +78,7 @@ refused.  Without it, a node that is deleted during its turn would block its gro
 FORGET_S = 3 * ASK_MAX_S
 
 
-class Throttle:
+class CreationThrottle:
     """Limits how fast machines are created.  A node that asks is told either to go ahead, or when
     to ask again.
 
@@ -88,7 +88,7 @@ class Throttle:
     Not thread-safe: the caller must hold a lock.
     """
 
-    def __init__(self, pacer: Pacer) -> None:
+    def __init__(self, pacer: CallRateLimiter) -> None:
         self._pacer = pacer
         self._given_at = -math.inf
         self._due: dict[AttemptIdentity, float] = {}
@@ -96,7 +96,7 @@ class Throttle:
         entries are in order of arrival.
         """
 
-    def ask(self, identity: AttemptIdentity) -> tuple[float, int] | None:
+    def request_turn(self, identity: AttemptIdentity) -> tuple[float, int] | None:
         """Return None if the node's machine may be created now.  Otherwise return the seconds to
         wait, and the number of nodes ahead in the queue.
         """
@@ -111,7 +111,7 @@ class Throttle:
         self._due = {attempt: due for attempt, due in self._due.items() if now < due + LATE_S}
         ahead = [*self._due].index(identity)
         step = max(pace, STEP_MIN_S)
-        turns, position = divmod(ahead, STANDING_BY)
+        turns, position = divmod(ahead, CONTENDERS_PER_TURN)
         if turns < TURNS_MAX:
             after = turns + position / 20
         else:
@@ -121,7 +121,7 @@ class Throttle:
         return self._due[identity] - now, ahead
 
 
-class _RefusedLine(Struct):
+class _GroupBackoff(Struct):
     """The back-off state of a group of nodes whose request for a machine the scheduler has
     refused.
     """
@@ -140,11 +140,12 @@ class _RefusedLine(Struct):
     """
 
     @property
-    def wait(self) -> Wait:
+    def wait_status(self) -> Wait:
+        """Return the status that the group's nodes show while the scheduler refuses them."""
         return scheduler_wait(self.reason, WaitKind.QUEUE, needs_user=self.needs_user)
 
 
-class Refusals:
+class RefusalBackoff:
     """Makes a group of nodes back off after a scheduler has refused to create a machine, as at a
     submit limit or quota.
 
@@ -154,9 +155,9 @@ class Refusals:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lines: dict[tuple[RunId, str], _RefusedLine] = {}
+        self._lines: dict[tuple[RunId, str], _GroupBackoff] = {}
 
-    def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
+    def remaining_backoff(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
         """Return None if the node may request a machine now.  Otherwise return the delay before it
         should ask again, and the status to show meanwhile.
         """
@@ -168,7 +169,7 @@ class Refusals:
                 }
                 if not known.asked_at:
                     del self._lines[key]
-            if (line := self._lines.get(_key(identity))) is None:
+            if (line := self._lines.get(_group_key(identity))) is None:
                 return None
             line.asked_at[identity] = now
             is_busy = line.trying not in {None, identity} and now < line.tried_at + TRY_S
@@ -176,44 +177,46 @@ class Refusals:
                 return None
             seconds = min(max(ASK_S * len(line.asked_at), ASK_MIN_S), ASK_MAX_S)
             seconds *= 1 - identity.attempt * _SPREAD % 1 / 2
-            return timedelta(seconds=seconds), line.wait
+            return timedelta(seconds=seconds), line.wait_status
 
     def wait_reason(self, identity: AttemptIdentity) -> str | None:
         """Return why the scheduler refuses machines to this node's group, or None if it does
         not.
         """
-        line = self._lines.get(_key(identity))
-        return None if line is None else line.wait.what
+        line = self._lines.get(_group_key(identity))
+        return None if line is None else line.wait_status.what
 
-    def tries(self, identity: AttemptIdentity) -> None:
+    def begin_request(self, identity: AttemptIdentity) -> None:
         """Record that this node is requesting a machine, so that the rest of its group waits for
         the outcome.
         """
         with self._lock:
-            if line := self._lines.get(_key(identity)):
+            if line := self._lines.get(_group_key(identity)):
                 line.trying, line.tried_at = identity, monotonic()
 
-    def note(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
+    def record_refusal(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
         """Record that the scheduler refused to create the node's machine, and return the status to
         show while the node waits.
         """
         with self._lock:
-            line = self._lines.setdefault(_key(identity), _RefusedLine())
+            line = self._lines.setdefault(_group_key(identity), _GroupBackoff())
             now = monotonic()
-            if now >= line.free_at:  # Of concurrent refusals, only the first extends the pause.
+            # Double the pause only if the last pause is over, so that a burst of refusals counts
+            # once.
+            if now >= line.free_at:
                 line.pause = min(max(2 * line.pause, PAUSE_S), PAUSE_MAX_S)
             least = (refusal.error.retry_after or timedelta(0)).total_seconds()
             line.reason, line.free_at = str(refusal), now + max(line.pause, least)
             line.asked_at[identity], line.vacancies = now, 0
             line.needs_user = isinstance(refusal, NoQuota)
-            return line.wait
+            return line.wait_status
 
-    def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
+    def end_request(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
         """Record that this node's request for a machine has finished, so that the group's next node
         may try.
         """
         with self._lock:
-            line = self._lines.get(_key(identity))
+            line = self._lines.get(_group_key(identity))
             if line is not None and line.trying == identity:
                 line.trying = None
                 if has_machine:
@@ -233,11 +236,12 @@ class Refusals:
                 line.vacancies, line.served_at = line.vacancies + 1, monotonic()
 
 
-def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
+def _group_key(identity: AttemptIdentity) -> tuple[RunId, str]:
+    """Return the node's run id and group name, which together identify its group."""
     return identity.run_id, group_of(identity.node)
 
 
-class MachineOrders:
+class MachineRequester:
     """Gets machines for nodes: it picks a rental offer, then asks the provider to create the
     machine.
 
@@ -246,10 +250,10 @@ class MachineOrders:
     """
 
     def __init__(self, records: LeaseRecords[R], timers: SelfDestructTimers) -> None:
-        machines, links, self._held = records.machines, records.runner.links, records.held
+        machines, links, self._held = records.machines, records.runner.links, records.active_records
         self.shape_to_rent: ShapeToRent = lambda shape, _: shape
         self.avoided: Avoided = lambda _node: frozenset()
-        self.unfit = UnfitHosts()
+        self.unfit = RecentlyFailedHosts()
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
         """A callback that returns the script with which a queued job starts its command without a
         reconciler.
@@ -257,11 +261,11 @@ class MachineOrders:
         This class does not call it for nodes that start together as a gang, because each of those
         needs the hosts of all the others.
         """
-        self.market = Market(machines)
+        self.market = OfferMarket(machines)
         self._machines, self._links, self._timers = machines, links, timers
         self._lock = threading.Lock()
-        self._throttle = Throttle(machines.pacers["create"])
-        self.refusals = Refusals()
+        self._throttle = CreationThrottle(machines.pacers["create"])
+        self.refusals = RefusalBackoff()
         self._granted: dict[AttemptIdentity, Offer | None] = {}
 
     def prepare(
@@ -275,25 +279,33 @@ class MachineOrders:
         See `Rents.prepare_lease`.
         """
         if unused := self._granted.pop(identity, None):
-            self.market.give_back(unused)
+            self.market.release(unused)
         wait = None
         try:
-            deferred, wait = self._prepare(identity, spec, price_max)
+            deferred, wait = self._reserve_offer_and_turn(identity, spec, price_max)
         finally:
             self._links.notices.waits(identity, wait)
         return deferred
 
-    def _prepare(
+    def _reserve_offer_and_turn(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> tuple[CreateDeferred | None, Wait | None]:
+        """Reserve a rental offer for the node, and its turn under the provider's rate limit.
+
+        Return `(None, None)` on success.  Otherwise return the answer that postpones the machine's
+        creation, and any status to show meanwhile.
+        """
         traits = self._machines.traits
         is_limited = self._timers.spending.is_limited()
         if is_limited and not (traits.sells or traits.is_free):
-            reason = f"{self._machines.name} tells no prices, so `budget` cannot be kept; remove it"
+            reason = (
+                f"{self._machines.name} reports no prices, so `budget` cannot be enforced; remove "
+                "`budget`"
+            )
             raise ProviderError(reason, needs_user=True)
-        has_limit = not self._timers.finishes(spec) or job_time(spec)
+        has_limit = not self._timers.may_finish_unattended(spec) or max_job_seconds(spec)
         if not (has_limit or self._timers.spending.has_total()):
-            raise ProviderError(without_limit(spec.group_id), needs_user=True)
+            raise ProviderError(unlimited_cost_message(spec.group_id), needs_user=True)
         avoided = self.avoided(identity.node)
         shape = self.shape_to_rent(spec.shape, spec.boot)
         offer = None
@@ -301,13 +313,19 @@ class MachineOrders:
         while True:
             try:
                 if traits.sells:
-                    offer = self.market.best(shape, avoided, price_max, needs_price=is_limited)
+                    offer = self.market.best_offer(
+                        shape, avoided, price_max, needs_price=is_limited
+                    )
             except Throttled as error:
-                pause = min(error.error.retry_after or SEARCH, timedelta(seconds=RETRY_S))
+                pause = min(error.error.retry_after or SEARCH_PAUSE, timedelta(seconds=RETRY_S))
                 return CreateDeferred(pause, admitted), Wait(f"the search for offers: {error}")
             if traits.sells and offer is None:
-                return CreateDeferred(SEARCH, admitted), Wait("the search for offers")
-            if offer and offer.host in avoided and self._holds_better_host(identity, avoided):
+                return CreateDeferred(SEARCH_PAUSE, admitted), Wait("the search for offers")
+            if (
+                offer
+                and offer.host in avoided
+                and self._group_uses_unavoided_host(identity, avoided)
+            ):
                 wait = Wait(f"an offer on another host than {offer.host}, which is avoided")
                 return CreateDeferred(timedelta(seconds=RETRY_S), is_full=True), wait
             offer = offer and offer.with_limit(self._timers.spending.share(spec))
@@ -315,25 +333,26 @@ class MachineOrders:
             if price > price_max:
                 return CreateDeferred(price=price), None
             with self._lock:
-                if offer is not None and offer.id in self.market.taken:  # Another was faster.
+                # Another node has taken the offer meanwhile, so choose again.
+                if offer is not None and offer.id in self.market.taken:
                     continue
-                if (refusal := self.refusals.ask(identity)) is not None:
+                if (refusal := self.refusals.remaining_backoff(identity)) is not None:
                     return CreateDeferred(refusal[0], price, is_full=True), refusal[1]
-                if (later := self._throttle.ask(identity)) is not None:
+                if (later := self._throttle.request_turn(identity)) is not None:
                     seconds, ahead = later
                     what = "its turn under the provider's rate limit"
                     wait = Wait(f"{what} ({ahead} ahead)" if ahead else what)
                     return CreateDeferred(timedelta(seconds=seconds), price), wait
                 if offer is not None:
-                    self.market.take(offer, shape)
+                    self.market.reserve_offer(offer, shape)
                 self._granted[identity] = offer
-                self.refusals.tries(identity)
+                self.refusals.begin_request(identity)
                 return None, None
 
     def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
-        """Return whether `prepare` would find an offer for the task, without reserving it.
+        """Return whether an affordable machine is on offer for the node, without reserving it.
 
-        Looks and orders share their searches, and the pauses between them.
+        Capacity checks and rentals share their cached searches, and the pauses between searches.
         """
         if not self._machines.traits.sells:
             return Room.UNKNOWN
@@ -341,36 +360,44 @@ class MachineOrders:
         shape = self.shape_to_rent(spec.shape, spec.boot)
 
         def is_affordable(offer: Offer) -> bool:
+            """Return whether renting this offer keeps the run within its hourly budget."""
             return self._timers.spending.affords(identity, offer.price or 0.0)
 
-        # An old search suffices to show that all is too expensive.  Room needs a fresh one.
+        # Check the price first.  With `price_max=0.0`, an old cached search is good enough.
         offer = self._await_offer(shape, avoided, price_max=0.0)
         if offer is not None and is_affordable(offer):
+            # Confirm with a recent search that an offer is still available.
             offer = self._await_offer(shape, avoided, price_max=math.inf)
         if offer is None or not is_affordable(offer):
             return Room.FULL
-        if offer.host in avoided and self._holds_better_host(identity, avoided):
+        if offer.host in avoided and self._group_uses_unavoided_host(identity, avoided):
             return Room.FULL
-        return Room.FREE if offer.is_single else Room.UNKNOWN  # A price list shows no stock.
+        # Report free capacity only for an offer of one specific machine.  An offer from a price
+        # list does not prove that a machine is in stock.
+        return Room.FREE if offer.is_single else Room.UNKNOWN
 
     def _await_offer(
         self, shape: DesiredNodeShape, avoided: frozenset[str], price_max: float
     ) -> Offer | None:
-        """Return the best offer, or None if the search takes too long."""
+        """Wait for the search for rental offers, and return the top one, or None on a timeout."""
         is_limited = self._timers.spending.is_limited()
         deadline = monotonic() + TIMEOUT_S
         while monotonic() < deadline and not self._machines.closed.is_set():
-            if offer := self.market.best(shape, avoided, price_max, needs_price=is_limited):
+            if offer := self.market.best_offer(shape, avoided, price_max, needs_price=is_limited):
                 return offer
         return None
 
-    def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
+    def _group_uses_unavoided_host(
+        self, identity: AttemptIdentity, avoided: frozenset[str]
+    ) -> bool:
         """Return whether a node of this group is using a host that is not in `avoided`.
 
         If so, the node `identity` can wait for that host to become free instead of settling for an
         avoided host.
         """
-        others = (record for record in self._held() if _key(record.identity) == _key(identity))
+        others = (
+            record for record in self._held() if _group_key(record.identity) == _group_key(identity)
+        )
         return any(record.host not in avoided for record in others)
 
     def submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
@@ -382,18 +409,24 @@ class MachineOrders:
         """
         identity, deadline = record.identity, math.inf
         if identity in self._granted:
-            return self._submit(record, spec, tags)
+            return self._send_create_request(record, spec, tags)
         while True:
             while (deferred := self.prepare(identity, spec, math.inf)) is not None:
                 if wait_for_event(self._machines.closed, deferred.wait.total_seconds()):
                     raise ProviderError(CLOSED)
             try:
-                return self._submit(record, spec, tags)
+                return self._send_create_request(record, spec, tags)
             except Throttled:
                 if (deadline := min(deadline, monotonic() + 2 * TIMEOUT_S)) < monotonic():
                     raise
 
-    def _submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
+    def _send_create_request(
+        self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]
+    ) -> None:
+        """Ask the provider once to rent or create the node's machine, and put its id in `record`.
+
+        Raises Throttled if the offer is gone or a limit was hit, so that the caller can try again.
+        """
         identity = record.identity
         name = record.runner.ownership.name(record.identity)
         offer = self._granted.pop(identity)
@@ -408,46 +441,51 @@ class MachineOrders:
             tags = {**tags, STARTER: starter.tag} if starter else tags
             if offer is not None:
                 record.keeps_disk = keeps = self._timers.keeps_disk(spec) and not offer.is_spot
-                script = self._timers.script_for(spec, keeps_disk=keeps)
+                script = self._timers.boot_script(spec, keeps_disk=keeps)
                 order = Order(name, tags, shape, offer, script, keeps)
             record.bill, record.settled_at = MachinePrice(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
-            unfit = self.unfit.of_run(identity.run_id)
+            unfit = self.unfit.hosts_to_avoid(identity.run_id)
             arguments = name, tags, shape, self.avoided(identity.node) | unfit, starter
             machine = machines.rent(order) if order else machines.create(*arguments)
             record.machine, record.is_unconfirmed = machine, False
-            self.market.note_order(shape, None)
+            self.market.record_rental_result(shape, None)
         except ProviderError as error:
-            self.market.note_order(shape, error)
+            self.market.record_rental_result(shape, error)
             is_refused = isinstance(error, OfferGone | Throttled)
             if has_begun and not is_refused and error.error.disposition is not Disposition.DEFINITE:
-                raise  # The offer stays taken, since we may have rented it.
+                # The request may have rented the machine despite the error, so do not release its
+                # offer to other nodes.
+                raise
             record.bill.offer, record.is_unconfirmed = None, False
             if offer is not None:
-                self.market.give_back(offer, str(error) if isinstance(error, OfferGone) else None)
+                self.market.release(offer, str(error) if isinstance(error, OfferGone) else None)
             if not is_refused or error.error.needs_user:
                 raise
             if isinstance(error, OfferGone):
-                record.waits(Wait(f"another offer: {error}"))
+                record.show_wait(Wait(f"another offer: {error}"))
             elif machines.traits.lists_ends and not isinstance(error, NoTurn):
-                record.waits(self.refusals.note(identity, error))
+                record.show_wait(self.refusals.record_refusal(identity, error))
             else:
-                record.waits(Wait(f"the provider's rate limit: {error}"))
-            raise Throttled(str(error), retry_after=0) from None  # `prepare` knows the time.
+                record.show_wait(Wait(f"the provider's rate limit: {error}"))
+            # Ask for no delay, because the next `prepare` works out how long to wait.
+            raise Throttled(str(error), retry_after=0) from None
         finally:
-            self.refusals.has_tried(identity, has_machine=record.machine is not None)
+            self.refusals.end_request(identity, has_machine=record.machine is not None)
             record.settled_at = monotonic() + machines.settle_time.total_seconds()
 
-    def blame_host(self, record: LeaseRecord) -> bool:
-        """Return whether this machine ended unused through its host's fault.
+    def avoid_host_if_faulty(self, record: LeaseRecord) -> bool:
+        """Return whether the provider blames this machine's host for ending it before any command
+        ran.
 
-        If so, avoid the host.
+        If so, the run's later machines avoid that host.
         """
         if host := record.listed and record.listed.unfit_host:
             self.unfit.add(record.identity.run_id, host)
+            record.is_unfit = True
         return bool(host)
 
-    def check_price(self, record: LeaseRecord) -> None:
+    def raise_if_price_over_limit(self, record: LeaseRecord) -> None:
         """Raise ProviderError if a new machine's price has risen since its offer, and now exceeds
         `max_price` or the hourly budget.
 
@@ -465,17 +503,20 @@ class MachineOrders:
         if limit is not None and price > limit:
             passed = f"{MAX_PRICE} = {dollars(limit)} allows"
         elif not self._timers.spending.affords(record.identity, price):
-            passed = "budget.per_hour has room for"
+            passed = "budget.per_hour allows"
         else:
             return
         shape = self.shape_to_rent(spec.shape, spec.boot)
-        self.market.forget(shape)  # Other prices may have risen too.
+        # Discard the cached offers, because their prices may have risen too.
+        self.market.forget_offers(shape)
         rise = f"has risen from {dollars(offer.price)} to {dollars(price)} per hour since its offer"
         reason = f"the price of machine {record.machine} {rise}, which is more than {passed}"
         advice = "if that repeats, raise the limit or try later"
-        raise ProviderError(f"{reason}, so it is given back; {advice}", Disposition.ATTEMPT_ENDING)
+        raise ProviderError(
+            f"{reason}, so the machine is released; {advice}", Disposition.ATTEMPT_ENDING
+        )
 
-    def end(self, record: LeaseRecord) -> None:
+    def record_failed_host(self, record: LeaseRecord) -> None:
         """Remember the host of a machine that is about to be destroyed, if that machine died or
         never became usable.  Offers on such hosts are ranked last.
         """

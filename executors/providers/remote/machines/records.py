@@ -13,10 +13,10 @@ from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
-from cluster_reconciler.executors.providers.remote.agent.runner import Runner
+from cluster_reconciler.executors.providers.remote.agent.runner import RemoteRunner
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed
+from cluster_reconciler.executors.providers.remote.machines.listing import MachineListing
 from cluster_reconciler.executors.renting import NoSpending, Offer, Spending
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -41,7 +41,7 @@ class MachinePrice(Struct):
     rate: float | None = None
     """The machine's hourly price as last reported to the run's spending estimate."""
 
-    def _price(self, listed: Machine | None) -> float | None:
+    def _running_price(self, listed: Machine | None) -> float | None:
         """Return the full hourly price of the running machine, or None if it is unknown."""
         if listed is not None and listed.price is not None:
             return listed.price
@@ -53,48 +53,50 @@ class MachinePrice(Struct):
             return listed.price_stopped
         return self.offer.price_stopped if self.offer else None
 
-    def after_stops(self, listed: Machine | None, seconds_off: float) -> RateObserved | None:
+    def cost_with_downtime(self, listed: Machine | None, seconds_off: float) -> RateObserved | None:
         """Compute a running machine's hourly price and its total cost so far, given that it has
         spent `seconds_off` powered off.
 
         Return None if a price or the start of the rental is unknown, or if the times do not add up.
         """
-        price = self._price(listed)
+        price = self._running_price(listed)
         disk = self.stopped_price(listed)
         if price is None or disk is None or self.rented_at is None:
             return None
         seconds_on = (datetime.now(UTC) - self.rented_at).total_seconds() - seconds_off
-        if seconds_on < 0:  # Its clock has jumped.
+        # Give no estimate if the machine claims to have been off for longer than it was rented.
+        # Its clock must have jumped.
+        if seconds_on < 0:
             return None
         return RateObserved(price, so_far=(price * seconds_on + disk * seconds_off) / 3600)
 
-    def metadata(self, listed: Machine | None) -> dict[str, str]:
+    def lease_metadata(self, listed: Machine | None) -> dict[str, str]:
         """Return the machine's hourly price and the start of its rental, as metadata for its lease.
 
         If the start is unknown, the time of this method's first call is used.
         """
         self.rented_at = self.rented_at or (listed and listed.rented_at) or datetime.now(UTC)
-        price = (listed and listed.price_limit) or self._price(listed)
+        price = (listed and listed.price_limit) or self._running_price(listed)
         priced = {} if price is None else {PRICE: repr(float(price))}
         return {RENTED_AT: self.rented_at.astimezone(UTC).isoformat(), **priced}
 
-    def rate_now(self, listed: Machine | None, *, answers: bool) -> float | None:
+    def current_hourly_price(self, listed: Machine | None, *, answers: bool) -> float | None:
         """Return the machine's current hourly price, or None if it is unknown.  If the machine is
         reachable (`answers`), the full price applies even if it is listed as stopped.
         """
         if listed is not None and listed.price_now is not None and not answers:
             return listed.price_now
-        return self._price(listed)
+        return self._running_price(listed)
 
 
 class LeaseRecord(Struct):
     """The tracked state of one node's machine, kept until the machine is confirmed gone.
 
-    `CloudRecord` and `QueueRecord` add the fields for clouds and for schedulers.
+    `CloudRecord` and `BatchMachineRecord` add the fields for clouds and for schedulers.
     """
 
     identity: AttemptIdentity
-    runner: Runner
+    runner: RemoteRunner
     spec: LogicalNodeSpec | None = None
     machine: str | None = None
     """The machine's id, which is also the lease id.  None until the attempt has a machine."""
@@ -146,6 +148,8 @@ class LeaseRecord(Struct):
     was_looked_up: bool = False
     has_had_login: bool = False
     has_died: bool = False
+    is_unfit: bool = False
+    """Whether a faulty host has kept the node, or the gang that shares its job, from starting."""
     is_ending: bool = False
     """Whether the node has been removed, so that only the machine is left to destroy."""
 
@@ -157,7 +161,7 @@ class LeaseRecord(Struct):
         return self.runner.nodes.get(self.identity)
 
     @property
-    def answers(self) -> bool:
+    def is_connected(self) -> bool:
         """Return whether the connection to the machine is up.  If so, the machine is alive whatever
         the provider reports.
         """
@@ -165,8 +169,8 @@ class LeaseRecord(Struct):
         return node is not None and node.link.up.is_set()
 
     @property
-    def is_cut_off(self) -> bool:
-        """Return whether the link to the machine was up earlier and is down now."""
+    def has_lost_connection(self) -> bool:
+        """Return whether the connection to the machine was up earlier and is down now."""
         node = self.node
         return node is not None and bool(node.link.machine) and not node.link.up.is_set()
 
@@ -205,10 +209,10 @@ class LeaseRecord(Struct):
 
     @property
     def has_ended_for_good(self) -> bool:
-        """Return whether a listing has shown the machine's end, which no later one can undo."""
+        """Return whether the provider has listed the machine as permanently ended."""
         return self.listed is not None and self.listed.id == self.machine and self.listed.is_over
 
-    def is_due(self, began: float) -> bool:
+    def should_be_listed(self, began: float) -> bool:
         """Return whether this machine should appear in the provider's list of machines, given that
         the list was requested at the time `began`.
 
@@ -217,7 +221,7 @@ class LeaseRecord(Struct):
         """
         return self.listed is not None or began >= self.settled_at
 
-    def offline_timeout(self) -> float:
+    def offline_seconds_left(self) -> float:
         """Return the seconds left to wait for a machine that the cloud lists as offline, or 0.
 
         Such a machine is waited for because it may only have lost its network, while its job
@@ -230,7 +234,7 @@ class LeaseRecord(Struct):
         seconds = max(self.runner.links.settings.lost_after, self.kept_for)
         return max(0.0, since + seconds - monotonic())
 
-    def waits(self, wait: Wait | None) -> None:
+    def show_wait(self, wait: Wait | None) -> None:
         """Show in the node's status what the node is waiting for.  None clears that."""
         self.runner.links.notices.waits(self.identity, wait)
 
@@ -243,13 +247,13 @@ class LeaseRecords(dict[AttemptIdentity, R]):
     copy.
     """
 
-    def __init__(self, new: type[R], machines: CheckedMachines, runner: Runner) -> None:
+    def __init__(self, new: type[R], machines: CheckedMachines, runner: RemoteRunner) -> None:
         self.machines, self.runner = machines, runner
         self.new: Callable[..., R] = partial(new, runner=runner)
         self._spending: Spending = NoSpending()
         self._lock = threading.Lock()
 
-    def of(self, identity: AttemptIdentity) -> R:
+    def get_or_blank(self, identity: AttemptIdentity) -> R:
         """Return the tracked state of the node's machine.  For an unknown node, return a blank
         state without storing it.
         """
@@ -259,18 +263,18 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         """Return the tracked state of each machine in this run."""
         return [record for record in self.copy().values() if record.identity.run_id == run_id]
 
-    def held(self) -> list[R]:
+    def active_records(self) -> list[R]:
         """Return the tracked state of each machine that was created and is not being destroyed."""
         return [
             record for record in self.copy().values() if record.machine and not record.is_ending
         ]
 
-    def lease(self, machine: str, record: R) -> LeaseFacts:
+    def lease_facts(self, machine: str, record: R) -> LeaseFacts:
         """Build the description of a machine that the provider hands to the reconciler: its id, and
         metadata such as its price.
         """
         is_free = self.machines.traits.is_free
-        metadata = {IS_FREE: "true"} if is_free else record.bill.metadata(record.listed)
+        metadata = {IS_FREE: "true"} if is_free else record.bill.lease_metadata(record.listed)
         if record.starts_alone:
             metadata[STARTS_ALONE] = "true"
         if record.keeps_disk:
@@ -286,39 +290,41 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         stopped = f"{self.name_of(machine.id)} has stopped"
         return f"{stopped}: {machine.cause}" if machine.cause else stopped
 
-    def is_refuted(self, listed: Listed) -> bool:
+    def is_wrongly_empty(self, listed: MachineListing) -> bool:
         """Return whether the provider's machine list is provably wrong, because it is empty
         although a machine is still connected.
         """
         return not listed.machines and any(
-            record.answers and record.is_due(listed.began) for record in self.held()
+            record.is_connected and record.should_be_listed(listed.began)
+            for record in self.active_records()
         )
 
-    def note(self, record: R, entry: Machine) -> None:
+    def update_from_listing(self, record: R, entry: Machine) -> None:
         """Update a machine's tracked state from `entry`, the provider's latest report on it."""
-        is_silent = not record.answers
+        is_silent = not record.is_connected
         record.listed, record.was_seen = entry, True
-        # A disk with a result stays even if its machine cannot start: its user may copy from it.
+        # The disk of a stopped machine may hold the job's results.  Set `can_resume` for such a
+        # machine, so that we do not destroy it before the user has copied them.
         has_disk = record.keeps_disk and not (entry.alive or entry.is_offline or entry.is_over)
         record.can_resume = is_silent and (record.can_resume or entry.can_resume or has_disk)
         is_offline = is_silent and entry.is_offline and not entry.alive
         record.offline_since = (record.offline_since or monotonic()) if is_offline else None
-        self.report_rate(record)
+        self.report_hourly_price(record)
 
-    def report_rates_to(self, spending: Spending) -> None:
+    def report_hourly_prices_to(self, spending: Spending) -> None:
         """Report every machine's hourly rate to `spending`, now and after each change."""
         self._spending = spending
         for record in self.copy().values():
             record.bill.rate = None
-            self.report_rate(record)
+            self.report_hourly_price(record)
 
-    def report_rate(self, record: R, rate: float | None = None) -> None:
+    def report_hourly_price(self, record: R, rate: float | None = None) -> None:
         """Pass the machine's hourly price to the spending estimate if it has changed.  Without
         `rate`, the price that the provider last listed is used.
         """
         with self._lock:
             if rate is None:
-                rate = record.bill.rate_now(record.listed, answers=record.answers)
+                rate = record.bill.current_hourly_price(record.listed, answers=record.is_connected)
             if rate is not None and rate != record.bill.rate and record.machine is not None:
                 record.bill.rate = rate
                 self._spending.costs(record.identity, rate)

@@ -23,14 +23,19 @@ from cluster_reconciler.executors.node.keeper.timer import (
 from cluster_reconciler.executors.provider import ProviderError
 
 SCRIPT_BYTES_MAX = 2800
-AGAIN_S, TRY_S = 5, 90
-"""The minimum seconds between a machine's tries to destroy itself (AGAIN_S), and the timeout of
-each try (TRY_S).
+RETRY_PAUSE_S, TRY_S = 5, 90
+"""The minimum seconds between a machine's tries to destroy itself (RETRY_PAUSE_S), and the timeout
+of each try (TRY_S).
 """
 
-# u is the uptime and t the date; e, k and s are END, LIMIT and MARGIN; l is what is left.
-# T is made at the boot, before a user could put a link there.  A try never depends on it.
-# `command eval` keeps the shell alive through an error, as when a job has used up all processes.
+# The variables of this script (in `node/keeper/timer.py`, e is END, k is LIMIT, and s is MARGIN):
+#   u, t  The uptime and the Unix time.
+#   e, l  The uptime at which the machine ends, and the seconds left until then.
+#   k     The latest uptime to which the end may be postponed.
+#   s     The minimum seconds that the machine stays up after a reboot.
+#   T     The error log of the self-destruct command.  The command runs even if the log cannot be
+#         written.  The log is created at boot, before a user could put a symlink there.
+# In the last line, `command eval` keeps the shell from exiting on an error such as a failed fork.
 _TIMER = f"""trap "" HUP
 cd /
 printf {NAME} >/proc/self/comm
@@ -48,7 +53,7 @@ now
 l=$((e>u?e-u:0))
 put $D $((t+l)) $l $((k-e<s?k-e:s))
 if [ $l = 0 ] && [ $u -ge $n ]; then
-n=$((u+{AGAIN_S}))
+n=$((u+{RETRY_PAUSE_S}))
 E=$T; true >$E || E=/dev/null
 $(command -v timeout && echo {TRY_S}) sh -c "$X" 2>$E || printf "\\n{FAILED}" >>$E
 fi
@@ -64,9 +69,11 @@ offer
 while :; do command eval tick; command eval sleep 1; done"""
 
 _PUT, _BOOT = "put $D", "get $D ||"
-# A keeper works in its node's folder.  A zombie does not, nor another process with its pid.
+# A shell test for whether the job's keeper, with the pid `$a`, still runs.  Looking for `LIFE_FILE`
+# in that process's working directory rules out a zombie and a reused pid.
 _JOB_RUNS = f"get $J && [ $u -lt $b -a $u -lt $k -a -e /proc/$a/cwd/{LIFE_FILE} ]"
-# Z destroys the machine and Y stops it; W is the time for a login.
+# This version of the timer can also stop the machine.  `$Z` is the destroy command and `$Y` the
+# stop command.  When a stopped machine boots, the reconciler has `$W` seconds to connect.
 _STOPPING_TIMER = _TIMER.replace(
     _PUT,
     f"[ $l = 0 ] && {_JOB_RUNS} && l=1\n"
@@ -79,7 +86,7 @@ _STOPPING_TIMER = _TIMER.replace(
 )
 
 
-def timer_script(
+def self_destruct_script(
     self_destruct: str, *, date: int, most: int, least: int, self_stop: str = "", login: int = 0
 ) -> str:
     """Return a boot script that starts a background timer, which destroys the machine at a
@@ -95,12 +102,12 @@ def timer_script(
     Raises ProviderError if these commands make the script too long.
     """
     timer = _TIMER
-    words = _quoted(self_destruct)
-    # Use the longer script only if needed: released plug-ins rely on the space left by the shorter
-    # one.
+    words = _shell_quote(self_destruct)
+    # Use the longer `_STOPPING_TIMER` only when needed.  Together with a plug-in's long
+    # `self_destruct` command, that script might exceed `SCRIPT_BYTES_MAX`.
     if self_stop:
         timer = _STOPPING_TIMER
-        words = f"{words} {_quoted(self_stop)} {login}"
+        words = f"{words} {_shell_quote(self_stop)} {login}"
     script = (
         f"if ! grep -qs '^[0-9]* ({NAME}) [^Z]' /proc/[0-9]*/stat; then\n"
         "PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "
@@ -110,13 +117,13 @@ def timer_script(
     if (excess := len(script.encode()) - SCRIPT_BYTES_MAX) > 0:
         both = " with self_stop" if self_stop else ""
         raise ProviderError(
-            f"Traits.self_destruct{both} does not fit into the start script; make it {excess} "
-            "bytes shorter",
+            f"the provider's Traits.self_destruct command{both} is too long for the machine's "
+            f"start script; shorten it by {excess} bytes",
             needs_user=True,
         )
     return script
 
 
-def _quoted(text: str) -> str:
+def _shell_quote(text: str) -> str:
     """Quote text for the shell, more compactly than `shlex.quote` does."""
     return "'" + text.replace("'", "'\\''") + "'"

@@ -11,10 +11,10 @@ UNFIT_S = 3600.0
 """The seconds for which new machines stay off a host that could not run a node."""
 
 
-class UnfitHosts:
-    """Keeps each run's unfit hosts, also as files in `folder` for its next reconciler.
+class RecentlyFailedHosts:
+    """Remembers the hosts that could not run a node, so that the run avoids them for a while.
 
-    Thread-safe.
+    The list is also saved in `folder`, for the run's next reconciler.  Thread-safe.
     """
 
     def __init__(self, folder: Path | None = None) -> None:
@@ -35,7 +35,7 @@ class UnfitHosts:
                 self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
                 (self._folder / quote(key, safe="")).touch()
 
-    def of_run(self, run_id: RunId) -> set[str]:
+    def hosts_to_avoid(self, run_id: RunId) -> set[str]:
         """Return the hosts that the run's new machines should avoid."""
         recent = (key for key, at in self._since.copy().items() if time.time() < at + UNFIT_S)
         return {key.partition(".")[2] for key in recent if key.startswith(f"{run_id}.")}

@@ -13,7 +13,7 @@ from typing import IO, Protocol, cast
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES
-from cluster_reconciler.executors.node.trees.stream import widen
+from cluster_reconciler.executors.node.trees.stream import enlarge_pipe
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.redaction.secret_references import mask
 
@@ -22,14 +22,14 @@ WIDENS_AFTER = 8
 """The number of large writes after which a program's stdin gets a larger pipe.  Linux limits the
 total size of a user's pipes, so only transfers get one.
 """
-END_S = 0.5
+EXIT_WAIT_S = 0.5
 """The seconds that a subprocess such as `ssh` gets to exit after its stdin is closed, before it is
 killed.
 """
 PING_S, PINGS_MAX = 2.0, 5
 """The seconds between pings, and how many may go unanswered before a connection counts as broken.
 """
-PYTHON_S = 30.0
+PYTHON_START_S = 30.0
 _SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
 
@@ -80,13 +80,15 @@ def environment_without(unset: str) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not re.fullmatch(unset, name)}
 
 
-def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
+def masked_last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
     """Return the last line of a program's output, shortened and with secrets masked."""
     return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
 
 
-def not_started(program: str, number: int, host: str = "") -> Fault:
-    """Build the Fault for a program that failed to start with errno `number`, here or on `host`."""
+def program_start_fault(program: str, number: int, host: str = "") -> Fault:
+    """Build the connection error for a program that failed to start with errno `number`, on this
+    computer or on `host`.
+    """
     where = f" on {host}" if host else ""
     cause = f"`{program}` cannot be started{where}: {os.strerror(number)}"
     if number in _SHORTAGES:
@@ -97,7 +99,7 @@ def not_started(program: str, number: int, host: str = "") -> Fault:
     return Fault(ReachPhase.CONNECTION, f"{cause}; {advice}", lasts=True)
 
 
-def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
+def python_start_fault(last_output: str | None, python: str, *, lasts: bool) -> Fault:
     """Build the connection error for a machine on which our Python helper program failed to start
     up.
 
@@ -105,7 +107,7 @@ def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
     interpreter that was tried.  `lasts` means that retrying will not help.
     """
     if last_output is None:
-        text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
+        text = f"no answer within {PYTHON_START_S:g} s; see whether a login script waits for input"
         return Fault(ReachPhase.PYTHON, text)
     if re.search(f"needs Python|{re.escape(os.path.basename(python))}", last_output):
         advice = "install Python 3.8 or later there, or set `python` to its path"
@@ -140,7 +142,7 @@ class OutputTail:
         return data
 
 
-class Program(asyncio.SubprocessProtocol):
+class LocalProgram(asyncio.SubprocessProtocol):
     """A local subprocess whose exit is noticed even while other processes hold its pipes open."""
 
     process: asyncio.SubprocessTransport
@@ -156,7 +158,7 @@ class Program(asyncio.SubprocessProtocol):
 
     def channel(self) -> Channel:
         """Return the program's standard streams."""
-        return Channel(self._write, self.stdout, self.stderr, self._is_writable.wait)
+        return Channel(self._write_stdin, self.stdout, self.stderr, self._is_writable.wait)
 
     def pipes(self) -> tuple[IO[bytes], IO[bytes]]:
         """Return our ends of the program's stdin and stdout pipes."""
@@ -168,10 +170,10 @@ class Program(asyncio.SubprocessProtocol):
 
     async def exit_code(self) -> int:
         """Wait for the program to exit, and return its exit code."""
-        await self.until(lambda: self.has_exited, None)
+        await self.wait_until(lambda: self.has_exited, None)
         return self.process.get_returncode() or 0
 
-    async def until(self, condition: Callable[[], object], seconds: float | None) -> bool:
+    async def wait_until(self, condition: Callable[[], object], seconds: float | None) -> bool:
         """Wait up to `seconds` for `condition()` to become true, and return whether it did.  The
         condition is checked again when the program writes output or exits.
         """
@@ -188,27 +190,29 @@ class Program(asyncio.SubprocessProtocol):
         self._stdin.close()
         self._stdout.resume_reading()
         try:
-            await self.until(lambda: self.has_exited, END_S)
+            await self.wait_until(lambda: self.has_exited, EXIT_WAIT_S)
         finally:
             try:
                 if not self.has_exited:
                     with suppress(OSError):
                         os.killpg(self.process.get_pid(), signal.SIGKILL)
-                    await self.until(lambda: self.has_exited, END_S)
+                    await self.wait_until(lambda: self.has_exited, EXIT_WAIT_S)
             finally:
                 if self._stdin.get_write_buffer_size():
                     self._stdin.abort()
                 self.process.close()
 
-    def _write(self, data: bytes) -> None:
-        if not self._stdin.is_closing():  # The reader notices the end.
+    def _write_stdin(self, data: bytes) -> None:
+        # Drop writes to a closed pipe.  The reader of stdout notices that the program has ended.
+        if not self._stdin.is_closing():
             if len(data) >= PIECE_BYTES:
                 self._blocks += 1
                 if self._blocks == WIDENS_AFTER:
-                    widen(self.pipes()[0].fileno())
+                    enlarge_pipe(self.pipes()[0].fileno())
             self._stdin.write(data)
 
-    # ruff: noqa: D102  # asyncio calls the rest
+    # The remaining methods are callbacks of `asyncio.SubprocessProtocol`, which documents them.
+    # ruff: noqa: D102
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.process = cast("asyncio.SubprocessTransport", transport)
@@ -245,18 +249,18 @@ class Program(asyncio.SubprocessProtocol):
 
 
 @asynccontextmanager
-async def started(
+async def start_program(
     words: Sequence[str], environment: Mapping[str, str] | None = None
-) -> AsyncIterator[Program]:
+) -> AsyncIterator[LocalProgram]:
     """Start a local program, and end it when the block exits.  Raises Fault."""
     try:
-        # In a session of its own, so that Ctrl-C leaves the connection for the drain, and so that
-        # it has no terminal to ask questions on.
+        # In a new session, the program cannot prompt on our terminal, and Ctrl-C does not kill it.
+        # We still need a program such as `ssh` after Ctrl-C, to stop the nodes.
         _, program = await asyncio.get_running_loop().subprocess_exec(
-            Program, *words, env=environment, start_new_session=True
+            LocalProgram, *words, env=environment, start_new_session=True
         )
     except OSError as error:
-        raise not_started(words[0], error.errno or 0) from error
+        raise program_start_fault(words[0], error.errno or 0) from error
     try:
         yield program
     finally:

@@ -16,12 +16,12 @@ def parse_host(text: str) -> SshAddress:
     """Parse a host such as `me@gpu1:2222`.  Raises ValueError with the expected format."""
     match = _HOST.fullmatch(text)
     if match is None or not 1 <= int(match["port"] or 1) <= PORT_MAX:
-        raise ValueError('a host such as "gpu1" or "me@10.0.0.7:2222"')
+        raise ValueError('expected a host such as "gpu1" or "me@10.0.0.7:2222"')
     port = int(match["port"]) if match["port"] else None
     return SshAddress(match["name"] or match["v6"] or match["bare"], port, match["user"])
 
 
-def host_text(address: SshAddress) -> str:
+def format_ssh_address(address: SshAddress) -> str:
     """Format an address as `user@host:port`, the inverse of `parse_host`."""
     host = f"[{address.host}]" if ":" in address.host else address.host
     login = f"{address.user}@{host}" if address.user else host

@@ -22,20 +22,20 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.transport.channel import (
     Channel,
     Fault,
-    Program,
+    LocalProgram,
     environment_without,
-    not_started,
-    started,
+    program_start_fault,
+    start_program,
 )
 from cluster_reconciler.executors.providers.remote.transport.login_host import (
-    Login,
     LoginHost,
+    LoginHostSettings,
     MayHaveStarted,
     RemoteProgram,
 )
 from cluster_reconciler.messages import Disposition
 
-Running = Program | RemoteProgram
+Running = LocalProgram | RemoteProgram
 
 AT_ONCE = 4
 ERRORS_S = 2.0
@@ -53,7 +53,7 @@ that its stdin has closed.
 """
 
 
-class Finished(Struct, frozen=True):
+class ProgramResult(Struct, frozen=True):
     """The exit code and output of a program that has ended."""
 
     code: int
@@ -63,14 +63,14 @@ class Finished(Struct, frozen=True):
 
 
 class NotRun(ProviderError):
-    """Raised when the program has certainly not been started."""
+    """Raised when a tool such as `sbatch` could not be started, and so certainly had no effect."""
 
 
 class NoProgramAnswer(ProviderError):
     """Raised after a timeout or a broken connection.  The program may still have done its work."""
 
 
-class Programs:
+class ProgramRunner:
     """Runs command-line tools such as `sbatch` and `kubectl`, locally or over SSH.
 
     Calls block.  They may come from any thread, except one that is running an asyncio event loop.
@@ -91,7 +91,7 @@ class Programs:
         """
         self._unset = unset
         self._running = threading.Semaphore(AT_ONCE)
-        self._login = Login(login, python, ssh_config) if login else None
+        self._login = LoginHostSettings(login, python, ssh_config) if login else None
         self._host: LoginHost | None = None
         self._lock = threading.Lock()
         self._names: dict[Running, str] = {}
@@ -103,7 +103,7 @@ class Programs:
         input: str = "",  # noqa: A002
         seconds: float = 60.0,
         name: str = "",
-    ) -> Finished:
+    ) -> ProgramResult:
         """Run a program and return its result, whatever its exit code.  Raises NotRun or
         NoProgramAnswer.
 
@@ -112,18 +112,18 @@ class Programs:
         name = name or words[0]
         data = input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
-            raise NotRun(f"an argument of `{name}` has a 0 byte; remove it", needs_user=True)
+            raise NotRun(f"an argument of `{name}` has a NUL byte; remove it", needs_user=True)
         with self._running, ExitStack() as opened:
             try:
                 runner = opened.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
             except OSError as error:
-                raise NotRun(not_started(name, error.errno or 0).text) from error
-            return runner.run(self._run(words, name, data, seconds))
+                raise NotRun(program_start_fault(name, error.errno or 0).text) from error
+            return runner.run(self._run_to_completion(words, name, data, seconds))
 
     def kill(self, *names: str) -> None:
         """Kill the local programs with these names, which would otherwise outlive this process."""
         for program, name in self._names.copy().items():
-            if name in names and isinstance(program, Program) and not program.has_exited:
+            if name in names and isinstance(program, LocalProgram) and not program.has_exited:
                 with suppress(OSError):
                     os.killpg(program.process.get_pid(), signal.SIGKILL)
 
@@ -132,58 +132,71 @@ class Programs:
         with self._lock:
             host, self._host = self._host, None
         if host is not None:
-            host.give_back()
+            host.release()
 
-    def _start(self, words: Sequence[str]) -> AbstractAsyncContextManager[Running]:
+    def _start_local_or_remote(self, words: Sequence[str]) -> AbstractAsyncContextManager[Running]:
+        """Return a context manager that runs the command `words` on the login host, or on this
+        computer if no login host is set.
+        """
         if self._login is None:
-            return started(words, environment_without(self._unset))
+            return start_program(words, environment_without(self._unset))
         with self._lock:
-            self._host = self._host or LoginHost.take(self._login)
-            return self._host.started(words, self._unset)
+            self._host = self._host or LoginHost.acquire(self._login)
+            return self._host.start_program(words, self._unset)
 
-    async def _run(self, words: Sequence[str], name: str, data: bytes, seconds: float) -> Finished:
+    async def _run_to_completion(
+        self, words: Sequence[str], name: str, data: bytes, seconds: float
+    ) -> ProgramResult:
+        """Run the command `words` with `data` as its stdin, and return its exit code and output.
+
+        `seconds` is the timeout, and `name` identifies the program in errors and for `kill`.
+        """
         try:
-            async with self._start(words) as program:
+            async with self._start_local_or_remote(words) as program:
                 self._names[program] = name
                 try:
-                    return await _finish(program, name, data, seconds)
+                    return await _communicate(program, name, data, seconds)
                 finally:
                     del self._names[program]
         except MayHaveStarted as fault:
-            raise _no_answer(name, fault) from fault
+            raise _no_answer_error(name, fault) from fault
         except Fault as fault:
             reason = str(fault) if self._login else fault.text
             raise NotRun(reason, needs_user=fault.lasts) from fault
 
 
-async def _finish(program: Running, name: str, data: bytes, seconds: float) -> Finished:
+async def _communicate(program: Running, name: str, data: bytes, seconds: float) -> ProgramResult:
+    """Send `data` to the program, and return its output and exit code within `seconds`."""
     channel = program.channel()
     outputs = (bytearray(), bytearray())
 
-    async def collect(number: int) -> None:
+    async def read_stream_to_end(number: int) -> None:
         while piece := await (channel.stdout, channel.stderr)[number].read(1 << 20):
             outputs[number].extend(piece)
 
-    readers = [asyncio.create_task(collect(number)) for number in (0, 1)]
+    readers = [asyncio.create_task(read_stream_to_end(number)) for number in (0, 1)]
     channel.write(data)
     program.close_input()
     try:
         async with asyncio.timeout(seconds):
-            await readers[0]  # Half a listing would say that machines are gone.
+            # Wait for all of stdout.  The program might be printing a list of machines, and a
+            # machine that is cut off from that list would seem to be gone.
+            await readers[0]
             code = await program.exit_code()
         await asyncio.wait(readers, timeout=ERRORS_S)
     except TimeoutError:
         text = f"`{name}` has not answered within {seconds:g} s"
         raise NoProgramAnswer(text, Disposition.AMBIGUOUS) from None
     except Fault as fault:
-        raise _no_answer(name, fault) from fault
+        raise _no_answer_error(name, fault) from fault
     finally:
         for reader in readers:
             reader.cancel()
-    return Finished(code, *(output.decode("utf-8", "replace") for output in outputs))
+    return ProgramResult(code, *(output.decode("utf-8", "replace") for output in outputs))
 
 
-def _no_answer(name: str, fault: Fault) -> NoProgramAnswer:
+def _no_answer_error(name: str, fault: Fault) -> NoProgramAnswer:
+    """Build the error for a program whose result was lost because the connection broke."""
     return NoProgramAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS)
 
 
@@ -202,7 +215,9 @@ class CommandDialer:
         """
         self._address, self._will = address, will
         login = address.login
-        self._host = LoginHost.take(Login(login, python, ssh_config)) if login else None
+        self._host = (
+            LoginHost.acquire(LoginHostSettings(login, python, ssh_config)) if login else None
+        )
 
     @asynccontextmanager
     async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:
@@ -210,11 +225,11 @@ class CommandDialer:
         words = (*self._address.words, "/bin/sh", "-c", command)
         unset = self._address.unset
         if self._host is not None:
-            async with self._host.started(words, unset, is_bulk=is_bulk) as remote:
+            async with self._host.start_program(words, unset, is_bulk=is_bulk) as remote:
                 yield remote.channel()
             return
-        async with started(words, environment_without(unset) if unset else None) as program:
-            with _send_on_death(program, "" if is_bulk else self._will):
+        async with start_program(words, environment_without(unset) if unset else None) as program:
+            with _send_if_this_process_dies(program, "" if is_bulk else self._will):
                 yield program.channel()
 
     async def pause(self, seconds: float) -> None:
@@ -228,11 +243,11 @@ class CommandDialer:
         `run`.
         """
         if self._host is not None:
-            self._host.give_back()
+            self._host.release()
 
 
 @contextmanager
-def _send_on_death(program: Program, will: str) -> Iterator[None]:
+def _send_if_this_process_dies(program: LocalProgram, will: str) -> Iterator[None]:
     """Arrange for the text `will` to be written to the stdin of `program` if our process dies
     during the `with` block.
 
@@ -242,7 +257,8 @@ def _send_on_death(program: Program, will: str) -> Iterator[None]:
     with ExitStack() as running:
         if will:
             stdin, stdout = program.pipes()
-            # Without it, the node only waits longer for a dead reconciler.
+            # Ignore a failure to start the helper shell.  Without the `will` message, the node
+            # still notices that the reconciler has died, only later.
             with suppress(OSError, ValueError):
                 shell = running.enter_context(
                     subprocess.Popen(

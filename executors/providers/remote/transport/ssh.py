@@ -16,18 +16,24 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
-from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.extras import require_extra
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import (
     Channel,
     Fault,
     ReachPhase,
 )
-from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh, plain_line
-from cluster_reconciler.executors.providers.remote.transport.ssh_target import Dialog, Target
+from cluster_reconciler.executors.providers.remote.transport.ssh_program import (
+    run_with_ssh,
+    standalone_ssh_command,
+)
+from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
+    KeyboardInteractiveResult,
+    Target,
+)
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
-LOOK_S = 0.25
+AGENT_POLL_S = 0.25
 
 
 class Dialer:
@@ -38,7 +44,7 @@ class Dialer:
 
         Raises ProviderError if neither `ssh` nor asyncssh is installed.
         """
-        require("ssh")
+        require_extra("ssh")
         self._target = Target(address, config, heard=heard, host_key=address.host_key)
         """The host, with what earlier logins have found out about it, such as its host key."""
         self._agent = os.environ.get(ssh_agents.VARIABLE, "")
@@ -55,20 +61,27 @@ class Dialer:
 
         Set `is_bulk` for a file transfer that runs on a worker thread.
         """
-        self._seen |= {*ssh_agents.known()}
-        has_ended = not ssh_agents.answers(self._agent)
-        agents = [*dict.fromkeys(([] if has_ended else [self._agent]) + ssh_agents.live())]
+        self._seen |= {*ssh_agents.known_agents()}
+        has_ended = not ssh_agents.is_listening(self._agent)
+        agents = [*dict.fromkeys(([] if has_ended else [self._agent]) + ssh_agents.live_sockets())]
         known = self._target
         ended = self._agent if has_ended else ""
         async with AsyncExitStack() as opened:
 
             async def log_in(agent: str) -> Channel:
+                """Log in with the ssh-agent `agent`, start the command, and return its streams."""
                 target = replace(known, agent=agent, ended_agent=ended, is_bulk=is_bulk)
-                if is_bulk:  # Its thread must not call the link.
+                # Disable the `heard` callback for a file transfer (`is_bulk`).  A transfer runs on
+                # a worker thread, and the callback is safe only on the main event loop.
+                if is_bulk:
                     target.heard = lambda: None
                 try:
-                    channel = await opened.enter_async_context(_open(target, command))
-                except OSError as error:  # Of this machine, such as a full disk.
+                    channel = await opened.enter_async_context(
+                        _run_with_available_client(target, command)
+                    )
+                except OSError as error:
+                    # Blame this computer, because an OSError has a local cause, such as a full
+                    # disk.
                     text = f"no login can be started: {error}; correct that on {THIS_MACHINE}"
                     raise Fault(ReachPhase.CONNECTION, text) from error
                 finally:
@@ -76,7 +89,7 @@ class Dialer:
                 self._agent = agent or self._agent
                 return channel
 
-            yield await _with_any(agents or [""], log_in)
+            yield await _log_in_with_any_ssh_agent(agents or [""], log_in)
 
     async def command_line(self) -> list[str]:
         """Return the `ssh` arguments that repeat the last login, without a remote command.
@@ -85,9 +98,11 @@ class Dialer:
         """
         target = self._target
         is_plain = not (
-            target.is_pinned or target.address.key_file or target.dialog is Dialog.PASSES
+            target.has_pinned_host_key
+            or target.address.key_file
+            or target.dialog is KeyboardInteractiveResult.PASSES
         )
-        return await plain_line(target) if is_plain and shutil.which("ssh") else []
+        return await standalone_ssh_command(target) if is_plain and shutil.which("ssh") else []
 
     async def pause(self, seconds: float) -> None:
         """Sleep for `seconds` before the next try to log in.
@@ -96,11 +111,15 @@ class Dialer:
         missing.
         """
         until = monotonic() + seconds
-        while (left := until - monotonic()) > 0 and self._seen.issuperset(ssh_agents.known()):  # noqa: ASYNC110
-            await asyncio.sleep(min(left, LOOK_S))
+        while (left := until - monotonic()) > 0:
+            if not self._seen.issuperset(ssh_agents.known_agents()):
+                return
+            await asyncio.sleep(min(left, AGENT_POLL_S))
 
 
-async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel]]) -> Channel:
+async def _log_in_with_any_ssh_agent(
+    agents: list[str], log_in: Callable[[str], Awaitable[Channel]]
+) -> Channel:
     """Try to log in with each ssh-agent in turn, until the host accepts one agent's keys."""
     for agent in agents[:-1]:
         try:
@@ -111,9 +130,14 @@ async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel
     return await log_in(agents[-1])
 
 
-def _open(target: Target, command: str) -> AbstractAsyncContextManager[Channel]:
+def _run_with_available_client(
+    target: Target, command: str
+) -> AbstractAsyncContextManager[Channel]:
+    """Return a context manager that runs a remote command with `ssh`, or with asyncssh if `ssh` is
+    not installed.
+    """
     if shutil.which("ssh"):
-        return by_ssh(target, command)
+        return run_with_ssh(target, command)
     from cluster_reconciler.executors.providers.remote.transport import ssh_fallback  # noqa: PLC0415 - an extra
 
-    return ssh_fallback.by_asyncssh(target, command)
+    return ssh_fallback.run_with_asyncssh(target, command)

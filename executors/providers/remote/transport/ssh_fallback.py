@@ -23,10 +23,11 @@ from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
     JUMPS_MAX,
     NEW_KEY,
     Target,
-    refused_key,
+    refused_host_key_fault,
 )
 
-with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+# Importing asyncssh warns about ciphers that its cryptography library has deprecated.
+with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     import asyncssh
 
@@ -39,21 +40,24 @@ _NEEDS_SSH = re.compile(
 
 
 @asynccontextmanager
-async def by_asyncssh(target: Target, command: str) -> AsyncIterator[Channel]:
+async def run_with_asyncssh(target: Target, command: str) -> AsyncIterator[Channel]:
     """Run a shell command on the host with asyncssh, and yield its streams.  Raises Fault."""
     async with AsyncExitStack() as opened:
         connection = await _log_in(_Login(target), None, opened, 0)
         try:
-            async with asyncio.timeout(target.seconds(0)):
+            async with asyncio.timeout(target.login_timeout(0)):
                 process: asyncssh.SSHClientProcess[bytes] = await connection.create_process(
                     command, encoding=None, request_pty=False, x11_forwarding=False
                 )
         except (OSError, asyncssh.Error) as error:
-            cause = f"it starts no command ({str(error) or 'no answer'})"
-            raise Fault(ReachPhase.LOGIN, f"{cause}; see whether this user has a shell") from error
+            cause = f"the host starts no command ({str(error) or 'no answer'})"
+            raise Fault(
+                ReachPhase.LOGIN, f"{cause}; check that the SSH user has a shell on the host"
+            ) from error
 
         async def drain() -> None:
-            with suppress(OSError, asyncssh.Error):  # The reader notices the end.
+            # Ignore a broken connection here; the reader of stdout notices it.
+            with suppress(OSError, asyncssh.Error):
                 await process.stdin.drain()
 
         try:
@@ -73,16 +77,16 @@ async def _log_in(
     asyncssh can jump by itself, but then its errors do not say which host has failed.
     """
     try:
-        jumps = await asyncio.to_thread(login.prepare)
+        jumps = await asyncio.to_thread(login.load_config_and_keys)
         if depth > JUMPS_MAX:
-            raise ValueError("ProxyJump leads in a circle")
+            raise ValueError("the ProxyJump settings in the SSH configuration form a loop")
     except (OSError, ValueError) as error:
-        raise login.target.bad_settings(error) from error
+        raise login.target.bad_settings_fault(error) from error
     for jump in jumps if through is None else ():
         try:
             through = await _log_in(_Login(jump), through, opened, depth + 1)
         except Fault as fault:
-            raise jump.as_jump_host(fault) from fault
+            raise jump.jump_host_fault(fault) from fault
     connection = await login.connect(through)
     opened.callback(connection.abort)
     return connection
@@ -104,7 +108,7 @@ class _Login(asyncssh.SSHClient):
         self._has_begun_login = False
         self._offered = ""
 
-    def prepare(self) -> list[Target]:
+    def load_config_and_keys(self) -> list[Target]:
         """Load the SSH configuration and keys for this login, and return the jump hosts to go
         through.
 
@@ -112,22 +116,24 @@ class _Login(asyncssh.SSHClient):
         Raises OSError or ValueError.
         """
         target, key_file = self.target, self.target.address.key_file
-        target.check()
-        _refuse_what_needs_ssh(target.config)
+        target.check_names_are_safe()
+        _reject_openssh_only_options(target.config)
         self._read = asyncssh.SSHClientConnectionOptions(**self._options, client_keys=None)
         config: Any = self._read.config
-        self._seconds = target.seconds(config.get("ConnectTimeout") or 0)
+        self._seconds = target.login_timeout(config.get("ConnectTimeout") or 0)
         files = [key_file] if key_file else config.get("IdentityFile", _KEY_FILES)
-        self._keys, self._public = _keys(files, _existing(config.get("CertificateFile", ())))
+        self._keys, self._public = _load_keys(
+            files, _readable_paths(config.get("CertificateFile", ()))
+        )
         self._only_these = bool(config.get("IdentitiesOnly") or key_file)
         agent = (config.get("IdentityAgent", "SSH_AUTH_SOCK") or "").removeprefix("$")
         variables = {**os.environ, "SSH_AUTH_SOCK": target.agent}
         self._agent = os.path.expanduser(agent) if "/" in agent else variables.get(agent, "")
-        self._options.update(client_certs=[], agent_path=None, known_hosts=self._trusted())
+        self._options.update(client_certs=[], agent_path=None, known_hosts=self._host_key_lists())
         allowed = [name.decode() for name in self._read.encryption_algs]
-        self._options["encryption_algs"] = target.ciphers(allowed)
+        self._options["encryption_algs"] = target.sort_ciphers(allowed)
         read = self._read
-        return target.jumps(
+        return target.parse_jump_hosts(
             config.get("ProxyJump") or "",
             host=read.host,
             port=str(read.port),
@@ -135,7 +141,7 @@ class _Login(asyncssh.SSHClient):
             alias=read.host_key_alias or "",
         )
 
-    def _trusted(self) -> tuple[list[asyncssh.SSHKey], ...]:
+    def _host_key_lists(self) -> tuple[list[asyncssh.SSHKey], ...]:
         """Return three lists for verifying the server: its trusted host keys, the trusted
         certificate authorities, and the revoked keys.
 
@@ -143,7 +149,7 @@ class _Login(asyncssh.SSHClient):
         would also accept keys that are listed for the host's IP address.
         """
         read = self._read
-        known = _known_hosts(self._read.config)
+        known = _load_known_hosts(self._read.config)
         name = read.host_key_alias or (
             read.host if read.port == 22 else f"[{read.host}]:{read.port}"
         )
@@ -151,7 +157,7 @@ class _Login(asyncssh.SSHClient):
         if not (keys or authorities or read.host_key_alias):
             keys, authorities, more = known.match(read.host, "", None)[:3]
             revoked = [*revoked, *more]
-        if self.target.is_pinned:
+        if self.target.has_pinned_host_key:
             pinned = self.target.host_key
             keys = [asyncssh.import_public_key(pinned)] if pinned else []
             authorities = []
@@ -186,13 +192,13 @@ class _Login(asyncssh.SSHClient):
                     client_keys=await self._keys_in_order(opened) or None,
                 )
         except (OSError, ValueError, asyncssh.Error) as error:
-            fault = self._fault(error)
+            fault = self._fault_from_error(error)
             if (
                 self._read.proxy_command
                 and through is None
                 and fault.phase is ReachPhase.CONNECTION
             ):
-                cause = f"its ProxyCommand fails ({str(error) or 'no answer'})"
+                cause = f"the host's ProxyCommand fails ({str(error) or 'no answer'})"
                 advice = "try it by hand, or install OpenSSH's `ssh`, which gives it a shell"
                 fault = Fault(fault.phase, f"{cause}; {advice}")
             raise fault from error
@@ -201,6 +207,7 @@ class _Login(asyncssh.SSHClient):
         self._connection = conn
 
     def begin_auth(self, username: str) -> None:  # noqa: ARG002
+        """Record that the host has answered. asyncssh calls this as authentication begins."""
         self._has_begun_login = True
         self.target.heard()
 
@@ -217,12 +224,12 @@ class _Login(asyncssh.SSHClient):
         key is accepted and remembered.  Every other unknown key is rejected.
         """
         self._offered = key.get_fingerprint()
-        is_first = self.target.is_pinned and not self.target.host_key
+        is_first = self.target.has_pinned_host_key and not self.target.host_key
         if is_first:
             self.target.host_key = key.export_public_key().decode().strip()
         return is_first
 
-    def _fault(self, error: Exception) -> Fault:
+    def _fault_from_error(self, error: Exception) -> Fault:
         target = self.target
         where = f"port {self._read.port} of {self._read.host}"
         number = getattr(error, "errno", 0)
@@ -230,35 +237,42 @@ class _Login(asyncssh.SSHClient):
         if isinstance(error, TimeoutError):
             cause = f"no answer within {self._seconds:g} s"
         if isinstance(error, socket.gaierror | UnicodeError):
-            return target.not_found(self._read.host, lasts=number != socket.EAI_AGAIN)
+            return target.unknown_host_fault(self._read.host, lasts=number != socket.EAI_AGAIN)
         if isinstance(error, asyncssh.HostKeyNotVerifiable):
-            return self._key_fault(cause)
+            return self._host_key_fault(cause)
         if isinstance(error, asyncssh.KeyExchangeFailed):
             return Fault(ReachPhase.HOST_KEY, f"{cause}; {_ALGORITHMS}", lasts=True)
         if isinstance(error, asyncssh.PermissionDenied):
             file = target.address.key_file
-            if file and not (self._keys or ssh_keys.is_locked(file)):
+            if file and not (self._keys or ssh_keys.has_passphrase(file)):
                 return Fault(
-                    ReachPhase.LOGIN, ssh_keys.not_loaded(file, "says asyncssh"), lasts=True
+                    ReachPhase.LOGIN,
+                    ssh_keys.explain_load_failure(file, "says asyncssh"),
+                    lasts=True,
                 )
-            return target.denied(self._read.username)
+            return target.login_denied_fault(self._read.username)
         if "authentication failures" in cause:
-            return target.too_many_keys()
+            return target.too_many_keys_fault()
         if self._has_begun_login:
-            return Fault(ReachPhase.LOGIN, f"{cause}; see the log of its sshd")
+            return Fault(ReachPhase.LOGIN, f"{cause}; see the log of the host's sshd")
         if self._connection and self._connection.get_extra_info("server_version"):
             return Fault(ReachPhase.CONNECTION, f"the key exchange fails ({cause}); {_ALGORITHMS}")
-        return (target.not_ssh if self._connection else target.not_connected)(where, cause)
+        return (target.no_greeting_fault if self._connection else target.connection_fault)(
+            where, cause
+        )
 
-    def _key_fault(self, cause: str) -> Fault:
+    def _host_key_fault(self, cause: str) -> Fault:
+        """Build the connection error for a host whose SSH key was refused."""
         if not self._offered:
-            return refused_key("", f"is refused ({cause}); {NEW_KEY}")
+            return refused_host_key_fault("", f"is refused ({cause}); {NEW_KEY}")
         saves_keys = self._read.config.get("UserKnownHostsFile") not in ([], [os.devnull])
         is_known = bool(self._options["known_hosts"][0])
-        return self.target.untrusted(self._offered, is_known=is_known, saves_keys=saves_keys)
+        return self.target.untrusted_key_fault(
+            self._offered, is_known=is_known, saves_keys=saves_keys
+        )
 
 
-def _refuse_what_needs_ssh(config: str | None) -> None:
+def _reject_openssh_only_options(config: str | None) -> None:
     """Raise ValueError if the config, or a file it includes, has an option that needs OpenSSH."""
     files = [os.path.expanduser(config or "~/.ssh/config")]
     home = os.path.expanduser("~/.ssh")
@@ -266,22 +280,24 @@ def _refuse_what_needs_ssh(config: str | None) -> None:
         with suppress(OSError):
             text = Path(file).read_text(errors="replace")
             if match := _NEEDS_SSH.search(text):
-                raise ValueError(f"{match[1]} needs the program `ssh`, which is not installed")
+                raise ValueError(
+                    f"the SSH option {match[1]} needs the program `ssh`, which is not installed"
+                )
             for line in re.findall(r"(?im)^\s*Include[\s=]+(.*)", text):
                 for word in shlex.split(line, comments=True):
                     matches = glob(os.path.join(home, os.path.expanduser(word)))
                     files += {*map(os.path.realpath, matches)}.difference(files)
 
 
-def _existing(paths: Iterable[str]) -> list[str]:
+def _readable_paths(paths: Iterable[str]) -> list[str]:
     return [path for path in map(os.path.expanduser, paths) if os.access(path, os.R_OK)]
 
 
-def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its type is not public
+def _load_known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its type is not public
     """Load the user's and the system's known_hosts files, skipping damaged lines."""
     known = asyncssh.SSHKnownHosts()
     user_files = config.get("UserKnownHostsFile", ["~/.ssh/known_hosts"])
-    for path in _existing(
+    for path in _readable_paths(
         [*user_files, *config.get("GlobalKnownHostsFile", ["/etc/ssh/ssh_known_hosts"])]
     ):
         with open(path, errors="replace") as file:
@@ -291,7 +307,9 @@ def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its t
     return known
 
 
-def _keys(files: Iterable[str], certs: list[str]) -> tuple[list[asyncssh.SSHKeyPair], list[bytes]]:
+def _load_keys(
+    files: Iterable[str], certs: list[str]
+) -> tuple[list[asyncssh.SSHKeyPair], list[bytes]]:
     """Return the private keys that need no passphrase, and the public keys of all the files.
 
     The public keys identify locked keys that the ssh-agent may hold.
@@ -300,7 +318,7 @@ def _keys(files: Iterable[str], certs: list[str]) -> tuple[list[asyncssh.SSHKeyP
     public = []
     for path in map(os.path.expanduser, files):
         with suppress(OSError, ValueError):
-            # The check is slow, and the key is the user's own.
+            # Skip RSA key validation: it is slow, and the key is the user's own.
             keys += asyncssh.load_keypairs([path], None, certs, unsafe_skip_rsa_key_validation=True)
         for half in (f"{path}.pub", path):
             with suppress(OSError, ValueError):

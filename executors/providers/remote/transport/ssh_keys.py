@@ -14,41 +14,42 @@ from contextlib import asynccontextmanager, suppress
 _BYTES_MAX = 1 << 20
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z ]*PRIVATE KEY)-----\n.*?-----END \1-----\n", re.DOTALL)
 _READ_BY_SSH = (b"-----BEGIN OPENSSH ", b"-----BEGIN RSA ")
-# The digits are the start of an OpenSSH key, in base64, whose cipher is not "none".
+# Matches a private key that needs a passphrase.  The base64 text is the start of an OpenSSH key
+# whose cipher is not "none".
 _LOCKED = re.compile(rb"ENCRYPTED|b3BlbnNzaC1rZXktdjEAAAAA(?!BG5vbmU)")
 
 
 @asynccontextmanager
-async def for_ssh(file: str | None) -> AsyncIterator[str]:
+async def usable_key_file(file: str | None) -> AsyncIterator[str]:
     """Yield a path from which `ssh` can load this private key, or "" if `file` is None.
 
     If `ssh` would reject the file's format or permissions, the path is that of a corrected
     temporary copy.  Raises OSError.
     """
     path = os.path.expanduser(file or "")  # noqa: ASYNC240 - it reads no file
-    if not path or (key := await asyncio.to_thread(_mended, path)) is None:
+    if not path or (key := await asyncio.to_thread(_repaired_key, path)) is None:
         yield path
         return
     with tempfile.TemporaryDirectory(prefix="key-") as folder:
-        yield _copy(path, key, folder)
+        yield _write_key_copy(path, key, folder)
 
 
-def is_locked(file: str) -> bool:
+def has_passphrase(file: str) -> bool:
     """Return whether the key file is protected by a passphrase."""
-    return bool(_LOCKED.search(_read(file)))
+    return bool(_LOCKED.search(_read_key_file(file)))
 
 
-def not_loaded(file: str, client_error: str) -> str:
+def explain_load_failure(file: str, client_error: str) -> str:
     """Explain why a key file cannot be loaded and how to fix it, given the SSH client's error."""
-    data = _read(file)
+    data = _read_key_file(file)
     quoted = shlex.quote(file)
-    key = _tidy(data)
+    key = _extract_key_block(data)
     if not os.path.exists(os.path.expanduser(file)):
         why = "it does not exist; put it back"
     elif not os.access(os.path.expanduser(file), os.R_OK):
         why = "you may not read it; correct its owner or mode"
     elif key is None:
-        why = f"it is no private key in OpenSSH's format ({client_error}); restore or convert it"
+        why = f"it is not a private key in OpenSSH's format ({client_error}); restore or convert it"
     elif not key.startswith(_READ_BY_SSH):
         advice = "convert it, see docs/reference/machines/ssh.md"
         why = f"its format is not OpenSSH's ({client_error}); {advice}"
@@ -61,44 +62,52 @@ def not_loaded(file: str, client_error: str) -> str:
     return f"the key {file} cannot be loaded: {why}"
 
 
-def _copy(path: str, key: bytes, folder: str) -> str:
+def _write_key_copy(path: str, key: bytes, folder: str) -> str:
+    """Write the private key `key` into `folder`, readable only by the user, and return the new
+    file's path.  `path` is the original key file.
+    """
     copy = os.path.join(folder, "key")
     with open(os.open(copy, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as opened:
         opened.write(key)
-    for suffix in (".pub", "-cert.pub"):  # `ssh` looks for these beside the key.
+    # `ssh` expects the public key and the certificate beside the private key.
+    for suffix in (".pub", "-cert.pub"):
         os.symlink(os.path.abspath(path + suffix), copy + suffix)
     return copy
 
 
-def _mended(path: str) -> bytes | None:
+def _repaired_key(path: str) -> bytes | None:
     """Return the content for a usable copy of a private key file that `ssh` would reject because of
     its format or its permissions.
 
     Return None if no copy is needed, or if the file cannot be read.
     """
-    if not (data := _read(path)):
+    if not (data := _read_key_file(path)):
         return None
-    key = _tidy(data) or data
+    key = _extract_key_block(data) or data
     if not key.startswith(_READ_BY_SSH):
-        key = _converted(data) or key
+        key = _convert_to_openssh(data) or key
     return key if key != data or os.stat(path).st_mode & 0o077 else None
 
 
-def _read(file: str) -> bytes:
+def _read_key_file(file: str) -> bytes:
     with suppress(OSError), open(os.path.expanduser(file), "rb") as opened:
         return opened.read(_BYTES_MAX)
     return b""
 
 
-def _tidy(data: bytes) -> bytes | None:
+def _extract_key_block(data: bytes) -> bytes | None:
+    """Return the part of a key file from its BEGIN line to its END line, with each line stripped of
+    surrounding whitespace.  Return None if there is no such part.
+    """
     match = _BLOCK.search(b"".join(line.strip() + b"\n" for line in data.splitlines()))
     return match[0] if match else None
 
 
-def _converted(data: bytes) -> bytes | None:
+def _convert_to_openssh(data: bytes) -> bytes | None:
     """Convert a PKCS#8 or DER key to OpenSSH's format with asyncssh.  Return None if that fails."""
     with suppress(ImportError, ValueError):
-        with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+        # Importing asyncssh warns about ciphers that its cryptography library has deprecated.
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             import asyncssh  # noqa: PLC0415 - an extra
 

@@ -16,15 +16,22 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     Readable,
 )
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import Hop
-from cluster_reconciler.executors.providers.remote.transport.ssh_target import NEW_KEY, refused_key
+from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
+    NEW_KEY,
+    refused_host_key_fault,
+)
 
 DIALS = re.compile(rb"debug1: (Connecting to|Executing proxy)")
 KNOWS_HOST = re.compile(rb"debug1: SSH2_MSG_NEWKEYS sent")
 HAS_SESSION = re.compile(rb"debug1: (Sending command: echo;|\w+: master session id).*\n")
 OFFERS_DIALOG = re.compile(rb"Permission denied \(.*keyboard-interactive")
 
-_PROXY_ENDED = re.compile(r"Connection closed by UNKNOWN port 65535")
-_ECHOES = re.compile(
+_PROXY_ENDED = re.compile(
+    r"Connection closed by UNKNOWN port 65535"
+    r"|banner exchange: Connection to UNKNOWN port 65535: Broken pipe"
+)
+"""`ssh` prints the second form if its proxy exits before `ssh` has sent its greeting."""
+_NOISE_LINES = re.compile(
     r"debug\d: |@|\w+_exchange_identification: Connection closed|stdio forwarding failed"
     rf"|Killed by signal|Host key verification failed|Disconnected from|{_PROXY_ENDED.pattern}"
     r"|Transferred: sent|Bytes per second|Authenticated to|\*\* "
@@ -50,7 +57,7 @@ _KEY_FAULTS = {
 }
 
 
-class RemoteErrors:
+class RemoteStderrFilter:
     """Filters the stderr of an `ssh` process, so that only the remote command's lines remain.
 
     Messages from `ssh` itself are recognised by the carriage return at their end.
@@ -71,36 +78,44 @@ class RemoteErrors:
         return data
 
 
-def fault_of(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fault:
+def diagnose_login(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fault:
     """Work out from the stderr of `ssh` why a login failed, and at which host.
 
     `waited` is the timeout in seconds that expired, or None if `ssh` exited by itself.
     """
-    log = _Log(output, waited)
-    # The `ssh` of each hop behind the one that has failed reports the end of its proxy.
+    log = _SshLog(output, waited)
+    # Count how many hosts lie behind the one that failed.  Each host on the route has its own `ssh`
+    # process, and each one behind the failure logs that its proxy has ended.
     behind = min(len(_PROXY_ENDED.findall(log.text)), len(hops) - 1)
     if behind and not log.find("open failed: (.*)"):
         hop = hops[-1 - behind]
-        return hop.target.as_jump_host(_of_hop(hop, log.without_debug(), hops[: -1 - behind]))
-    if behind > 1:  # The jump host before this one cannot reach it.
+        return hop.target.jump_host_fault(
+            _diagnose_hop(hop, log.without_debug(), hops[: -1 - behind])
+        )
+    # A jump host works, but could not reach the next host ("open failed").  That next host is
+    # another jump host if `behind > 1`, and otherwise the final host.
+    if behind > 1:
         hop = hops[-behind]
-        return hop.target.as_jump_host(_of_hop(hop, log.without_debug(), hops[:-behind]))
-    return _of_hop(hops[-1], log, hops[:-1])
+        return hop.target.jump_host_fault(_diagnose_hop(hop, log.without_debug(), hops[:-behind]))
+    return _diagnose_hop(hops[-1], log, hops[:-1])
 
 
-def stale_master(hop: Hop) -> str:
+def stale_master_message(hop: Hop) -> str:
     """Return the error message for a shared SSH connection (ControlMaster) that no longer responds.
 
     It tells the user to delete the socket and log in again.  It does not suggest `ssh -O exit`,
     which hangs if the master process is suspended.
     """
     advice = (
-        f"remove it with `rm {shlex.quote(hop.master)}`, and log in with `{hop.target.typed()}`"
+        f"remove it with `rm {shlex.quote(hop.control_master_socket)}`, "
+        f"and log in with `{hop.target.manual_command()}`"
     )
     return f"the ControlMaster of {hop.target.address.host} does not answer; {advice}"
 
 
-class _Log:
+class _SshLog:
+    """The stderr of a failed `ssh` login.  `waited` is the timeout that expired, if any."""
+
     def __init__(self, output: bytes, waited: float | None) -> None:
         self.text = output.decode("utf-8", "replace").replace("\r", "")
         self.waited = waited
@@ -112,86 +127,99 @@ class _Log:
         match = re.search(pattern, self.text, re.MULTILINE)
         return match[match.lastindex or 0][:300] if match else ""
 
-    def without_debug(self) -> "_Log":
+    def without_debug(self) -> "_SshLog":
         """Return the `ssh` log without its debug lines.
 
         Use this to examine the failure of a jump host.  The debug lines would mislead, since they
         describe only the final host.
         """
-        return _Log(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
+        return _SshLog(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
 
     @property
     def last_message(self) -> str:
-        lines = (line for line in reversed(self.text.splitlines()) if not _ECHOES.match(line))
+        """Return the last line of the `ssh` log that is not debug or routine output, or ""."""
+        lines = (line for line in reversed(self.text.splitlines()) if not _NOISE_LINES.match(line))
         return next((line.strip()[:300].rstrip(".") for line in lines if line.strip()), "")
 
     @property
-    def cause(self) -> str:
+    def failure_cause(self) -> str:
         if self.waited is not None:
             return f"no answer within {self.waited:g} s"
         return self.last_message or "it was closed"
 
 
-def _of_hop(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
+def _diagnose_hop(hop: Hop, log: _SshLog, jumps: Sequence[Hop]) -> Fault:
+    """Work out from the `ssh` log why the login to one jump host or destination failed."""
     target = hop.target
     if name := log.find(r"^ssh: Could not resolve hostname (\S+):"):
-        return target.not_found(name, lasts=not log.find("Temporary failure|Try again"))
-    fault = _of_login(hop, log) or _of_host_key(hop, log)
+        return target.unknown_host_fault(name, lasts=not log.find("Temporary failure|Try again"))
+    fault = _diagnose_refused_login(hop, log) or _diagnose_host_key_error(hop, log)
     if fault:
         return fault
     if log.find(KNOWS_HOST.pattern.decode()):
-        return target.failed(ReachPhase.LOGIN, log.cause)
+        return target.generic_fault(ReachPhase.LOGIN, log.failure_cause)
     if log.find("^debug1: Remote protocol version"):
-        return target.failed(ReachPhase.CONNECTION, f"the key exchange fails ({log.cause})")
-    return _of_connection(hop, log, jumps)
+        return target.generic_fault(
+            ReachPhase.CONNECTION, f"the key exchange fails ({log.failure_cause})"
+        )
+    return _diagnose_connection_error(hop, log, jumps)
 
 
-def _of_login(hop: Hop, log: _Log) -> Fault | None:
+def _diagnose_refused_login(hop: Hop, log: _SshLog) -> Fault | None:
+    """Return an error with advice if the `ssh` log shows that the host refused the login or the
+    session.  Otherwise return None.
+    """
     target = hop.target
     if log.find("^Received disconnect .*Too many authentication failures"):
-        return target.too_many_keys()
+        return target.too_many_keys_fault()
     if log.find(KNOWS_HOST.pattern.decode()) and (message := log.find(_NO_SESSION)):
-        cause = f"it accepts the login, but starts no command ({message})"
+        cause = f"the host accepts the login, but starts no command ({message})"
         return Fault(
             ReachPhase.LOGIN, f"{cause}; ask its administrator, who may have set MaxSessions"
         )
     if not (methods := log.find(r"Permission denied \((.*)\)\.$")):
         return None
     own_agent = hop.get("identityagent")
-    if text := _of_key_file(hop, log):
+    if text := _key_file_problem(hop, log):
         return Fault(ReachPhase.LOGIN, text, lasts=True)
     if "publickey" not in methods or log.find("with partial success"):
         asked = "a second factor" if log.find("with partial success") else methods
         advice = "renew your ticket with `kinit`"
         if "gssapi" not in methods or "keyboard-interactive" in methods:
             advice = (
-                f"set ControlPath for it, and open a master with `{target.typed('ssh', '-MNf')}`"
+                "set ControlPath for it, "
+                f"and open a master with `{target.manual_command('ssh', '-MNf')}`"
             )
-        text = f"it asks for {asked}, and nobody can be prompted; {advice}"
-    elif "/" in own_agent and not ssh_agents.answers(own_agent):
+        text = f"the host asks for {asked}, and nobody can be prompted; {advice}"
+    elif "/" in own_agent and not ssh_agents.is_listening(own_agent):
         text = f"the ssh-agent at {own_agent} (IdentityAgent) has ended; start it, and add the key"
     elif log.find(_OLD_ALGORITHM):
         advice = "use a key of another type, or see PubkeyAcceptedAlgorithms"
         text = f"`ssh` and the host allow no common algorithm for a key; {advice}"
     else:
-        return target.denied(hop.get("user"))
+        return target.login_denied_fault(hop.get("user"))
     return Fault(ReachPhase.LOGIN, text, lasts=True)
 
 
-def _of_key_file(hop: Hop, log: _Log) -> str:
+def _key_file_problem(hop: Hop, log: _SshLog) -> str:
     """Return why a key file that the login needs cannot be loaded, or an empty string."""
     if log.find("with partial success"):
         return ""
-    if key_file := hop.target.address.key_file:  # The configuration's keys are tried after it.
+    # If a key file was given, report only that file's error.  Ignore errors about the other keys
+    # that `ssh` goes on to try from its configuration.
+    if key_file := hop.target.address.key_file:
         message = log.find(rf'^(?:Load key "|no such identity: ){re.escape(hop.key_file)}"?: (.*)')
-        return message and ssh_keys.not_loaded(key_file, message)
+        return message and ssh_keys.explain_load_failure(key_file, message)
     if file := log.find("^Permissions .* for '(.*)' are too open"):
         return f"others can read the key {file}; run `chmod 600 {shlex.quote(file)}`"
     file = log.find('^Load key "(.*)": (?!incorrect passphrase)')
-    return file and ssh_keys.not_loaded(file, log.find('^Load key ".*": (.*)'))
+    return file and ssh_keys.explain_load_failure(file, log.find('^Load key ".*": (.*)'))
 
 
-def _of_host_key(hop: Hop, log: _Log) -> Fault | None:
+def _diagnose_host_key_error(hop: Hop, log: _SshLog) -> Fault | None:
+    """Return an error with advice if the `ssh` log shows that the host's key could not be verified.
+    Otherwise return None.
+    """
     target = hop.target
     if log.find(KNOWS_HOST.pattern.decode()):
         return None
@@ -199,23 +227,29 @@ def _of_host_key(hop: Hop, log: _Log) -> Fault | None:
     for pattern, text in _KEY_FAULTS.items():
         if detail := log.find(pattern):
             also = "or its CA " if "revoked" in text and log.find("Server host certificate") else ""
-            return refused_key(fingerprint, also + text.format(detail))
+            return refused_host_key_fault(fingerprint, also + text.format(detail))
     sent = log.find(r"^The fingerprint for the (\S+)")
     known = log.find(r"^Offending (\S+) key in")
-    if sent and known and sent != known and not target.is_pinned:
-        cause = f"its key is of type {sent}, and known_hosts has one of type {known}"
-        return target.failed(ReachPhase.HOST_KEY, f"{cause}; check HostKeyAlgorithms", lasts=True)
+    if sent and known and sent != known and not target.has_pinned_host_key:
+        cause = f"the host key is of type {sent}, and known_hosts has one of type {known}"
+        return target.generic_fault(
+            ReachPhase.HOST_KEY, f"{cause}; check HostKeyAlgorithms", lasts=True
+        )
     how = log.find("(is known|has changed) .*you have requested strict checking")
     if how or (log.find("^Host key verification failed") and not hop.known_hosts()):
         saves_keys = hop.known_hosts() not in ([], [os.devnull])
-        return target.untrusted(fingerprint, is_known=how == "has changed", saves_keys=saves_keys)
+        return target.untrusted_key_fault(
+            fingerprint, is_known=how == "has changed", saves_keys=saves_keys
+        )
     if log.find("^Host key verification failed|^Unable to negotiate|KnownHostsCommand.* fail"):
-        cause = log.find("^Warning: (the .* differs from the key for the IP .*)") or log.cause
-        return target.failed(ReachPhase.HOST_KEY, cause, lasts=True)
+        cause = (
+            log.find("^Warning: (the .* differs from the key for the IP .*)") or log.failure_cause
+        )
+        return target.generic_fault(ReachPhase.HOST_KEY, cause, lasts=True)
     return None
 
 
-def _of_connection(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
+def _diagnose_connection_error(hop: Hop, log: _SshLog, jumps: Sequence[Hop]) -> Fault:
     target = hop.target
     where = f"port {hop.get('port')} of {hop.get('hostname')}"
     if jumps:
@@ -225,13 +259,21 @@ def _of_connection(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
                 f"{where}: the jump host forbids it; ask its administrator for AllowTcpForwarding"
             )
             return Fault(ReachPhase.CONNECTION, text, lasts=True, of_jump_host=True)
-        if log.waited and (shared := next((jump for jump in jumps if jump.master), None)):
-            return Fault(ReachPhase.CONNECTION, f"{where}: {log.cause}, or {stale_master(shared)}")
-        return target.not_connected(where, log.find("open failed: (.*)") or log.cause)
+        if log.waited and (
+            shared := next((jump for jump in jumps if jump.control_master_socket), None)
+        ):
+            return Fault(
+                ReachPhase.CONNECTION,
+                f"{where}: {log.failure_cause}, or {stale_master_message(shared)}",
+            )
+        return target.connection_fault(where, log.find("open failed: (.*)") or log.failure_cause)
     if hop.get("proxycommand"):
-        return target.failed(
-            ReachPhase.CONNECTION, f"its ProxyCommand fails: {log.last_message or log.cause}"
+        return target.generic_fault(
+            ReachPhase.CONNECTION,
+            f"the host's ProxyCommand fails: {log.last_message or log.failure_cause}",
         )
     if log.find("^debug1: Connection established"):
-        return target.not_ssh(where, log.cause)
-    return target.not_connected(where, log.find("^ssh: connect to host .*: (.*)") or log.cause)
+        return target.no_greeting_fault(where, log.failure_cause)
+    return target.connection_fault(
+        where, log.find("^ssh: connect to host .*: (.*)") or log.failure_cause
+    )

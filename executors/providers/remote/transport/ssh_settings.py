@@ -12,16 +12,18 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Target
 
-_OURS = {
-    # Nobody is there to compare a key, and nothing is added to the user's files or agent.
+_FORCED_OPTIONS = {
+    # Refuse unknown host keys, because nobody is there to confirm them.  Never change the user's
+    # known_hosts file or ssh-agent.
     "StrictHostKeyChecking": "yes",
     "NoHostAuthenticationForLocalhost": "no",
     "UpdateHostKeys": "no",
     "AddKeysToAgent": "no",
-    # The user's master is used.  We become none: others would lose their sessions with ours.
+    # Never offer our connection for sharing, because the user's sessions on it would end when we
+    # disconnect.  We can still use a shared connection that the user has opened.
     "ControlMaster": "no",
     "ControlPersist": "no",
-    # These are meant for the user's own sessions.
+    # Turn off settings that are meant for the user's interactive sessions.
     "RemoteCommand": "none",
     "RequestTTY": "no",
     "SessionType": "default",
@@ -34,13 +36,14 @@ _OURS = {
     "Tunnel": "no",
     "VisualHostKey": "no",
     "LogVerbose": "none",
-    # The link has pings of its own, and tells the machine before it gives up.
+    # Turn off SSH's keepalives, which would drop the connection without warning.  We send our own
+    # pings, and notify the machine before we disconnect.
     "ServerAliveInterval": "0",
 }
 _BATCH = {"BatchMode": "yes"}
 _DIALOG = {"PasswordAuthentication": "no", "NumberOfPasswordPrompts": "1"}
 _PINNED = {
-    # Nothing but the provider may vouch for the machine.
+    # Trust only the pinned host key, by turning off all other sources of host keys.
     "GlobalKnownHostsFile": os.devnull,
     "KnownHostsCommand": "none",
     "VerifyHostKeyDNS": "no",
@@ -67,15 +70,15 @@ class Hop(Struct, frozen=True):
         return "" if value == "none" else value
 
     @property
-    def master(self) -> str:
+    def control_master_socket(self) -> str:
         """Return the socket of the user's ControlMaster, or an empty string if none may be used."""
         path = self.get("controlpath")
-        return path if not self.target.is_pinned and os.path.exists(path) else ""
+        return path if not self.target.has_pinned_host_key and os.path.exists(path) else ""
 
     @property
-    def seconds(self) -> float:
+    def login_timeout(self) -> float:
         """Return the timeout in seconds for the login to this host."""
-        return self.target.seconds(int(self.get("connecttimeout") or 0))
+        return self.target.login_timeout(int(self.get("connecttimeout") or 0))
 
     def known_hosts(self, name: str = "userknownhostsfile") -> list[str]:
         """Return the file paths that the ssh option `name` lists.
@@ -85,17 +88,17 @@ class Hop(Struct, frozen=True):
         return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
 
 
-def naming(target: Target) -> list[str]:
+def destination_args(target: Target) -> list[str]:
     """Return the `ssh` arguments that select the config file, port, user and host."""
     address, config = target.address, target.config
-    if not config and (home := _other_home()) and os.path.exists(f"{home}/.ssh/config"):
+    if not config and (home := _overridden_home()) and os.path.exists(f"{home}/.ssh/config"):
         config = f"{home}/.ssh/config"
     given = {"-F": config, "-p": address.port, "-l": address.user}
     words = [word for flag, value in given.items() if value for word in (flag, str(value))]
     return [*words, "--", address.host]
 
 
-def command_line(
+def build_ssh_command_line(
     hops: Sequence[Hop], known_hosts: Path | None, *, uses_master: bool, allows_dialog: bool
 ) -> list[str]:
     """Build the `ssh` command line for a login, without a remote command.  `hops` lists the jump
@@ -107,26 +110,31 @@ def command_line(
       a prompt, but ssh's BatchMode would not even try it.
     """
     *jumps, hop = hops
-    target, ours = hop.target, {"LogLevel": "DEBUG1"}  # Only that tells how far a login has come.
+    # Turn on the debug log, which we parse to see how far the login has got.
+    target, ours = hop.target, {"LogLevel": "DEBUG1"}
     if known_hosts:
-        ours |= _known_to(hop, _PINNED) | {"UserKnownHostsFile": _path(known_hosts)}
-        # OpenSSH before 7.6 lacks "accept-new".  With an empty file, "no" means the same.
+        ours |= _supported_options(hop, _PINNED) | {"UserKnownHostsFile": _quote_path(known_hosts)}
+        # Unless `target.host_key` is known, trust the key that the host shows at the first login.
+        # OpenSSH before 7.6 lacks "accept-new", but "no" does the same while known_hosts is empty.
         first_key = "accept-new" if known_hosts.stat().st_size else "no"
         ours["StrictHostKeyChecking"] = "yes" if target.host_key else first_key
     if hop.key_file:
-        ours |= {"IdentityFile": _path(hop.key_file), "IdentitiesOnly": "yes"}
-    if target.is_pinned or not uses_master:
+        ours |= {"IdentityFile": _quote_path(hop.key_file), "IdentitiesOnly": "yes"}
+    if target.has_pinned_host_key or not uses_master:
         ours["ControlPath"] = "none"
     for_all = _DIALOG if allows_dialog else _BATCH
-    return ["ssh", *_options(hop, jumps, ours, for_all), *naming(target)]
+    return ["ssh", *_ssh_option_args(hop, jumps, ours, for_all), *destination_args(target)]
 
 
-def pinned_keys(hop: Hop) -> bytes:
-    """Return the content of a known_hosts file that trusts only this host's pinned key, and keeps
-    the user's `@revoked` entries.
+def pinned_known_hosts_content(hop: Hop) -> bytes:
+    """Return the content of a known_hosts file that trusts only the key that we expect of this
+    host.
+
+    That key, the pinned key, was given in advance or seen at the first login.  The user's
+    `@revoked` entries are kept.
     """
     lines = []
-    for path in (*_own_known_hosts(hop), *hop.known_hosts("globalknownhostsfile")):
+    for path in (*_user_known_hosts_files(hop), *hop.known_hosts("globalknownhostsfile")):
         with suppress(OSError), open(os.path.expanduser(path), "rb") as file:
             lines += [line.strip() for line in file if line.lstrip().startswith(b"@revoked")]
     if key := hop.target.host_key:
@@ -134,7 +142,7 @@ def pinned_keys(hop: Hop) -> bytes:
     return b"".join(line + b"\n" for line in lines)
 
 
-def _options(
+def _ssh_option_args(
     hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str], for_all: Mapping[str, str]
 ) -> list[str]:
     """Build the `-o` arguments with which `ssh` reaches the host `hop` through the jump hosts
@@ -146,25 +154,28 @@ def _options(
     options = [
         *first.items(),
         *for_all.items(),
-        *_known_to(hop, _OURS).items(),
-        *_in_other_home(hop),
+        *_supported_options(hop, _FORCED_OPTIONS).items(),
+        *_options_for_overridden_home(hop),
     ]
-    options.append(("Ciphers", ",".join(hop.target.ciphers(hop.get("ciphers").split(",")))))
+    options.append(("Ciphers", ",".join(hop.target.sort_ciphers(hop.get("ciphers").split(",")))))
     if jumps:
-        # ProxyJump passes no option on, so a jump host could ask questions or take any key.
+        # Use ProxyCommand, because ProxyJump does not pass our options on: the login to a jump host
+        # could prompt, or accept any host key.
         *earlier, jump = jumps
-        words = ["ssh", *_options(jump, earlier, {"LogLevel": "INFO"}, for_all)]
+        words = ["ssh", *_ssh_option_args(jump, earlier, {"LogLevel": "INFO"}, for_all)]
         before, after = (
-            shlex.join(part).replace("%", "%%") for part in (words, naming(jump.target))
+            shlex.join(part).replace("%", "%%") for part in (words, destination_args(jump.target))
         )
         options.append(("ProxyCommand", f"{before} -W '[%h]:%p' {after}"))
         options.append(("ProxyUseFdpass", "no"))
-        if hop.master:  # Its name may be a hash of the ProxyJump that we replace.
-            options.append(("ControlPath", _path(hop.master)))
+        # Name the socket of the user's ControlMaster explicitly.  Its path may contain a hash of
+        # the ProxyJump setting, which we have replaced, so `ssh` would compute a different path.
+        if hop.control_master_socket:
+            options.append(("ControlPath", _quote_path(hop.control_master_socket)))
     return [f"-o{name}={value}" for name, value in options]
 
 
-def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
+def _supported_options(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
     """Filter `options` down to those that the installed `ssh` is known to support.
 
     An option counts as supported if it appears in the settings that `ssh -G` printed for this host.
@@ -172,44 +183,52 @@ def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in options.items() if name.lower() in hop.settings}
 
 
-def _path(path: Path | str) -> str:
+def _quote_path(path: Path | str) -> str:
+    """Quote a path for the value of an `ssh` option, escaping quotes, backslashes and `%`."""
     return '"' + re.sub(r'["\\]', r"\\\g<0>", str(path)).replace("%", "%%") + '"'
 
 
-def _other_home() -> str:
+def _overridden_home() -> str:
     """Return $HOME if it has a `.ssh` folder and differs from the home directory in the passwd
     database, or else an empty string.  `ssh` itself ignores $HOME.
     """
     home = os.path.expanduser("~")
-    return home if home != _home_of_account() and os.path.isdir(f"{home}/.ssh") else ""
+    return home if home != _home_from_passwd() and os.path.isdir(f"{home}/.ssh") else ""
 
 
-def _home_of_account() -> str:
+def _home_from_passwd() -> str:
     with suppress(KeyError):
         return pwd.getpwuid(os.getuid()).pw_dir.rstrip("/")
     return ""
 
 
-def _moved(paths: Iterable[str]) -> list[str]:
+def _paths_in_overridden_home(paths: Iterable[str]) -> list[str]:
     """Look for these `~/.ssh` files under `$HOME`, and return the paths of those that exist there.
 
     `ssh` takes the home directory from the passwd database, and so misses them if `$HOME` points
     elsewhere.  If the two directories are the same, the result is empty.
     """
-    home = _other_home()
-    pattern = rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
+    home = _overridden_home()
+    pattern = rf"(?:~|{re.escape(_home_from_passwd())})(/\.ssh/.*)"
     matches = (re.fullmatch(pattern, path) for path in paths if home)
     return [home + match[1] for match in matches if match and os.path.exists(home + match[1])]
 
 
-def _own_known_hosts(hop: Hop) -> list[str]:
-    return [*_moved(hop.known_hosts()), *hop.known_hosts()]
+def _user_known_hosts_files(hop: Hop) -> list[str]:
+    """Return the paths of the user's known_hosts files for this host, starting with any under a
+    non-standard `$HOME`.
+    """
+    return [*_paths_in_overridden_home(hop.known_hosts()), *hop.known_hosts()]
 
 
-def _in_other_home(hop: Hop) -> list[tuple[str, str]]:
+def _options_for_overridden_home(hop: Hop) -> list[tuple[str, str]]:
+    """Return options that point `ssh` to the keys and known_hosts in a non-standard `$HOME`."""
     options = [
-        ("IdentityFile", _path(path)) for path in _moved(hop.settings.get("identityfile", ()))
+        ("IdentityFile", _quote_path(path))
+        for path in _paths_in_overridden_home(hop.settings.get("identityfile", ()))
     ]
-    if _moved(hop.known_hosts()):
-        options.append(("UserKnownHostsFile", " ".join(map(_path, _own_known_hosts(hop)))))
+    if _paths_in_overridden_home(hop.known_hosts()):
+        options.append(
+            ("UserKnownHostsFile", " ".join(map(_quote_path, _user_known_hosts_files(hop))))
+        )
     return options

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from cluster_reconciler.actors.cli.running.tables import _entries_table
+from cluster_reconciler.actors.cli.running.tables import _providers_table
 from cluster_reconciler.actors.control.api.reports import (
     EntryView,
     GroupView,
@@ -42,6 +42,6 @@ def test_results_are_counted_only_for_the_entries_of_a_job(names, entry, lines):
     groups = [GroupView(n, "lab", 1, 1, 0, is_job=n == "job", providers=(entry,)) for n in names]
     run = RunInfo("r", "r", "", "running", None)
 
-    text = _entries_table(RunStatus(run, datetime.now(UTC), groups=tuple(groups), nodes=NODES))
+    text = _providers_table(RunStatus(run, datetime.now(UTC), groups=tuple(groups), nodes=NODES))
 
     assert [" ".join(line.split()) for line in text.splitlines()] == lines

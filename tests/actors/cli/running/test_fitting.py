@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.running import reporting, tables
-from cluster_reconciler.actors.cli.running.fitting import fitted, shortened
+from cluster_reconciler.actors.cli.running.fitting import fit_status_to_screen, shorten_status
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.errors import NotReady
 
@@ -29,8 +29,8 @@ def plain_hints(monkeypatch):
 
 
 def watched(status):
-    lines = fitted("\n".join(tables.status_lines(status, 100)), status, 100, 24)
-    assert len(lines) < 24 and lines[0] == tables.headline(status)
+    lines = fit_status_to_screen("\n".join(tables.status_lines(status, 100)), status, 100, 24)
+    assert len(lines) < 24 and lines[0] == tables.run_summary_line(status)
     return lines, [line.split()[1] for line in lines if line.startswith("t-")]
 
 
@@ -90,13 +90,13 @@ def test_without_a_reconciler_successes_and_tasks_that_have_not_begun_are_counte
     nodes[0] = replace(nodes[0], stale=("its outputs are gone",))
     status = replace(status, run=replace(status.run, state=state, pid=None), nodes=tuple(nodes))
 
-    lines = [*tables.status_lines(shortened(status))]
+    lines = [*tables.status_lines(shorten_status(status))]
 
-    assert lines[0] == tables.headline(status)
+    assert lines[0] == tables.run_summary_line(status)
     assert {line.split()[0] for line in lines if line.startswith("t-")} == {
         f"t-{n}" for n in range(115, 236)
     }
-    assert "1 stale (its outputs are gone): t-0" in lines
+    assert "1 stale (its outputs are gone): t-0; see `plan --stale`" in lines
     assert lines[-4:] == [
         "not listed: 1 task of t, succeeded but stale",
         "not listed: 114 tasks of t, succeeded",
@@ -109,13 +109,13 @@ def test_uncollected_tasks_that_began_after_the_last_saved_status_are_all_report
     status = sweep(finishing=150)
     status = replace(status, run=replace(status.run, state="unattended", pid=None))
 
-    headline = tables.headline(shortened(status))
+    headline = tables.run_summary_line(shorten_status(status))
 
     assert headline.endswith("150 of 150 jobs ended, 150 not collected yet")
 
 
 def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out():
-    late, output = NotReady("the time is up", sweep(queued=30, running=1)), Mock()
+    late, output = NotReady("timed out", sweep(queued=30, running=1)), Mock(complete_commands=str)
 
     reporting.print_error(late, Mock(json=False), output, None)
 

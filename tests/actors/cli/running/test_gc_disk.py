@@ -24,13 +24,13 @@ def states(report, kind):
 
 
 def test_without_a_file_only_this_machine_is_listed(user):
-    assert "found nothing" in user("gc --disk --yes")
+    assert "found no stored files" in user("gc --disk --yes")
     assert user.json("gc --disk") == {"type": "disk", "items": [], "errors": []}
 
 
 @pytest.mark.parametrize("option", ["--forget gpu1", "--machine 7"])
 def test_options_for_machines_are_refused(user, option):
-    assert "--disk touches no machine" in user(f"gc --disk {option}", 2)
+    assert "--disk cannot be combined" in user(f"gc --disk {option}", 2)
 
 
 def test_a_faulty_file_of_the_project_does_not_hide_this_machine(user):

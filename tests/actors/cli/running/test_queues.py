@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler import NotReady
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import print_summary
-from cluster_reconciler.actors.control.api.jobs import awaited_at_start
+from cluster_reconciler.actors.control.api.jobs import nodes_blocking_startup
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.messages import WaitKind
@@ -42,7 +42,7 @@ def seconds_waited(monkeypatch):
             report_events=lambda _: [],
             progress=None,
         )
-        waiting.wait_after(run, None, timeout, leaves_queues=leaves_queues)
+        waiting.wait_after_change(run, None, timeout, leaves_queues=leaves_queues)
         return clock.now
 
     return wait
@@ -69,8 +69,8 @@ def test_cli_treats_a_job_group_as_started_once_any_of_its_tasks_has_started(sec
     begun = NodeView("b-0", "b", "lab", "succeeded", is_job=True, result="succeeded")
     coming = NodeView("b-1", "b", "lab", "starting", is_job=True)
 
-    assert awaited_at_start([IN_QUEUE, coming]) == [IN_QUEUE, coming]
-    assert awaited_at_start([IN_QUEUE, begun, coming]) == [IN_QUEUE]
+    assert nodes_blocking_startup([IN_QUEUE, coming]) == [IN_QUEUE, coming]
+    assert nodes_blocking_startup([IN_QUEUE, begun, coming]) == [IN_QUEUE]
     assert seconds_waited(IN_QUEUE, begun, coming) == 10
 
 
@@ -78,14 +78,14 @@ def test_cli_keeps_waiting_for_startup_when_one_job_is_queued_and_another_was_re
     queued = replace(IN_QUEUE, is_job=True, machine="7")
     refused = NodeView("b-0", "b", "lab", "starting", is_job=True, error="503")
 
-    assert awaited_at_start([queued, refused]) == [queued, refused]
+    assert nodes_blocking_startup([queued, refused]) == [queued, refused]
 
 
 def test_startup_waits_for_a_finishing_job_only_if_the_job_is_being_removed():
     leaving = NodeView("b-0", "b", "lab", "finishing", is_job=True)
 
-    assert awaited_at_start([leaving]) == []
-    assert awaited_at_start([leaving], unwanted={"b-0"}) == [leaving]
+    assert nodes_blocking_startup([leaving]) == []
+    assert nodes_blocking_startup([leaving], unwanted={"b-0"}) == [leaving]
 
 
 def test_cli_stops_waiting_for_a_rolling_update_that_is_blocked_by_a_node_in_a_schedulers_queue(
@@ -93,7 +93,7 @@ def test_cli_stops_waiting_for_a_rolling_update_that_is_blocked_by_a_node_in_a_s
 ):
     old = NodeView("a-1", "a", "lab", "running", waits_for="its turn", wait_kind=WaitKind.TURN)
 
-    assert awaited_at_start([old]) == [old]
+    assert nodes_blocking_startup([old]) == [old]
     assert seconds_waited(IN_QUEUE, old) == 10
 
 
@@ -110,7 +110,7 @@ def test_a_start_with_passes_waits_until_its_first_jobs_are_submitted(change):
     run = SimpleNamespace(status=iter(statuses).__next__, report_events=lambda _: [], progress=None)
 
     # then
-    assert waiting.wait_after(run, None, None, leaves_queues=True) is statuses[-1]
+    assert waiting.wait_after_change(run, None, None, leaves_queues=True) is statuses[-1]
 
 
 def test_wait_command_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waited):
@@ -120,7 +120,7 @@ def test_wait_command_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waite
 def test_waiting_for_nodes_in_a_providers_queue_raises_not_ready_when_the_given_timeout_expires(
     seconds_waited,
 ):
-    with pytest.raises(NotReady, match="the time is up"):
+    with pytest.raises(NotReady, match="timed out"):
         seconds_waited(IN_QUEUE, timeout=timedelta(seconds=50))
 
 
@@ -138,4 +138,4 @@ def test_a_start_waits_for_a_service_that_waits_for_room_in_its_list_but_not_for
     worker = NodeView("w-0", "w", "", "queued", wait_kind=WaitKind.PROVIDER)
     task = NodeView("t-0", "t", "", "queued", is_job=True, wait_kind=WaitKind.PROVIDER)
 
-    assert awaited_at_start([worker, task]) == [worker]
+    assert nodes_blocking_startup([worker, task]) == [worker]

@@ -14,10 +14,12 @@ from cluster_reconciler.actors.testing.words import group, shape
 from tests.kits.trace.trace_kit import Recording, damage_header, run_verb, trace
 from tests.kits.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 TORN = b'{"type":"message","sequence":99,"at":"2026-01-0'
 # From Python 3.14 on, only the size of the stack limits the depth.
 DEEP = b',"deep":' + b"[" * 5_000_000 + b"]" * 5_000_000 + b"}\n"
-NONE = " is no trace of cluster-reconciler: "
+NONE = " is not a trace of cluster-reconciler: "
 
 READERS = [
     words.split()
@@ -53,9 +55,9 @@ def refused(path, *, followed=False):
     ("content", "error"),
     [
         (b"", f"{NONE}it is empty"),
-        (b"run_id = 7", (f"{NONE}its first line is no header: JSON is malformed: invalid "
+        (b"run_id = 7", (f"{NONE}its first line is not a header: JSON is malformed: invalid "
          "character (byte 0)")),
-        (b'{"type":"message"}\n', (f"{NONE}its first line is no header: Invalid value 'message' - "
+        (b'{"type":"message"}\n', (f"{NONE}its first line is not a header: Invalid value 'message' - "
          "at `$.type`")),
     ],
     ids=["empty", "a shape", "rotated"],
@@ -96,7 +98,9 @@ def test_trace_and_replay_refuse_a_line_that_is_nested_too_deeply(log, place):
 
 def test_trace_and_replay_commands_refuse_a_trace_with_an_invalid_cluster_definition(log):
     damage_header(log)
-    assert refused(log) == (" cannot be read: group 'worker' belongs to run 7, its shape to run 9")
+    assert refused(log) == (
+        " cannot be read: group 'worker' belongs to run 7, but its shape belongs to run 9"
+    )
 
 
 def test_trace_and_replay_refuse_a_directory_or_a_missing_file(log):
@@ -134,7 +138,9 @@ def test_trace_command_warns_once_when_the_replay_differs_from_the_recorded_run(
     log.write_bytes(log.read_bytes().replace(b"lease-1", b"lease-x"))
     said = trace(log, "--node", "worker-0")
     assert said.code == 0
-    assert said.err.startswith("what is told may be wrong from line ")
+    assert said.err.startswith(
+        "the replay differs from the trace, so this output may be wrong from line "
+    )
     assert said.err.count("\n") == 1
 
 

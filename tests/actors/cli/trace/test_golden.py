@@ -11,7 +11,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.bench.replies import session_of
+from cluster_reconciler.actors.bench.replies import simulated_session_id
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.trace.document import Change, Entry, HeaderEntry, TraceSummary
 from cluster_reconciler.actors.driver.interfaces import StatusQuery
@@ -42,7 +42,9 @@ def log(tmp_path_factory):
     run.fail(create_1, "sold out in zone 2")
     [again_1] = run.wait(1)
     run.answer(start_0)
-    checking = BootstrapObserved(session_of(start_0), BootstrapStage.BOOT_CHECKING, marker="gpu")
+    checking = BootstrapObserved(
+        simulated_session_id(start_0), BootstrapStage.BOOT_CHECKING, marker="gpu"
+    )
     run.observe(start_0, checking)
     [hand_over] = run.join(start_0)
     run.clock.advance(timedelta(microseconds=400))
@@ -60,7 +62,7 @@ def log(tmp_path_factory):
     [create_3] = run.answer(destroy_0)
     [start_3] = run.answer(create_3)
     run.answer(start_3)
-    failed = BootstrapFailed(session_of(start_3), "the check `test -w .` failed")
+    failed = BootstrapFailed(simulated_session_id(start_3), "the check `test -w .` failed")
     [cancel_3] = run.observe(start_3, failed)
     run.clock.advance(timedelta(hours=22))
     run.settle([*run.tell(Drain()), cancel_3])

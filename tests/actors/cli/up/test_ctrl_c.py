@@ -23,7 +23,7 @@ PROGRAM = """
 import sys, threading, time
 from cluster_reconciler.actors import Cluster
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output, prepare_streams
+from cluster_reconciler.actors.cli.output import Output, open_missing_std_streams
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.waiting import NEVER
@@ -49,7 +49,7 @@ def start(loaded, trace, drain_timeout):
     threading.Thread(target=tell, daemon=True).start()
     return cluster
 
-prepare_streams()
+open_missing_std_streams()
 start_with(start)
 code = up(make_parser().parse_args(sys.argv[3:], Options()), Output(colour=True))
 print(f"machines: {provider.world.creations()} made, {provider.world.size} left", file=sys.stderr)
@@ -115,4 +115,6 @@ def test_the_second_ctrl_c_exits_at_once_and_lists_machines_that_may_be_left(com
         "asked to make its machine, the provider has not answered for N s)",
         "asked to make its machine, the provider has not answered for N s)",
     ]
-    assert end[-1] == "the next `up` of this run names them and takes back what it can"
+    assert (
+        end[-1] == "the next `up` of this run lists these machines and reclaims those that it can"
+    )

@@ -20,12 +20,12 @@ def test_a_second_ctrl_c_schedules_a_forced_exit_before_printing_in_case_the_out
     monkeypatch.setattr(command, "UpScreen", lambda *_: calls.screen)
     monkeypatch.setattr(command, "Supervisor", lambda *_: calls.supervisor)
     monkeypatch.setattr(command.UpSession, "_print_report", calls.print_report)
-    calls.supervisor.left = lambda: left
+    calls.supervisor.leftover_machines = lambda: left
     options = make_parser().parse_args(["up", "cluster.toml"], Options())
     session = command.UpSession(options, calls.output)
 
     # when
-    session.signal_came(signal.SIGINT, 2)
+    session.handle_signal(signal.SIGINT, 2)
 
     # then the handler and its timer are set first
     set_handler, set_timer, *later = calls.mock_calls

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.formatting import in_display_order
+from cluster_reconciler.actors.cli.formatting import sorted_for_display
 from cluster_reconciler.actors.cli.up.live_table import table_lines
 from cluster_reconciler.actors.control.run_dir.summaries import JobRow
 from tests.kits.cli.live_words import T0, ready, starting
@@ -116,7 +116,7 @@ def test_in_a_large_sweep_the_latest_results_come_before_the_queue():
     first = replace(ready("t-0"), result="succeeded", started_at=T0.replace(year=2025))
     second = replace(ready("t-1"), result="succeeded")
 
-    nodes = in_display_order([first, second, ready("t-2"), *queued], has_numbers=True)
+    nodes = sorted_for_display([first, second, ready("t-2"), *queued], has_numbers=True)
 
     shown = lines(nodes, row("t-0", loss=1), height=7)
     assert [line.split()[0] for line in shown[1:-1]] == ["t-2", "t-1", "t-0", "t-3"]

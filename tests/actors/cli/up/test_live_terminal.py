@@ -113,7 +113,7 @@ def test_a_second_ctrl_c_while_nodes_are_stopping_clears_the_live_view_and_resto
     ended = shell.wait_for("code 1\n2")
     assert count(draining, "stopping all nodes, for at most 2m") == 1
     assert count(ended, "NODE") == count(ended, "web-1") == 0
-    assert count(ended, "Ctrl-C again: ends at once") == count(ended, "lease-1") == 1
+    assert count(ended, "Ctrl-C again: exiting at once") == count(ended, "lease-1") == 1
     assert shell.cursor_is_visible()
 
 

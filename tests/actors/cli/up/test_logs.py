@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from cluster_reconciler import ClusterEvent, EventKind
-from cluster_reconciler.actors.cli.up.screen import NodeOutput
+from cluster_reconciler.actors.cli.up.screen import NodeOutputFormatter
 from tests.kits.cli.process_kit import up
 from tests.kits.cli.terminal_kit import needs_tmux, on_pty, scene, terminal
 
@@ -95,7 +95,7 @@ def test_up_command_shuts_down_on_sigterm_even_if_nobody_reads_the_node_logs_fro
 def test_control_characters_in_node_output_are_removed_or_escaped(printed, shown):
     event = ClusterEvent(None, EventKind.OUTPUT, "w-0", 1, f"stderr[1] {printed}", line=printed)
 
-    assert NodeOutput(is_coloured=False).line(event) == f"w-0 | {shown}"
+    assert NodeOutputFormatter(is_coloured=False).format_line(event) == f"w-0 | {shown}"
 
 
 @pytest.mark.process

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterEvent, EventKind, ProviderError
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures
+from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailureCounter
 from cluster_reconciler.executors.kinds.plug_in_proxy import PlugInProxy
 from cluster_reconciler.executors.provider import DescribesNodes, LocksRuns
 from cluster_reconciler.messages import Disposition, Step
@@ -82,6 +82,7 @@ def test_validate_and_plan_run_no_plug_in_code_and_mask_its_secrets(
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "keys", "told"),
     [
@@ -89,10 +90,22 @@ def test_validate_and_plan_run_no_plug_in_code_and_mask_its_secrets(
         ("\ndef (", "", "own_kind.py, line 2)"),
         ("raise SystemExit(0)", "", "cannot be imported: SystemExit"),
         ("class Clouds: ...", "", 'own_kind.py has no "Cloud" (did you mean "Clouds"?)'),
-        ("Cloud = 1", "", "is no class or function"),
-        ("class Cloud:\n create = list = print", "", "has no address, destroy; a Machines needs"),
-        ("import cluster_reconciler as c\nclass Cloud(c.Machines): ...", "", "has no create, list"),
-        ("class Cloud:\n create_lease = print", "", "has no kind, settle_time, find_lease"),
+        ("Cloud = 1", "", "is not a class or function"),
+        (
+            "class Cloud:\n create = list = print",
+            "",
+            "does not implement address, destroy; a Machines needs",
+        ),
+        (
+            "import cluster_reconciler as c\nclass Cloud(c.Machines): ...",
+            "",
+            "does not implement create, list",
+        ),
+        (
+            "class Cloud:\n create_lease = print",
+            "",
+            "does not implement kind, settle_time, find_lease",
+        ),
         ("def Cloud(zone): ...", "zome = 1", 'has no key "zome" (did you mean "zone"?)'),
         ("def Cloud(zone): ...", "", "needs zone; add"),
         ("def Cloud(a): ...", 'a = "env:NOT_SET_HERE"', "the variable NOT_SET_HERE is not set"),
@@ -174,4 +187,4 @@ def machine(node, attempt):
 def test_up_with_the_once_flag_gives_up_after_five_refused_machine_requests_with_no_progress_in_between(
     events, gives_up
 ):
-    assert any(map(RepeatedFailures().why_give_up, events)) == gives_up
+    assert any(map(RepeatedFailureCounter().count_failure_and_why_give_up, events)) == gives_up

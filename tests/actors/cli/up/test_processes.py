@@ -74,7 +74,7 @@ def test_up_command_drains_and_exits_1_when_stdout_is_on_a_full_disk(example, up
     with Path("/dev/full").open("wb") as full:
         running = up(example, out=full)
     assert running.wait() == 1
-    running.wait_for("stdout takes no more data: No space left on device", "drained: nothing is")
+    running.wait_for("cannot write to stdout: No space left on device", "drained: nothing is")
     assert_nothing_left(running)
 
 

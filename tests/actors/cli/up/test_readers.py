@@ -17,7 +17,7 @@ __all__ = ["run"]
     ("words", "reader_s", "told"),
     [
         ([], 1, ""),
-        (["--json"], 0.3, "stdout's reader does not read; what is left is lost in 0.3 s"),
+        (["--json"], 0.3, "nothing is reading stdout; lines still unread in 0.3 s will be dropped"),
     ],
     ids=["lines", "report"],
 )
@@ -39,7 +39,7 @@ def test_up_command_waits_for_a_slow_stdout_reader_to_take_the_report(run):
     up = run("--json", floods=True, reader_s=0.3, reader_returns=True)
     up.wait_for("converged")
     up.send(signal.SIGINT)
-    up.wait_for("stdout's reader does not read")
+    up.wait_for("nothing is reading stdout")
     code, out, _ = up.end()
     assert (code, report_of(out).drained) == (130, True)
 
@@ -47,7 +47,7 @@ def test_up_command_waits_for_a_slow_stdout_reader_to_take_the_report(run):
 @pytest.mark.parametrize(
     ("words", "behaviour", "printed", "told"),
     [
-        ([], {"chatters": True}, "converged", "the reader of stdout is gone"),
+        ([], {"chatters": True}, "converged", "the pipe on stdout was closed"),
         # nothing more is printed: the missing reader is noticed all the same
         ([], {}, "converged: ", ""),
         (["--once", "--json"], {}, "", "closed"),

@@ -48,3 +48,23 @@ def test_the_ssh_example_runs_on_two_hosts(up, tmp_path, repository):
         done = up(example, "--once", "--logs", HOME=str(tmp_path), SSH_AUTH_SOCK="")
         assert done.wait() == 0, done.errors
         assert "worker-0 runs on" in done.errors and "worker-1 runs on" in done.errors
+
+
+def test_overlapping_trials_on_two_hosts_are_not_said_to_share_their_workdir(up, tmp_path):
+    meet = f"cd {tmp_path}; touch $lr; until [ -e 1 -a -e 2 ]; do sleep 0.05; done"
+    (tmp_path / "cluster.toml").write_text(
+        "[providers.lab]\nkind = 'ssh'\nhosts = ['h0', 'h1']\n"
+        "slots = 1\nssh_config = 'lab/config'\n"
+        "[groups.t]\nprovider = 'lab'\nworkdir = '~'\nmatrix.lr = [1, 2]\noutputs = ['model.pt']\n"
+        f"command = 'echo $lr > model.pt; {meet}'\n"
+    )
+    with Lab(tmp_path / "lab") as lab:
+        lab.host()
+        lab.host()
+
+        done = up(HOME=str(tmp_path), SSH_AUTH_SOCK="")
+
+        assert done.wait() == 0, done.errors
+    [records] = (tmp_path / "outputs/.results").glob("*.jsonl")
+    assert all(f'"workdir_host":"{host}"' in records.read_text() for host in ("h0", "h1"))
+    assert "may come from another task" not in done.out + done.errors

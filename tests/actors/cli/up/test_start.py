@@ -93,7 +93,7 @@ def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, mon
 
     # then it gives the cause, and names what could not be ended
     assert code == report.exit_code == LEFT_OR_DIED
-    assert report.error.startswith("no thread can be started: raise the limit")
+    assert report.error.startswith("the reconciler cannot start a thread: raise the limit")
     assert len(report.left) == provider.world.size
     assert report.drained or not refused
 

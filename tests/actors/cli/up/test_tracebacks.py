@@ -11,8 +11,8 @@ from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.service.report import UpReport
-from cluster_reconciler.executors.node.reasons import with_details
-from cluster_reconciler.messages.uncoded import Frame, last_frame
+from cluster_reconciler.executors.node.reasons import with_command_and_output
+from cluster_reconciler.messages.uncoded import TracebackFrame, last_traceback_frame
 from tests.kits.cli.live_words import T0
 from tests.kits.control.fixtures import user
 
@@ -24,7 +24,9 @@ PLACE = '  File "train.py", line 2, in step'
 
 
 def failure(node="t-0", place=PLACE, source="return x * rate"):
-    text = with_details(CAUSE, "train", [place, f"    {source}", "           ^^^^", ERROR])
+    text = with_command_and_output(
+        CAUSE, "train", [place, f"    {source}", "           ^^^^", ERROR]
+    )
     details = text.removeprefix(CAUSE)
     return ClusterEvent(T0, EventKind.FAILED, node, 1, text, 1, cause=CAUSE, details=details)
 
@@ -50,15 +52,17 @@ def shown(capsys, events, command="up"):
     ],
 )
 def test_the_last_frame_is_found_in_the_last_output(lines, source):
-    details = with_details("", "train", lines)
+    details = with_command_and_output("", "train", lines)
 
-    assert last_frame(details, CAUSE) == Frame("train.py", "line 2, in step", source)
+    assert last_traceback_frame(details, CAUSE) == TracebackFrame(
+        "train.py", "line 2, in step", source
+    )
 
 
 def test_a_traceback_of_another_exception_is_not_taken_for_the_cause():
-    details = with_details("", "train", [PLACE, "    rate", ERROR, "disk full"])
+    details = with_command_and_output("", "train", [PLACE, "    rate", ERROR, "disk full"])
 
-    assert last_frame(details, "exited with code 1: disk full") is None
+    assert last_traceback_frame(details, "exited with code 1: disk full") is None
 
 
 def test_tasks_that_fail_alike_in_their_own_folders_show_one_traceback(capsys):
@@ -66,8 +70,8 @@ def test_tasks_that_fail_alike_in_their_own_folders_show_one_traceback(capsys):
 
     text = shown(capsys, events)
 
-    assert text.count(ERROR) == text.count("return x * rate") == text.count("`logs t-0`") == 1
-    assert text.count("same as t-0") == 2
+    assert text.count("return x * rate") == text.count("`logs t-0`") == 1
+    assert text.count(ERROR) == 3
 
 
 def test_the_same_error_from_another_line_shows_that_line(capsys):
@@ -103,7 +107,9 @@ def test_a_job_with_retries_shows_its_traceback_once_and_masks_secrets(user, mon
     said = user("up", JOBS_FAILED)
 
     assert said.count('train.py", line 1, in <module>') == said.count(" * rate)") == 1
-    assert said.count("same as its try") == 3
+    events = user.out.partition("NODE")[0].splitlines()
+    assert all(re.match(r"\d\d:\d\d:\d\d ", line) for line in events)
+    assert sum(ERROR in line for line in events) == 4
     assert "s3cr3t" not in said
     [logs] = re.findall("`(logs .*?)`", said)
     assert ERROR in user(logs)

@@ -17,7 +17,7 @@ from tests.kits.cli.cli_kit import SHAPE, report_of, run, up_here
 __all__ = ["run", "up_here"]
 
 EVENT = "03:04:05 w-0 ready | indeed \\x1b[31m"
-SAME_FILE = "FILE, --trace and --log: expected different files"
+SAME_FILE = "the shape file, --trace and --log must be different files"
 LEFT = "w-0 at provider process: lease-1 (stage x)"
 
 
@@ -157,6 +157,7 @@ class TestSignals:
         assert (code, "internal error" in errors) == (1, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "error"),
     [

@@ -47,7 +47,7 @@ def test_up_with_the_watch_flag_replaces_nodes_after_a_command_edit_and_ignores_
     until(lambda: running(watched, "sleep 1000") == 3, watched.errors)
     # when the command is edited, wrongly at first
     file.write_text(SHAPE.replace('"sleep 1000"', "sleep 1001"))
-    watched.wait_for("not used, nothing changes")
+    watched.wait_for("the edit was not applied")
     assert running(watched, "sleep 1000") == 3
     file.write_text(SHAPE.replace("1000", "1001"))
     until(lambda: watched.errors.count(CONVERGED) == 2, watched.errors)

@@ -5,7 +5,7 @@ import pytest
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.changes import file_watcher
-from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
 from cluster_reconciler.messages import ShapeRefused
 from tests.kits.cli.cli_watch_kit import (
     SHAPE,
@@ -19,12 +19,14 @@ from tests.kits.cli.cli_watch_kit import (
 from tests.kits.clocks import SteppedClock
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["converged", "heard", "watch"]
 
 RETRY = "retry: {jitter: 0.25}\n"
 SWARM = "swarm: {grace: 9s}\n"
 OTHER_RUN = SHAPE.replace("run_id: 7", "run_id: 8")
-NOT_USED = "not used, nothing changes"
+NOT_USED = "the edit was not applied"
 
 
 def shape_lines(heard):
@@ -46,7 +48,7 @@ class TestAnEdit:
             f"{name}: 1 kept, 2 added",
             "  + w-1..w-2: added",
             "  retry.jitter: 0.5 -> 0.25",
-            f"{name}: `up` must be started again for",
+            f"{name}: these changes take effect only when you start `up` again:",
             '  swarm.grace: "5s" -> "9s"',
             "converged: 3 of 3 nodes are running; Ctrl-C stops them",
         ]
@@ -64,9 +66,9 @@ class TestAnEdit:
         assert asked(cluster) == []
         assert [line.removeprefix(f"{watched.file}:") for line in heard.err.splitlines()[2:7]] == [
             '5:3: groups[0].count: expected an integer from 0 to 1000000, found "two"',
-            f" {NOT_USED}: it has faults",
+            f" {NOT_USED}: the file has errors",
             " expected a file, found nothing there",
-            f" {NOT_USED}: it has faults",
+            f" {NOT_USED}: the file has errors",
             " 1 kept",
         ]
 
@@ -87,7 +89,7 @@ class TestAnEdit:
     ):
         # given an edit that returns only when the wait for the first shape has seen it converge
         watched, cluster = watch(converges=False)
-        use = DesiredShape.use
+        use = ShapeFileApplier.apply_file
 
         def use_slowly(*given, **options):
             is_new = use(*given, **options)
@@ -95,7 +97,7 @@ class TestAnEdit:
             heard.wait_for("converged: 2 of 2")
             return is_new
 
-        monkeypatch.setattr(DesiredShape, "use", use_slowly)
+        monkeypatch.setattr(ShapeFileApplier, "apply_file", use_slowly)
         watched.save(with_count(2))
         until(lambda: len(cluster.waits) == 2)
         watched.save(with_count(3))
@@ -228,8 +230,8 @@ def test_up_command_ignores_shape_file_edits_without_the_watch_flag(converged):
 def test_watch_mode_with_the_json_flag_prints_one_json_line_for_each_edit(converged, heard):
     watched, cluster = converged("--json")
     for text, said in (
-        (with_count("two"), "not used"),
-        (OTHER_RUN, "a run cannot change its name or number"),
+        (with_count("two"), NOT_USED),
+        (OTHER_RUN, "a run cannot change its name or run_id"),
         (with_count(2, SWARM + RETRY), "converged: 2 of 2"),
     ):
         watched.save(text)
@@ -282,12 +284,12 @@ def test_watch_mode_with_the_quiet_flag_hides_the_plan_but_shows_warnings_and_er
     watched.save(with_count(2, SWARM))
     until(lambda: asked(cluster) == [(2, 2)])
     watched.save("")
-    heard.wait_for("not used")
+    heard.wait_for(NOT_USED)
     watched.end()
     name = str(watched.file)
     assert heard.err.splitlines()[:4] == [
-        f"{name}: `up` must be started again for",
+        f"{name}: these changes take effect only when you start `up` again:",
         '  swarm.grace: "5s" -> "9s"',
         f"{name}: expected a shape with groups, found an empty file",
-        f"{name}: {NOT_USED}: it has faults",
+        f"{name}: {NOT_USED}: the file has errors",
     ]

@@ -83,7 +83,7 @@ def test_up_command_prints_nothing_after_its_final_report(stalled, flags, last):
     assert screen.end(REPORT)
     screen.end(REPORT)
     screen.event(event("late"))
-    screen.nodes(status())
+    screen.report_final_node_states(status())
     screen.warn("late")
     assert output.out.splitlines()[1:] == last
     assert output.errors == ["drained: nothing is left"]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect, list_runs
-from cluster_reconciler.actors.web.runs import _folders
+from cluster_reconciler.actors.web.runs import _find_run_folders
 
 pytestmark = pytest.mark.process
 
@@ -49,7 +49,7 @@ def test_commands_can_select_an_older_run_by_its_id_when_a_newer_run_has_the_sam
     # `--resume` would continue the later run.
     assert "--resume" not in user(f"status {old['id']}") + user(f"wait {old['id']}", 5)
     assert f"`status -r {old['id']}`" in user(f"down {old['id']}", 2)
-    assert [str(one.path) for _, one in _folders(old["id"])[0].values()] == [old["folder"]]
+    assert [str(one.path) for _, one in _find_run_folders(old["id"])[0].values()] == [old["folder"]]
 
 
 def test_secrets_are_masked_in_the_listed_command_of_an_ended_run(user, monkeypatch):

@@ -46,17 +46,17 @@ def test_each_project_keeps_the_output_of_its_latest_run(user):
 
 @pytest.mark.parametrize(
     ("limit", "value", "kept"),
-    [("RUNS_MAX", 2, "32"), ("BYTES_MAX", 250, "32"), ("BYTES_MAX", 1, "3"), ("KEPT_FOR", timedelta(0), "")],
+    [("RUNS_MAX", 2, "32"), ("BYTES_MAX", 250, "32"), ("BYTES_MAX", 1, "3"), ("RETENTION", timedelta(0), "")],
 )  # fmt: skip
 def test_ended_runs_are_pruned_by_count_size_and_age(user, monkeypatch, limit, value, kept):
-    monkeypatch.setattr(archive if limit == "KEPT_FOR" else archiving, limit, value)
+    monkeypatch.setattr(archive if limit == "RETENTION" else archiving, limit, value)
 
     for name in "123":
         (folder := RunFolder(runs_dir() / name)).path.mkdir(parents=True)
         folder.log.write_bytes(bytes(100))
-        archiving.archive(folder)
+        archiving.archive_run_folder(folder)
 
-    assert "".join(map(archive.id_of, archive.ended_runs())) == kept
+    assert "".join(map(archive.run_id_from_folder, archive.ended_runs())) == kept
 
 
 @pytest.mark.process

@@ -46,10 +46,10 @@ def test_checkpoint_copies_lag_behind_the_job_by_at_most_about_one_interval_plus
     monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: night.now))
     monkeypatch.setattr(checkpoints, "origins", mock.Mock())
     view = DriverView(world.cluster._driver)
-    copies = checkpoints.RunCheckpoints((), view, mock.Mock(), mock.Mock(), mock.Mock())
+    copies = checkpoints.CheckpointDownloader((), view, mock.Mock(), mock.Mock(), mock.Mock())
     copies._providers = {node.record.desired.provider: night}
 
-    copies._follow(node, copies._start_of(node), night)
+    copies._download_periodically(node, copies._life_to_download_from(node), night)
 
     assert max(night.at_risk) <= EVERY_S + QUIET_S + TRANSFER_S
     assert NIGHT_S / EVERY_S <= len(night.at_risk) <= 2 * NIGHT_S / EVERY_S

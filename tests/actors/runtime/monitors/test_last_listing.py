@@ -49,7 +49,9 @@ def test_destroyed_machines_that_the_provider_still_lists_after_a_drain_cause_on
         provider.script.list().answer((*earlier, *provider.list_leases(7)), times=None)
         cluster.drain()
         [warning] = cluster.status().warnings
-    assert warning.endswith("see that they go: memory-7-g-0-1, memory-7-g-0-2")
+    assert warning.endswith(
+        "check at the provider that they disappear: memory-7-g-0-1, memory-7-g-0-2"
+    )
 
 
 @pytest.mark.parametrize("hangs", [False, True])
@@ -153,7 +155,7 @@ def test_a_destroyed_machine_counts_as_leftover_if_the_provider_lists_it_for_lon
         assert left_by(cluster.drain) == ["memory-7-g-0-1"]
     else:
         cluster.drain()
-        assert "see that they go" in cluster.status().warnings[0]
+        assert "check at the provider that they disappear" in cluster.status().warnings[0]
     cluster.close(drain=False)
 
 

@@ -6,8 +6,11 @@ import pytest
 
 from cluster_reconciler import ClusterShape
 from cluster_reconciler.actors import DrainIncomplete, EventKind
-from cluster_reconciler.actors.runtime.monitors.leases import LeaseCheck, MissingLeases
-from cluster_reconciler.actors.runtime.takeover.leases import take_over
+from cluster_reconciler.actors.runtime.monitors.leases import (
+    MachineListMonitor,
+    MissingMachineDetector,
+)
+from cluster_reconciler.actors.runtime.takeover.leases import take_over_run
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
@@ -24,7 +27,7 @@ class Checking:
     def __init__(self, **options):
         self.clock, self.known, self.warnings = ManualClock(at(0)), {}, {}
         self.provider = MemoryProvider(now=self.clock.now, settle_time=10)
-        self.check = LeaseCheck(
+        self.check = MachineListMonitor(
             self.provider,
             7,
             timedelta(seconds=4),
@@ -47,8 +50,10 @@ class Checking:
 
 
 def test_reports_that_a_machine_is_missing_are_repeated_at_doubling_intervals():
-    missing, one = MissingLeases(timedelta(0)), identity("g-0", 1)
-    verdicts = [missing.judge(at(n), [one], [], lambda _identity: False) for n in range(1, 10)]
+    missing, one = MissingMachineDetector(timedelta(0)), identity("g-0", 1)
+    verdicts = [
+        missing.find_missing(at(n), [one], [], lambda _identity: False) for n in range(1, 10)
+    ]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.missing] == [2, 4, 8]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.disputed] == [3, 4, 5, 6, 7, 8, 9]
 
@@ -58,7 +63,7 @@ def test_a_machine_that_belongs_to_no_node_causes_a_warning_only_after_a_grace_p
     _, lease_id = make(checking.provider, 3)
     assert checking.list(5) == [[], [], [], [lease_id], [lease_id]]
     assert checking.warnings["unknown machines of memory"] == (
-        "provider memory lists 1 machine of this run that no node has; end them there, unless "
+        "provider memory lists 1 machine of this run that no node has; end them at the provider, unless "
         "another program uses the run: memory-7-g-0-3 (run 7, node g-0, attempt 3)"
     )
 
@@ -116,7 +121,9 @@ def test_closing_a_cluster_raises_if_a_machine_without_a_node_is_left_over():
     [warning] = cluster.status().warnings
     assert lease_id in warning
 
-    with pytest.raises(DrainIncomplete, match="no node has it, end it there") as raised:
+    with pytest.raises(
+        DrainIncomplete, match="no node uses this machine, end it at the provider"
+    ) as raised:
         cluster.close()
     assert [(left.node, left.lease_id) for left in raised.value.left] == [("lost-0", lease_id)]
     assert EventKind.WARNING not in [event.kind for event in events]
@@ -143,7 +150,7 @@ def test_no_node_is_destroyed_when_the_provider_wrongly_keeps_returning_an_empty
         until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
         [warning] = cluster.status().warnings
         assert warning == (
-            "provider memory does not list machines whose nodes go on: "
+            "provider memory does not list machines whose nodes are still running: "
             "g-0, g-1, g-2, g-3, g-4 and 1 more"
         )
         assert cluster.status().counts.ready == 6
@@ -173,7 +180,7 @@ def test_the_old_machine_of_an_unused_provider_is_destroyed_only_on_request(recl
     provider = MemoryProvider()
     make(provider, 1)
 
-    with take_over(
+    with take_over_run(
         [provider], ClusterShape(7, groups=()), reclaim=reclaim, standby=["memory"]
     ).locks:
         assert len(provider.list_leases(7)) == left

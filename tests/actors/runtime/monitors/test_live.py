@@ -13,11 +13,15 @@ from msgspec.structs import replace
 from cluster_reconciler import DesiredNodeShape, ProviderError
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records import live_copy
-from cluster_reconciler.actors.records.live import live_files, read_label, write_label
+from cluster_reconciler.actors.records.live import (
+    find_live_summary_files,
+    read_live_copy_label,
+    write_live_copy_label,
+)
 from cluster_reconciler.actors.runtime.monitors import live
-from cluster_reconciler.executors.live import AskedSource
+from cluster_reconciler.executors.live import RemoteLiveSource
 from cluster_reconciler.executors.node.agent.agent import Agent
-from cluster_reconciler.executors.node.live import FILES_MAX, answer_live
+from cluster_reconciler.executors.node.live import FILES_MAX, answer_metric_file_request
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.waiting import DEADLINE_S
 
@@ -43,15 +47,17 @@ class Trial:
 
     def start_reconciler(self):
         view = DriverView(self.world.cluster._driver)
-        self.monitor = live.RunLiveFiles([self], view, lambda at: at + self.lag, lambda: self.now)
+        self.monitor = live.LiveSummaryCopier(
+            [self], view, lambda at: at + self.lag, lambda: self.now
+        )
         self.monitor._thread = threading.Thread()  # The test makes the steps.
 
     def live_source_of(self, _identity):
         def ask(question):
             self.questions.append(question)
-            return self.on_the_way(answer_live(str(self.work), question))
+            return self.on_the_way(answer_metric_file_request(str(self.work), question))
 
-        return AskedSource(ask)
+        return RemoteLiveSource(ask)
 
     def write(self, name, content, age=0):
         (self.work / name).parent.mkdir(parents=True, exist_ok=True)
@@ -59,9 +65,9 @@ class Trial:
         os.utime(self.work / name, (time.time() - age,) * 2)
 
     def begin_round(self, seconds=1000):
-        self.monitor.look(["g-0"])
+        self.monitor.update_schedule(["g-0"])
         self.now, self.questions = self.now + seconds, []
-        return self.monitor.step()
+        return self.monitor.start_due_copies()
 
     def round(self, seconds=1000):
         for thread in self.begin_round(seconds):
@@ -71,7 +77,9 @@ class Trial:
     def found(self):
         node = self.world.node("g-0")
         started_at = node.started_at + self.lag
-        return live_files(str(self.outputs), node.record.run_id, "g-0", node.attempt, started_at)
+        return find_live_summary_files(
+            str(self.outputs), node.record.run_id, "g-0", node.attempt, started_at
+        )
 
     @property
     def shown(self):
@@ -210,7 +218,7 @@ def test_a_copy_is_still_needed_if_the_fetched_file_is_half_written(trial, fetch
     trial.write("copy/m.json", b'{"a": 0.25}')
     trial.write("m.json", fetched)
 
-    assert live._was_cut_short(f"{trial.work}/copy", str(trial.work), "m.json") == stays
+    assert live._is_summary_truncated(f"{trial.work}/copy", str(trial.work), "m.json") == stays
 
 
 def test_a_later_run_does_not_show_the_summaries_copied_by_an_earlier_run(trial):
@@ -312,24 +320,24 @@ def test_copying_deletes_nothing_through_a_link_among_the_live_files(trial, tmp_
 
 def test_a_label_that_names_the_folder_above_is_ignored(trial):
     above = f"{trial.outputs}/.live/.."
-    write_label(above, read_label(trial.found.folder))
+    write_live_copy_label(above, read_live_copy_label(trial.found.folder))
 
-    assert read_label(above) is None
+    assert read_live_copy_label(above) is None
 
 
 def test_live_files_with_a_date_in_the_future_are_not_shown(trial):
     folder, tomorrow = trial.found.folder, datetime.now(UTC) + timedelta(days=1)
 
-    write_label(folder, replace(read_label(folder), made_at=tomorrow))
+    write_live_copy_label(folder, replace(read_live_copy_label(folder), made_at=tomorrow))
 
     assert trial.found is None
 
 
 def test_an_agent_starts_no_second_read_for_a_node_whose_disk_hangs():
     hanging, other, started = {"t": "live", "name": "a"}, {"t": "live", "name": "b"}, []
-    agent = SimpleNamespace(_awaited={"worker": hanging}, _in_worker=started.append)
+    agent = SimpleNamespace(_awaited={"worker": hanging}, _run_in_worker=started.append)
 
-    with pytest.raises(OSError, match="disk does not answer"):
+    with pytest.raises(OSError, match="disk is not responding"):
         Agent.on_live(agent, hanging)
     Agent.on_live(agent, other)
 

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.service.status_view import summary
+from cluster_reconciler.actors.service.status_view import describe_node_counts
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.runtime.cluster_kit import first, identity, started
@@ -22,12 +22,12 @@ def test_status_shows_a_node_as_unreachable_only_while_its_provider_reports_it_u
         provider.notices.waits(identity(other.node, 99), wait)  # Not its present attempt.
 
         status = cluster.status()
-        assert summary(status) == "1 of 2 nodes are running, 1 unreachable"
+        assert describe_node_counts(status) == "1 of 2 nodes are running, 1 unreachable"
         assert status.nodes[0].waits_for == "its host to answer"
         assert timedelta(minutes=9) < status.nodes[0].until - status.at <= timedelta(minutes=10)
 
         provider.notices.waits(identity(one.node, one.attempt), None)
-        assert summary(cluster.status()) == "2 of 2 nodes are running"
+        assert describe_node_counts(cluster.status()) == "2 of 2 nodes are running"
 
 
 def test_status_shows_only_a_providers_latest_warning_on_each_topic():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderFaults
+from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderBugMonitor
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.testing.words import at, group, shape
 from cluster_reconciler.executors.provider import ListedLease
@@ -102,9 +102,9 @@ def test_machines_labelled_with_the_wrong_provider_name_cause_a_single_warning(k
 
 def test_at_most_32_warnings_are_given_when_a_provider_labels_its_machines_with_wrong_provider_names():
     events = []
-    faults = ProviderFaults(ManualClock(at(0)), events.append)
+    faults = ProviderBugMonitor(ManualClock(at(0)), events.append)
     for number in range(100):
-        faults.named("memory", [f"memory-{number}"])
+        faults.check_provider_names("memory", [f"memory-{number}"])
     assert (len(events), len(faults.warnings({}.get))) == (32, 32)
 
 

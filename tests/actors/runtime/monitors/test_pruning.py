@@ -1,6 +1,7 @@
 """Which numbers get a trial pruned.  The nodes are simulated, and their summaries real."""
 
 import itertools
+import json
 import random
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,12 +13,20 @@ from cluster_reconciler import Group, ShapeFileError
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.logs.journal import Journal
-from cluster_reconciler.actors.numbers.series import Collector
-from cluster_reconciler.actors.records.live import Label, write_label
+from cluster_reconciler.actors.numbers.rows import FileMetrics
+from cluster_reconciler.actors.numbers.series import SeriesCollector
+from cluster_reconciler.actors.records.format import GroupRecord, decode_record, encode_record
+from cluster_reconciler.actors.records.live import LiveCopyLabel, write_live_copy_label
+from cluster_reconciler.actors.records.pruning_notes import describe_pruning
 from cluster_reconciler.actors.records.summary import SummaryReader
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
+from cluster_reconciler.actors.runtime.monitors.pruning import TrialPruner
+from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
+    MetricSource,
+    SummaryCurveReader,
+)
 from cluster_reconciler.decider.pruning import rung_values
+from cluster_reconciler.executors.origins import names_in
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.records import Fingerprints, JobRecord, MadeFrom, Rungs
 from tests.kits.decider.lives_kit import World, grid
@@ -49,7 +58,7 @@ class Sweep:
 
     def start_monitor(self):
         view = DriverView(self.world.cluster._driver)
-        self.monitor = Pruning(view, self, self.world.cluster.tell, self.warnings.__setitem__)
+        self.monitor = TrialPruner(view, self, self.world.cluster.tell, self.warnings.__setitem__)
 
     def begin(self, n, **fields):
         node = self.world.node(f"t-{n}")
@@ -81,7 +90,9 @@ class Sweep:
         (live / "m.csv").write_text("\n".join((header, *rows, "")))
         now = datetime.now(UTC)
         run_id = self.world.cluster.desired.run_id
-        write_label(str(live), Label(run_id, job.attempt, now, job.life, written_at=now))
+        write_live_copy_label(
+            str(live), LiveCopyLabel(run_id, job.attempt, now, job.life, written_at=now)
+        )
 
     def succeed(self, n, *rows, header="step,loss"):
         outputs = Path(self.folder, f"t-{n}")
@@ -99,16 +110,22 @@ class Sweep:
         rungs = self.records[n].rungs
         return rungs.values if rungs else {}
 
-    def latest(self):
+    def notes(self):
+        jobs = [*self.records.values()]
+        group = GroupRecord(name="t", tasks={job.node: job.values for job in jobs})
+        prune = self.world.cluster.desired.groups[0].boot.lifecycle.prune
+        return [*describe_pruning(group, prune, jobs, with_count=True)]
+
+    def latest_job_records(self):
         return {job.task: job for job in self.records.values()}
 
-    def add_rungs(self, job, rungs):
+    def record_pruning_metrics(self, job, rungs):
         self.edit(int(job.values["x"]), rungs=rungs)
 
     def flush_logs(self):
         pass
 
-    def homes(self):
+    def record_folders(self):
         return set()
 
 
@@ -121,8 +138,8 @@ class PrintingSweep(Sweep):
         self.journal = Journal(folder, is_job=lambda _: True)
         self.ticks = itertools.count(1)
 
-    def group(self):
-        return super().group(scalars={"step": "step {}", "loss": "loss {}"})
+    def group(self, prune=PRUNE):
+        return super().group(prune, scalars={"step": "step {}", "loss": "loss {}"})
 
     def prints(self, n, *lines):
         job = self.records[n]
@@ -274,6 +291,7 @@ def test_a_retry_that_ends_unwatched_is_not_compared_and_causes_no_warning(sweep
 
     assert sweep.values(2) == {}
     assert not any(sweep.warnings.values())
+    assert "t-2 missed the comparisons after a retry" in sweep.notes()[0]
 
 
 @pytest.mark.parametrize("earlier", [None, "no data", "step 12 loss 0.1"])
@@ -302,15 +320,164 @@ def test_a_printed_step_that_is_counted_anew_in_each_epoch_is_not_judged(printin
     ],
     ids=["several times in an epoch", "at the end of each epoch"],
 )
-def test_a_summary_whose_step_starts_over_is_not_judged_and_gets_a_warning(sweep, rows):
+def test_a_summary_whose_step_starts_over_is_not_judged_and_gets_a_note(sweep, rows):
     sweep.write(2, *rows, header="step,train,loss")
     assert sweep.pruned() == [] and sweep.values(2) == {}
 
     sweep.succeed(2, *rows, header="step,train,loss")
     sweep.pruned()
 
-    [warning] = filter(None, sweep.warnings.values())
-    assert "a step that has started over" in warning and "column epoch" in warning
+    [note] = sweep.notes()
+    assert "t-2 reported a step that started over; set prune.step" in note
+
+
+def test_a_success_keeps_its_rungs_if_its_last_row_repeats_its_best_step(sweep):
+    sweep.succeed(0, "5,1", "10,2", "20,3", "5,1")
+
+    sweep.write(2, "10,9")
+
+    assert sweep.pruned() == ["t-2"] and sweep.values(0) == {10: 1, 20: 1}
+    assert not any(sweep.warnings.values())
+
+
+def test_a_success_keeps_its_rungs_if_its_last_line_repeats_its_best_step(printing):
+    printing.prints(0, "step 20 loss 3", "best: step 5 loss 0.5")
+    printing.edit(0, outcome="succeeded")
+
+    printing.prints(2, "step 10 loss 9")
+
+    assert printing.pruned() == ["t-2"] and printing.values(0) == {10: 1, 20: 1}
+
+
+def write_epochs(sweep, n, batches, *losses):
+    """Write a training and a validation row for each epoch, as Lightning does."""
+    rows = []
+    for epoch, loss in enumerate(losses):
+        step = (epoch + 1) * batches - 1
+        rows += f"{epoch},{step},,{loss}", f"{epoch},{step},0.1,"
+    sweep.write(n, *rows, header="epoch,step,train,loss")
+
+
+@pytest.mark.parametrize(
+    ("prune", "batches", "pruned", "is_noted"),
+    [
+        (PRUNE, 12, [], True),
+        (PRUNE, 6, ["t-2"], False),
+        (Prune(minimize="loss", after=1, step="epoch", last_step=9), 12, ["t-2"], False),
+    ],
+)
+def test_other_batch_sizes_are_compared_by_epoch_or_noted(sweep, prune, batches, pruned, is_noted):
+    sweep.world.change(sweep.group(prune))
+
+    write_epochs(sweep, 0, batches, 7, 1, 1)
+    write_epochs(sweep, 1, 6, 8, 2, 2)
+    write_epochs(sweep, 2, 6, 9, 3, 3)
+
+    assert sweep.pruned() == pruned
+    assert ("steps per epoch" in str(sweep.warnings)) == is_noted
+    assert ("steps per epoch" in str(sweep.notes())) == is_noted
+
+
+def test_only_the_first_report_in_an_epoch_counts_and_none_without_an_epoch(sweep):
+    sweep.world.change(sweep.group(Prune(minimize="loss", after=1, step="epoch")))
+
+    sweep.write(2, "1,10,5", "1,15,4", ",15,3", header="epoch,step,loss")
+    sweep.succeed(0, "1,5", "2,4")
+    sweep.pruned()
+
+    assert sweep.values(2) == {1: 5}
+    assert "t-0 ended without reporting the epoch of loss" in sweep.notes()[0]
+
+
+def test_a_trial_in_the_middle_of_a_printed_epoch_is_not_compared_with_others_at_its_end(printing):
+    printing.world.change(printing.group(replace(PRUNE, step="step", last_step=30)))
+    printing.prints(0, "step 10 loss 0.3")
+    printing.prints(1, "step 10 loss 0.4")
+
+    printing.prints(2, "step 10 loss 0.5")
+
+    assert "t-2" not in printing.pruned()
+    assert [printing.values(n) for n in range(3)] == [{10: 1}, {10: 2}, {10: 0.5}]
+
+
+def test_the_only_epoch_of_an_earlier_run_in_a_workdir_does_not_count(sweep):
+    prune = Prune(minimize="loss", after=1, step="epoch")
+    run_id = sweep.world.cluster.desired.run_id
+    trial = SummaryCurveReader(
+        MetricSource(prune, sweep.group(prune).boot.lifecycle, run_id, in_workdir=True)
+    )
+    sweep.write(2, "1,0.1", header="epoch,loss")
+    trial.read(sweep.records[2], names_in)
+
+    sweep.write(2, "1,0.1", "1,8", "2,7", header="epoch,loss")
+    curve = trial.read(sweep.records[2], names_in)
+
+    assert rung_values(prune, curve.steps, curve.values, {}, curve.since) == {2: 7}
+
+
+@pytest.mark.parametrize(
+    ("after", "last", "first_report", "last_report"),
+    [(0.7, 0.9, 0.699999988, 0.899999976), (0.8, 1, 0.7999999999999999, 0.9999999999999999)],
+    ids=["32 bits", "a sum of tenths"],
+)
+def test_a_step_is_reached_despite_rounding(sweep, after, last, first_report, last_report):
+    sweep.world.change(sweep.group(Prune(minimize="loss", after=after, last_step=last)))
+
+    for n in range(3):
+        sweep.write(n, f"{first_report},{n + 5}", f"{last_report},{n}")
+
+    assert sweep.pruned() == [] and sweep.values(2) == {after: 7}
+
+
+@pytest.mark.parametrize("tags", [("loss", "epoch"), ("epoch", "loss")])
+def test_a_tag_of_tensorboard_can_count_the_steps(tags):
+    numbers = FileMetrics(first_rung=1, step_name="epoch")
+
+    for step, scalars in (31, {"epoch": 0, "loss": 5}), (63, {"epoch": 1, "loss": 4}):
+        for tag in tags:
+            numbers.add_tensorboard_scalar(tag, step, scalars[tag])
+
+    series = numbers.collector.series()["loss"]
+    assert (series.steps, series.values) == ((0, 1), (5, 4))
+
+
+def test_a_note_says_that_the_summaries_were_not_flushed(tmp_path):
+    sweep = Sweep(tmp_path)
+    sweep.pruned()
+
+    for n in range(3):
+        sweep.succeed(n, f"10,{n}", f"20,{n}")
+    sweep.pruned()
+
+    [note] = sweep.notes()
+    assert note.startswith("no trial was pruned: t-0, t-1") and "flush the summary" in note
+
+
+@pytest.mark.parametrize(
+    ("within", "cause"), [((), "none was in the worse half"), (("x",), "3 trials with the same x")]
+)
+def test_a_note_says_why_no_trial_has_lost(sweep, within, cause):
+    sweep.world.change(sweep.group(replace(PRUNE, within=within)))
+    sweep.write(2, "10,2")
+    sweep.pruned()
+    assert sweep.notes() == []
+
+    for n in range(3):
+        sweep.succeed(n, "10,2", "20,1")
+    sweep.pruned()
+
+    [note] = sweep.notes()
+    assert cause in note
+
+
+@pytest.mark.parametrize(("rung", "version"), [(1, 1), (0.5, 4)])
+def test_only_a_fractional_rung_needs_a_newer_record(sweep, rung, version):
+    sweep.edit(0, rungs=Rungs("basis", {rung: 0.5, 2: None}))
+
+    line = encode_record(sweep.records[0])
+
+    assert json.loads(line)["version"] == version
+    assert repr(decode_record(line).rungs) == repr(sweep.records[0].rungs)
 
 
 @pytest.mark.parametrize(
@@ -364,7 +531,7 @@ def test_a_step_that_starts_over_in_the_next_file_is_counted(tmp_path):
 
     reader.read(str(tmp_path), "m*.csv")
 
-    assert reader.falls("loss") == 1
+    assert reader.step_reset_count("loss") == 1
 
 
 def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
@@ -411,7 +578,7 @@ def test_a_warning_names_a_trial_that_ends_without_the_number_until_prune_is_rem
     sweep.pruned()
 
     [warning] = filter(None, sweep.warnings.values())
-    assert "t-2, which has ended without reporting loss" in warning
+    assert "t-2 ended without reporting loss" in warning
     sweep.world.change(sweep.group(prune=None))
     sweep.pruned()
     assert not any(sweep.warnings.values())
@@ -421,7 +588,7 @@ def test_a_warning_names_a_trial_that_ends_without_the_number_until_prune_is_rem
 def test_thinning_a_long_curve_changes_no_value_at_a_rung(prune):
     steps = range(3, 20_000, 3)
     values = random.Random(0).sample(range(10**6), len(steps))
-    collector = Collector(first_rung=prune.after)
+    collector = SeriesCollector(first_rung=prune.after)
 
     for step, value in zip(steps, values, strict=True):
         collector.add("loss", step, value)
@@ -437,10 +604,11 @@ def test_thinning_a_long_curve_changes_no_value_at_a_rung(prune):
     [
         ({"prune": {"minimize": "loss"}}, "prune.after"),
         ({"prune": {"minimize": "loss", "after": 0}}, "prune.after"),
+        ({"prune": {"minimize": "loss", "after": 1, "within": ("y",)}}, "no variable 'y'"),
         ({"prune": {"after": 1}}, "either minimize or maximize"),
         ({"prune": {"minimize": "loss", "maximize": "loss", "after": 1}}, "either minimize or"),
-        ({"prune": {"minimize": "step", "after": 1}}, "step is the axis"),
-        ({"prune": {"minimize": "los", "after": 1}}, "nothing reads the number 'los'"),
+        ({"prune": {"minimize": "step", "after": 1}}, "step measures a trial's progress"),
+        ({"prune": {"minimize": "los", "after": 1}}, "nothing reads the metric 'los'"),
         ({"scalars": {"loss": "loss {}"}}, "add its pattern to scalars, such as step"),
         ({"matrix": None, "restart": "never"}, "only the tasks of a matrix"),
         ({"matrix": None, "restart": "never", "together": True, "count": 3}, "gang"),

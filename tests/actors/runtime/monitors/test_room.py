@@ -16,7 +16,7 @@ from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.state import Backlog
 from cluster_reconciler.executors import MemoryProvider
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Room
 from tests.kits.clocks import SteppedClock
@@ -47,7 +47,7 @@ class Rig:
         self.timers = ManualTimers(self.clock)
         self.desired = expand_shape(shape(sweep(2, "batch", "desk", "lab")))
         self.backlogs, self.told, self.hung, self.hanging = {}, [], [], ()
-        self.monitor = room.RoomMonitor(
+        self.monitor = room.CapacityMonitor(
             lambda: self, providers, self.clock, self.timers, tell=self._take, run=self._run
         )
 
@@ -56,7 +56,7 @@ class Rig:
 
     def watch(self, *names):
         self.backlogs = {"g": Backlog(watched=dict.fromkeys(names, "g-1"))}
-        self.monitor.follow()
+        self.monitor.update_polled_providers()
         self.timers.fire_due()
 
     def run(self, seconds):
@@ -70,7 +70,7 @@ class Rig:
         self.backlogs = {
             "g": replace(backlog, seen=backlog.seen | {message.provider: message.room})
         }
-        self.monitor.follow()
+        self.monitor.update_polled_providers()
 
     def _run(self, look):
         if look.args[0].provider in self.hanging:
@@ -130,7 +130,7 @@ def test_a_plug_in_without_the_method_has_unknown_room_but_only_while_it_answers
     inner = MemoryProvider("desk")
     plug_in = SimpleNamespace(kind="desk", list_leases=inner.list_leases)
     inner.script.list().fail(OSError("it is off"))
-    rig = Rig(proxy_of(plug_in, "desk", ()))
+    rig = Rig(wrap_plug_in(plug_in, "desk", ()))
 
     rig.watch("desk")
     rig.run(60)
@@ -141,7 +141,7 @@ def test_a_plug_in_without_the_method_has_unknown_room_but_only_while_it_answers
 def test_a_plug_in_shows_its_room_under_the_name_that_the_file_gives_it():
     inner = Site("own")
     inner.answer = Room.FREE
-    rig = Rig(proxy_of(inner, "desk", ()))
+    rig = Rig(wrap_plug_in(inner, "desk", ()))
 
     rig.watch("desk")
 

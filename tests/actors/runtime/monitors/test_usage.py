@@ -6,12 +6,12 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.running.tables import node_lines, status_lines
+from cluster_reconciler.actors.cli.running.tables import single_node_status_lines, status_lines
 from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.reports.status import NodeUsage
 from cluster_reconciler.actors.runtime.monitors import usage
-from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
-from cluster_reconciler.actors.service.status_view import _view
+from cluster_reconciler.actors.runtime.monitors.usage import RunUsageMonitor
+from cluster_reconciler.actors.service.status_view import _node_view
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from cluster_reconciler.messages import Lifecycle
@@ -39,7 +39,7 @@ class Meter:
     def price(self, prices):
         self.machine_prices = prices
         kind = self.status.nodes[0].provider
-        self.usage = RunUsage({kind: self}, lambda: self.nodes, lambda: self.now)
+        self.usage = RunUsageMonitor({kind: self}, lambda: self.nodes, lambda: self.now)
         self.sampler = self.usage.samplers[kind]
 
     def measure_nodes(self, identities):
@@ -52,13 +52,13 @@ class Meter:
         for _ in range(seconds):
             self.now, self.cpu_seconds = self.now + 1, self.cpu_seconds + self.cores
             if is_watched:
-                self.usage.look()
-            self.sampler.step()
+                self.usage.record_status_view()
+            self.sampler.measure_due_nodes()
         return self.node()
 
     def node(self, **changes):
         nodes = (replace(self.status.nodes[0], **changes),)
-        return self.usage.added_to(replace(self.status, nodes=nodes)).nodes[0]
+        return self.usage.with_usage(replace(self.status, nodes=nodes)).nodes[0]
 
     def become(self, lifecycle):
         node = self.nodes["g-0"]
@@ -136,10 +136,10 @@ def test_a_job_on_a_free_of_charge_machine_counts_as_idle_if_it_prints_nothing_a
 
     for minute in range(10):
         if prints or not minute:
-            meter.usage.heard("g-0")
+            meter.usage.record_output("g-0")
         node = meter.run(60)
 
-    assert (_view(node).usage.silent_for, node.is_idle) == (silent_for, is_idle)
+    assert (_node_view(node).usage.silent_for, node.is_idle) == (silent_for, is_idle)
 
 
 def test_output_from_one_node_keeps_a_whole_gang_scheduled_job_from_counting_as_idle(meter):
@@ -151,12 +151,12 @@ def test_output_from_one_node_keeps_a_whole_gang_scheduled_job_from_counting_as_
 
     def idle():
         return [
-            one.is_idle for one in meter.usage.added_to(replace(meter.status, nodes=both)).nodes
+            one.is_idle for one in meter.usage.with_usage(replace(meter.status, nodes=both)).nodes
         ]
 
     meter.run(400)
     assert idle() == [True, True]
-    meter.usage.heard("g-1")
+    meter.usage.record_output("g-1")
     assert idle() == [False, False]
 
 
@@ -165,9 +165,11 @@ def test_the_status_says_for_how_long_a_job_has_been_silent(meter):
     meter.become(JOB)
 
     def text():
-        node, run = _view(meter.run(781)), RunInfo("train", "train", "", "running", 1)
+        node, run = _node_view(meter.run(781)), RunInfo("train", "train", "", "running", 1)
         status = RunStatus(run, node.started_at, nodes=(node,))
-        return " ".join(" ".join([*status_lines(status), *node_lines(status)]).split())
+        return " ".join(
+            " ".join([*status_lines(status), *single_node_status_lines(status)]).split()
+        )
 
     assert text().count("CPU idle for 12m, no output for 13m") == 2
     meter.cores = 1.0
@@ -297,7 +299,7 @@ def test_polling_of_resource_usage_slows_down_to_limit_its_own_cpu_load(meter, m
 def test_the_advice_for_an_idle_job_is_cancel(meter, are_jobs, advice):
     meter.cores, meter.gpus = 0.02, (IDLE_GPU,)
     meter.run(760)
-    idle = _view(meter.node(price=0.4))
+    idle = _node_view(meter.node(price=0.4))
     nodes = [replace(idle, node=f"g-{n}", is_job=is_job) for n, is_job in enumerate(are_jobs)]
     run = RunInfo("train", "train", "", "running", 1, wanted=2, running=2)
 
@@ -309,7 +311,7 @@ def test_the_advice_for_an_idle_job_is_cancel(meter, are_jobs, advice):
 def test_the_status_says_what_an_idle_node_costs_and_what_to_do(meter):
     meter.cores, meter.gpus = 0.02, (IDLE_GPU,)
     meter.run(760)
-    idle = _view(meter.node(price=0.4, details={"gpus": "0 (NVIDIA A100-SXM4-80GB)"}))
+    idle = _node_view(meter.node(price=0.4, details={"gpus": "0 (NVIDIA A100-SXM4-80GB)"}))
     busy = replace(idle, node="g-1", is_idle=False, usage=replace(idle.usage, cpu=7.5, gpu=97.0))
     run = RunInfo("train", "train", "", "running", 1, wanted=2, running=2)
     status = RunStatus(run, idle.started_at, nodes=(busy, idle))
@@ -324,5 +326,7 @@ def test_the_status_says_what_an_idle_node_costs_and_what_to_do(meter):
         f"g-1 running 0 1s {idle.host or '-'} 750% 1.0 GB 0: 97%",
     ]
     assert max(map(len, lines[-4:])) <= 80
-    alone = {" ".join(line.split()) for line in node_lines(replace(status, nodes=(idle,)))}
+    alone = {
+        " ".join(line.split()) for line in single_node_status_lines(replace(status, nodes=(idle,)))
+    }
     assert {"cpu: 2% of a core", "memory: 1.0 GB", "gpu use: 0%", "gpu memory: 2.0 GB"} <= alone

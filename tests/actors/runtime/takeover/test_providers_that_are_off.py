@@ -8,12 +8,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, RetryPolicy, StartFailed
 from cluster_reconciler.actors.runtime.takeover import first_contact, from_store
-from cluster_reconciler.actors.store.file import RunStore, version_of
+from cluster_reconciler.actors.store.file import RunStore, required_format_version
 from cluster_reconciler.messages import BootSpec, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.group import ListedProvider
 from tests.kits.decider import several_providers
 from tests.kits.runtime.keeping import Keeping
 from tests.kits.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.slow
 
 SOON = timedelta(milliseconds=20)
 QUICK = RetryPolicy(initial_delay=SOON, max_delay=SOON, endpoint_probe_interval=SOON)
@@ -180,7 +182,7 @@ def test_a_takeover_keeps_the_time_since_which_tasks_have_waited(run):
     run.start_and_leave_both_at_work(count=3)
 
     assert abs(store.read().waits_since["t"] - earlier) < timedelta(minutes=1)
-    assert version_of(stored) == 8
+    assert required_format_version(stored) == 8
 
 
 def test_an_order_that_was_never_sent_leaves_no_bill():
@@ -189,7 +191,7 @@ def test_an_order_that_was_never_sent_leaves_no_bill():
     stored = world.stored()
     assert stored.attempts[0].bill is not None
 
-    contact = first_contact.FirstContact(world.providers, stored.shape.run_id, used=())
-    corrected = from_store._without_unsent_orders(stored, contact)
+    contact = first_contact.ProviderReachabilityGate(world.providers, stored.shape.run_id, used=())
+    corrected = from_store._without_unsent_requests(stored, contact)
 
     assert (corrected.attempts, [task.bill for task in corrected.resting]) == ((), [None])

@@ -9,7 +9,7 @@ from cluster_reconciler import BootSpec, DrainIncomplete
 from cluster_reconciler.actors import StartFailed
 from cluster_reconciler.actors.runtime.takeover import from_store
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.first_state import FoundMachines
+from cluster_reconciler.actors.store.first_state import NodesWithLeftoverMachines
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
@@ -20,7 +20,7 @@ from tests.kits.runtime.cluster_kit import QUICK, identity, nodes, start
 from tests.kits.runtime.keeping import Keeping
 from tests.kits.waiting import DEADLINE_S, NEVER, until
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 SHORT = timedelta(milliseconds=10)
 
 
@@ -72,7 +72,7 @@ def test_a_restarted_reconciler_keeps_only_the_machines_that_still_match_the_clu
     cluster = run.start(shape(group("a", 2), running("new", "b")), trace=tmp_path / "trace")
 
     assert sorted(run.attempts()) == [1, 5, 6]
-    assert cluster.found == FoundMachines(("a-0",), ("b-0",), ("c-0",), ("a-1",))
+    assert cluster.found == NodesWithLeftoverMachines(("a-0",), ("b-0",), ("c-0",), ("a-1",))
     assert str(cluster.found).endswith("earlier start: 1 kept, 1 to replace, 1 removed, 1 gone")
     assert cluster.status().unattended == Keeping.unattended
     assert run.provider.world.size == 3
@@ -172,7 +172,7 @@ def test_a_new_reconciler_replaces_machines_whose_provider_cannot_keep_nodes_run
     run.provider = MemoryProvider()
     run.left_with(nodes(1))
 
-    assert run.start(nodes(1)).found == FoundMachines(replaced=("g-0",))
+    assert run.start(nodes(1)).found == NodesWithLeftoverMachines(replaced=("g-0",))
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 

@@ -82,7 +82,7 @@ def test_changing_the_state_dir_of_a_live_run_is_refused_for_the_slurm_provider_
 ):
     old, new = (ProviderEntry(kind, {"state_dir": folder}) for folder in ("/a", "/b"))
 
-    assert live_settings._moving_key(old, new) == refused
+    assert live_settings._changed_location_key(old, new) == refused
 
 
 def test_plan_command_shows_a_changed_provider_option_by_its_file_key_and_not_its_internal_path(

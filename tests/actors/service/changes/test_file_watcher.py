@@ -5,7 +5,10 @@ import os
 import pytest
 
 from cluster_reconciler.actors.service.changes import file_watcher
-from cluster_reconciler.actors.service.changes.file_watcher import SHORTER_RESTS, FileWatcher
+from cluster_reconciler.actors.service.changes.file_watcher import (
+    STABLE_POLLS_IF_SHORTER,
+    FileWatcher,
+)
 from tests.kits.cli.cli_watch_kit import SHAPE, with_count
 
 WRONG = 'groups[0].count "two"'
@@ -37,11 +40,11 @@ class Looks:
             self.file.write_text(text)
         return False
 
-    def saw(self, *texts, rests=SHORTER_RESTS):
+    def saw(self, *texts, rests=STABLE_POLLS_IF_SHORTER):
         """What was told while the texts were written, and then the file rested."""
         self._texts = [*(texts or [None]), *[None] * rests]
         told = []
-        for news in self._watcher.edits():
+        for news in self._watcher.reload_on_each_edit():
             told.append(said(news))
             if news.loaded is not None:
                 self._watcher.used = (self.file.read_bytes(),)
@@ -66,7 +69,7 @@ def test_the_file_watcher_reports_an_edit_only_after_reading_the_same_content_tw
 def test_the_file_watcher_rereads_a_file_that_changes_while_being_read(looks, monkeypatch):
     with monkeypatch.context() as patched:
         seen = [with_count(3), with_count(3), "other"]
-        patched.setattr(file_watcher, "content_of", lambda _: seen.pop(0))
+        patched.setattr(file_watcher, "read_content_or_error", lambda _: seen.pop(0))
         assert looks.saw(with_count(3), rests=1) == []
     assert looks.saw() == ["count 3"]
 
@@ -75,7 +78,7 @@ def test_the_file_watcher_waits_longer_for_a_shortened_file_that_may_be_half_wri
     # given an editor that cuts the file after a complete group, and then writes the rest
     whole = SHAPE + "- {group_id: x, role: r, count: 4, provider: process}\n"
     assert looks.saw(whole) == ["count 1, 4"]
-    assert looks.saw(SHAPE, *[None] * (SHORTER_RESTS - 1), whole) == []
+    assert looks.saw(SHAPE, *[None] * (STABLE_POLLS_IF_SHORTER - 1), whole) == []
     assert looks.saw(SHAPE) == ["count 1"]
 
 
@@ -86,7 +89,7 @@ def test_the_file_watcher_waits_for_the_full_content_when_an_editor_empties_and_
     assert looks.saw(whole) == ["count 1, 4"]
     # given an editor that empties the file for long
     assert len(looks.saw("")) == 1
-    assert looks.saw(SHAPE, *[None] * (SHORTER_RESTS - 1), whole) == ["count 1, 4"]
+    assert looks.saw(SHAPE, *[None] * (STABLE_POLLS_IF_SHORTER - 1), whole) == ["count 1, 4"]
 
 
 def test_the_file_watcher_ignores_an_edit_that_is_reverted_at_once(looks):
@@ -152,7 +155,7 @@ def test_the_file_watcher_detects_edits_to_a_pod_template_that_was_missing_at_fi
     shape = "[providers.kubernetes]\nimage = 'python'\n"
     shape += "[groups.w]\nprovider = 'kubernetes'\ncommand = 'sleep 9'\n"
     shape = shape.replace(f"[{table}]", f"[{table}]\npod_template = 'pod.yaml'")
-    [fault] = looks.saw(shape, rests=3 * SHORTER_RESTS)
+    [fault] = looks.saw(shape, rests=3 * STABLE_POLLS_IF_SHORTER)
     assert fault.startswith(f"{table}.pod_template")
 
     for text in ("spec: {hostIPC: true}", "spec: {hostIPC: false}"):

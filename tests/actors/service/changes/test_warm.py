@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import load_shape
-from cluster_reconciler.actors.control.api.costs import warm_text
-from cluster_reconciler.actors.control.api.jobs import why_unsuccessful, with_counts
+from cluster_reconciler.actors.control.api.costs import idle_machines_text
+from cluster_reconciler.actors.control.api.jobs import why_unsuccessful, with_job_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus, SpendView
-from cluster_reconciler.actors.service.changes.warm import variables_of, why_set_up
+from cluster_reconciler.actors.service.changes.warm import env_variables_digest, why_repeat_setup
 from cluster_reconciler.actors.service.notify import notifier
-from cluster_reconciler.actors.service.notify.alerts import Alerts
+from cluster_reconciler.actors.service.notify.alerts import AlertBuilder
 from tests.kits.control.customer import shop
 from tests.kits.waiting import until
 
@@ -53,26 +53,26 @@ def test_after_a_code_edit_the_setup_command_reruns_only_if_it_may_have_read_an_
     (tmp_path / "requirements.txt").write_text("torch==2.5\n")
     (tmp_path / "local.txt").write_text("numpy\n./lib\n")
 
-    assert bool(why_set_up(setup, str(tmp_path), edited.split())) == is_repeated
+    assert bool(why_repeat_setup(setup, str(tmp_path), edited.split())) == is_repeated
 
 
 def test_a_machine_kept_for_reuse_is_shown_with_its_price_and_time_until_release():
-    assert warm_text(WARM, "`down`") == (
+    assert idle_machines_text(WARM, "`down`") == (
         "1 machine stays for 10m for the next `up`, at $0.60 per hour ($0.10 in all); "
         "`down` ends it"
     )
-    assert with_counts(RUN, WARM.nodes).spare == 1
+    assert with_job_counts(RUN, WARM.nodes).spare == 1
 
 
 def test_the_success_notification_is_sent_even_while_idle_machines_are_still_kept_for_reuse():
-    assert [alert.event for alert in Alerts().of_kept(WARM)] == ["succeeded"]
+    assert [alert.event for alert in AlertBuilder().jobs_finished_alerts(WARM)] == ["succeeded"]
 
 
 def test_a_failure_notification_is_sent_when_jobs_are_skipped_because_a_shared_machines_setup_failed():
     skipped = replace(DONE, state="skipped", result="skipped")
     status = RunStatus(RUN, NOW, nodes=(skipped,), finished=True, failure="w.pool-0: no pip")
 
-    assert [alert.event for alert in Alerts().of_end(status, None)] == ["failed"]
+    assert [alert.event for alert in AlertBuilder().final_alerts(status, None)] == ["failed"]
     assert why_unsuccessful(status) == "1 of 1 job could not run: w.pool-0: no pip"
 
 
@@ -85,7 +85,7 @@ def test_two_consecutive_up_commands_that_reuse_one_rented_machine_each_send_a_n
 ):
     # given a reconciler that never looks for news by itself, as if the next `up` came before that
     with (user.folder / "shop_kind.py").open("a") as plug_in:
-        plug_in.write(f"import {notifier.__name__} as notifier\nnotifier.LOOK_S = 3600\n")
+        plug_in.write(f"import {notifier.__name__} as notifier\nnotifier.CHECK_INTERVAL_S = 3600\n")
     shop.write(f'{KEPT}command = "test -e FOLDER/mended"', count=1)
     file, told = user.folder / "cluster.toml", user.folder / "told"
     file.write_text(f'notify = "cat >> {told}"\n{file.read_text()}')
@@ -160,11 +160,11 @@ def test_the_check_for_changed_environment_variables_covers_only_those_that_node
 ):
     (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'true'\n{keys}")
     loaded = load_shape(file)
-    before = variables_of(loaded)
+    before = env_variables_digest(loaded)
 
     monkeypatch.setenv(name, "other")
 
-    assert (variables_of(loaded) != before) == counts
+    assert (env_variables_digest(loaded) != before) == counts
 
 
 @pytest.mark.process
@@ -201,4 +201,21 @@ def test_an_up_that_repeats_a_pruned_trial_starts_a_new_run(user, shop):
     file.write_text(file.read_text().replace("after = 10", "after = 20"))
     output = " ".join(user("up --yes --rerun x=3").split())
 
-    assert "pruned jobs have to run again" in output and "3 of 3 jobs succeeded" in output
+    assert "repeat trials that were pruned" in output and "3 of 3 jobs succeeded" in output
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("flag", "runs"), [("--stale", 1), ("--stale --rerun w", 2)])
+def test_undoing_a_typo_on_a_reused_machine_repeats_only_a_chosen_job(user, shop, flag, runs):
+    (user.folder / "code").mkdir()
+    script, ran = user.folder / "code/train.sh", user.folder / "ran"
+    script.write_text(good := f"echo 1 >> {ran}; echo 1 > out")
+    shop.write(f'{KEPT}copy = "code"\ncommand = "sh train.sh"\noutputs = ["out"]', count=1)
+    user("up --yes")
+    script.write_text("(")
+    user(f"up --yes {flag}", 5)
+
+    script.write_text(good)
+    user("up --yes --stale")
+
+    assert len(ran.read_text().split()) == runs

@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import load_shape
-from cluster_reconciler.actors.checks.conformance import TIME_LIMIT, prepare
+from cluster_reconciler.actors.checks.conformance import TIME_LIMIT, prepare_checks
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.prices.offers import ANSWER_TIMEOUT, providers_of
+from cluster_reconciler.actors.prices.offers import ANSWER_TIMEOUT, open_providers
 from cluster_reconciler.actors.service.costs import quotes
-from cluster_reconciler.actors.service.costs.needs import Known
+from cluster_reconciler.actors.service.costs.needs import ExistingNode
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt
 from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.life import Life
@@ -57,7 +57,7 @@ def cheap_up_to(price):
 
 @contextmanager
 def shops(loaded):
-    with providers_of(loaded, ["cheap", "dear"], ANSWER_TIMEOUT) as (made, _):
+    with open_providers(loaded, ["cheap", "dear"], ANSWER_TIMEOUT) as (made, _):
         yield [*made.values()]
 
 
@@ -68,12 +68,12 @@ def start(loaded):
 
 def task(loaded, index, provider, *, price=None, is_done=False):
     spec = loaded.shape.specs_of(loaded.shape.groups[0].on(provider))[index]
-    return Known(spec, price, is_done, is_done)
+    return ExistingNode(spec, price, is_done, is_done)
 
 
 def change(old, new, *known, spent=0.0):
     with shops(new) as providers, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(quotes, "known_in_state", lambda _: known)
+        patch.setattr(quotes, "existing_nodes_in_state", lambda _: known)
         state = SimpleNamespace(account=Account(spent))
         cluster = SimpleNamespace(
             shape=old.shape,
@@ -111,7 +111,7 @@ REUSE = 'count = 9\nreuse = true\nidle_timeout = "5m"'
 
 
 def pool_machine(loaded, index, price):
-    return Known(loaded.shape.specs_of(loaded.shape.groups[0].pools[0])[index], price, False)
+    return ExistingNode(loaded.shape.specs_of(loaded.shape.groups[0].pools[0])[index], price, False)
 
 
 def test_with_reuse_the_quote_counts_idle_machines_beyond_the_jobs_parallel():
@@ -305,15 +305,20 @@ def test_the_conformance_checks_use_the_settings_of_the_chosen_entry():
     loaded = sweep(FREE, cheap_up_to(0.45), DEAR)
 
     with pytest.raises(RequestRefused, match="choose one with --provider: cheap, dear"):
-        prepare(loaded, None, 5, [], TIME_LIMIT)
-    assert "$0.45 at most" in prepare(loaded, None, 5, [], TIME_LIMIT, entry="cheap").quote.lines[1]
+        prepare_checks(loaded, None, 5, [], TIME_LIMIT)
+    assert (
+        "$0.45 at most"
+        in prepare_checks(loaded, None, 5, [], TIME_LIMIT, entry="cheap").quote.lines[1]
+    )
     said = run_verb("doctor", "--conformance", "--spend", "0.01", "--provider", "dear")
-    assert "too little for machines of $2.00" in said.err
+    assert "too little to run the tests on machines that cost $2.00" in said.err
 
 
 def test_failed_tasks_are_quoted_while_another_task_may_still_earn_them_a_try():
     old = sweep(FREE, group="count = 3")
-    failed = [Known(task(old, index, "process").spec, None, is_done=True) for index in (0, 1)]
+    failed = [
+        ExistingNode(task(old, index, "process").spec, None, is_done=True) for index in (0, 1)
+    ]
 
     quote = change(old, sweep(FREE, DEAR, group="count = 3"), *failed)
 
@@ -339,11 +344,18 @@ def test_the_quote_says_what_a_command_that_fails_everywhere_rents(group, words)
     assert "failed elsewhere" not in str(start(sweep(FREE, TAKES_FAILED)).lines)
 
 
+def test_adding_failover_to_a_service_needs_consent_to_what_a_typo_rents():
+    old = sweep(FREE, DEAR, restart="always")
+    new = sweep(FREE, TAKES_FAILED, restart="always")
+
+    assert "at most 3 of those, with 3 starts each: up to 9 rentals" in str(change(old, new).lines)
+
+
 def test_adding_failover_needs_consent_and_counts_the_failed_tasks():
     old = sweep(FREE, DEAR, group="count = 2", restart="on-failure")
     new = sweep(FREE, TAKES_FAILED, group="count = 2", restart="on-failure")
     done = task(old, 0, "process", is_done=True)
-    failed = Known(task(old, 1, "process").spec, None, is_done=True)
+    failed = ExistingNode(task(old, 1, "process").spec, None, is_done=True)
 
     quote = change(old, new, done, failed)
 

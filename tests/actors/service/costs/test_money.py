@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, connect
-from cluster_reconciler.actors.control.api.leaving import kept_by
+from cluster_reconciler.actors.control.api.leaving import managed_run_power_off_advice
 from cluster_reconciler.actors.control.errors import OutOfBudget
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
 from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.start import endings
@@ -69,6 +69,22 @@ def test_scaling_up_shows_the_new_price_and_rents_nothing_if_declined(user, shop
 
 
 @pytest.mark.process
+def test_restart_on_a_new_machine_asks_before_it_rents(user, shop):
+    shop.write(budget="per_hour = 1", timed=True)
+    user("up -d --yes")
+
+    code, shown = shop.asked("restart --new-machine w-0", "n")
+
+    assert (code, shop.orders) == (2, 2)
+    assert "lose their files" in shown
+    assert "rents 1 machine; the run costs $1.00 per hour" in shown
+    assert "no node or group 'x'" in user("restart --new-machine x", 2)
+    assert "cannot be combined" in user("restart --new-machine --failed w", 2)
+    user("restart --new-machine --yes w-0")
+    assert (shop.orders, shop.machines) == (3, 2)
+
+
+@pytest.mark.process
 def test_the_spend_and_an_edited_budget_are_restored_after_the_reconciler_is_killed(user, shop):
     # given a run that has already given back one of its machines
     shop.write(count=3, budget="per_hour = 2, total = 25", timed=True)
@@ -104,7 +120,7 @@ def test_declining_to_rent_machines_creates_neither_a_machine_nor_a_run(
 ):
     code, shown = shop.asked(line, answer)
 
-    assert (code, shop.orders, run_folders()) == (expected, 0, [])
+    assert (code, shop.orders, active_run_folders()) == (expected, 0, [])
     assert "budget: none" in shown
     assert ("never end by themselves" in shown) == ("-d" in line)
 
@@ -115,7 +131,7 @@ def test_declining_to_rent_machines_creates_neither_a_machine_nor_a_run(
         (SERVICE, "", {"no_offers": "the key is wrong"}, "w gets no machine: the key is wrong"),
         (SERVICE, "per_hour = 0.4", {}, "one machine of w costs $0.50 per hour, more than"),
         (GANG, "per_hour = 0.9", {}, "the gang w costs $1.00 per hour, more than"),
-        (JOB, "total = 9", {"price": None}, "does not tell what the machines of w cost"),
+        (JOB, "total = 9", {"price": None}, "does not report what the machines of w cost"),
     ],
     ids=["key", "machine", "gang", "no price"],
 )
@@ -126,7 +142,7 @@ def test_up_command_exits_2_before_renting_when_there_is_no_offer_within_the_bud
     shop.knobs(**knobs)
 
     assert cause in user("up", 2)
-    assert (shop.orders, run_folders()) == (0, [])
+    assert (shop.orders, active_run_folders()) == (0, [])
 
 
 @pytest.mark.process
@@ -152,10 +168,10 @@ def test_the_rental_confirmation_prompt_stops_counting_files_to_upload_after_a_t
 ):
     (tmp_path / "file").write_text("1")
     monkeypatch.setattr(uploads, "COUNT_S", 0.01)
-    monkeypatch.setattr(uploads, "_of_input", lambda source: repeat(f"{source}/file"))
+    monkeypatch.setattr(uploads, "_paths_under_input", lambda source: repeat(f"{source}/file"))
     group = Group("w", command="go", inputs={"data": tmp_path})
 
-    [line] = uploads.upload_lines([group], ClusterShape(groups=[group]))["w", "process"]
+    [line] = uploads.quote_upload_lines([group], ClusterShape(groups=[group]))["w", "process"]
 
     assert re.search(r"as data: (at least \d+ file|not counted)", line)
 
@@ -172,8 +188,8 @@ def test_the_cloud_api_key_is_stripped_from_env_files_and_input_files_before_the
     shown = " ".join(user("up --yes").split())
 
     assert f"[] [b]\nSHOP={'*' * len(key)}\n" in user("logs w-0")
-    assert "SHOP of env_file holds the key of the account" in shown
-    assert "e of the inputs holds the key of the account" in shown
+    assert "SHOP in `env_file` holds the cloud account's key" in shown
+    assert "e in the inputs contains the cloud account's key" in shown
 
 
 @pytest.mark.process
@@ -233,7 +249,7 @@ def test_a_job_stopped_by_a_spent_budget_resumes_from_its_outputs_after_the_budg
     assert (shop.machines, step.read_text()) == (0, "first\n")
 
     # and no start spends the same total unasked
-    assert "would be refused: --resume goes on counting" in user("plan --resume")
+    assert "would be refused: --resume continues counting" in user("plan --resume")
     for line in "up --service", "up --service --yes", "up", "up --failed", "up -d --failed":
         assert "budget.total" in user(line, 6)
     assert shop.orders == 2
@@ -257,14 +273,14 @@ def test_starting_a_run_again_after_it_spent_its_budget_requires_the_yes_flag(us
         with pytest.raises(BudgetSpent):
             cluster.wait_finished(DEADLINE_S)
 
-    assert (shop.machines, run_folders()) == (0, [])
+    assert (shop.machines, active_run_folders()) == (0, [])
     with pytest.raises(StartFailed, match="would spend that again"):
         Cluster.from_file("cluster.toml", serve=True)
     shop.write(count=1, budget="total = 2")
     assert "would spend that again" in user("up -d", 6)
     shop.command("up -d --yes").wait()
-    until(lambda: shop.orders == 2 and not run_folders())
-    assert "raise budget.total and start it again" in user("wait", 6)
+    until(lambda: shop.orders == 2 and not active_run_folders())
+    assert "raise budget.total and start the run again" in user("wait", 6)
 
 
 @pytest.mark.process
@@ -276,7 +292,7 @@ def test_up_command_exits_2_and_leaves_no_machine_or_stored_run_when_the_cloud_q
     shop.knobs(quota=quota)
 
     assert "no machine: the quota is used up; ask for more" in user(line, 2)
-    assert (shop.orders, shop.machines, run_folders()) == (quota, 0, [])
+    assert (shop.orders, shop.machines, active_run_folders()) == (quota, 0, [])
 
 
 @pytest.mark.slow
@@ -286,7 +302,7 @@ def test_up_command_exits_2_and_leaves_no_machine_or_stored_run_when_rented_mach
     shop.knobs(never_starts="no such image")
 
     assert "no machine: its machine cannot start: no such image" in user("up", 2)
-    assert (shop.orders, shop.machines, run_folders()) == (2, 0, [])
+    assert (shop.orders, shop.machines, active_run_folders()) == (2, 0, [])
 
 
 @pytest.mark.process
@@ -294,7 +310,9 @@ def test_watch_mode_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget
     user("up -d --watch")
 
     shop.write(count=3, budget="per_hour = 0.4")
-    until(lambda: "not used: one machine of w costs $0.50 per hour" in user("events"))
+    until(
+        lambda: "the edit was not applied: one machine of w costs $0.50 per hour" in user("events")
+    )
     shop.write(count=3, budget="per_hour = 1.50")
     until(lambda: shop.machines == 3)
 
@@ -333,7 +351,7 @@ def test_a_cluster_partly_blocked_by_a_cloud_quota_keeps_running_and_converges_o
     [refused] = until(lambda: [node for node in connect().status().nodes if node.needs_user])
     assert (refused.wait_kind, refused.error) == ("poll", "the quota is used up; ask for more")
     assert refused.waits_for.startswith("the next try")
-    assert kept_by("the controller", [refused]).safe == "later"
+    assert managed_run_power_off_advice("the controller", [refused]).safe == "later"
     shop.knobs()
     until(lambda: connect().status(details=False).converged)
     user("down")
@@ -348,7 +366,7 @@ def test_a_gang_scheduled_job_that_cannot_get_enough_machines_releases_those_it_
 
     command.wait_for("it rents no more until `restart w`")
     until(lambda: shop.machines == 0)
-    assert "its gang has rented machines in vain" in user("status")
+    assert "its gang has repeatedly failed to get all its machines" in user("status")
     user("down")
 
 
@@ -367,7 +385,7 @@ def test_a_background_run_retries_refused_destroy_calls_until_its_machines_are_g
     shop.knobs()
     said = user("down --timeout 1h")  # The reconciler's next try may end the run first.
     assert "nothing is left; about $" in said or "there is no run of this project" in said
-    until(lambda: (shop.machines, run_folders()) == (0, []))
+    until(lambda: (shop.machines, active_run_folders()) == (0, []))
 
 
 @pytest.mark.process
@@ -468,8 +486,8 @@ def test_commands_suggest_the_resume_flag_when_starting_the_run_again_would_repe
     way = "`up -d --resume` keeps the job that has succeeded in the last run"
     assert way in user("status")
     assert way in user("apply --yes", 2)
-    assert f"warning: this start runs all jobs anew; {way}" in shop.asked("up -d", "n")[1]
-    assert "anew" not in shop.asked("up -d --failed", "n")[1]
+    assert f"warning: this start runs all jobs again; {way}" in shop.asked("up -d", "n")[1]
+    assert "all jobs again" not in shop.asked("up -d --failed", "n")[1]
 
 
 @pytest.mark.process
@@ -481,13 +499,13 @@ def test_a_down_command_that_failed_for_lack_of_credentials_succeeds_when_repeat
     user("up -d" + " --drain-timeout 1s" * is_late)
     shop.knobs(key="SHOP_KEY")
     said = user("down" + " --timeout 1s" * (not is_late), 1)
-    assert ("`down` tries again, with the keys of the terminal" in said) == is_late
+    assert ("`down` tries again, with the credentials of the terminal" in said) == is_late
     until(lambda: "there is no key" in user("events"))
 
     # when `down` is given where the key is set, then the machines go
     monkeypatch.setenv("SHOP_KEY", "fake")
     assert "nothing is left" in user("down --timeout 1h")
-    assert (shop.machines, run_folders()) == (0, [])
+    assert (shop.machines, active_run_folders()) == (0, [])
 
 
 @pytest.mark.process
@@ -501,7 +519,7 @@ def test_repeating_a_failed_down_command_does_not_restart_a_reconciler_that_runs
 
     user("down --timeout 1s", 1)
 
-    assert run_folders()[0].pid() == service.process.pid
+    assert active_run_folders()[0].pid() == service.process.pid
     shop.knobs()
     user("down --timeout 1h")
 
@@ -549,7 +567,7 @@ def test_down_command_reports_the_total_cost_even_if_the_reconciler_died_late_in
     shop.write(JOB, count=0, budget="total = 25")
     user("up -d --keep --yes")
     user.kill()
-    store = RunStore(run_folders()[0].store)
+    store = RunStore(active_run_folders()[0].store)
     drained = replace(store.read(), draining=True, spent=1.25)
     store.write(replace(drained, shape=replace(drained.shape, groups=())))
 
@@ -561,6 +579,6 @@ def test_down_command_reports_no_spend_when_the_state_file_is_lost(user, shop):
     shop.write(JOB, count=1, budget="total = 25")
     user("up -d --yes")
     user.kill()
-    run_folders()[0].store.unlink()
+    active_run_folders()[0].store.unlink()
 
     assert (user.json("down")["spend"], shop.machines) == (None, 0)

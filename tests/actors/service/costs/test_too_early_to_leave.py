@@ -8,7 +8,7 @@ import pytest
 from cluster_reconciler import Cluster, NotReady, ProcessProvider, connect
 from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.passes import Queue
+from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from tests.kits.control.customer import JOB, shop
 from tests.kits.waiting import DEADLINE_S, until
@@ -66,6 +66,8 @@ def test_slurm_is_said_to_keep_a_run_going_only_if_it_has_answered(tmp_path, mon
     info = RunInfo("t", "t", str(tmp_path), "running", None, scheduled=True)
     (tmp_path / "status.json").write_bytes(msgspec.json.encode(RunStatus(info, datetime.now(UTC))))
     monkeypatch.setattr(StoredSource, "info", lambda _: info)
-    monkeypatch.setattr(RunFolder, "queue", lambda _: Queue("unknown", jobs))
+    monkeypatch.setattr(RunFolder, "slurm_queue", lambda _: SlurmQueueState("unknown", jobs))
 
-    assert (StoredSource(RunFolder(tmp_path)).status_of_passes().leaving is None) == (jobs is None)
+    assert (StoredSource(RunFolder(tmp_path)).status_from_last_pass().leaving is None) == (
+        jobs is None
+    )

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.api.reports import RunInfo
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.runtime.monitors import usage
 from cluster_reconciler.actors.service.notify import delivery, notifier, outbox
-from cluster_reconciler.actors.service.notify.delivery import Failure, deliver
+from cluster_reconciler.actors.service.notify.delivery import DeliveryFailure, deliver
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fixture
 from tests.kits.process.process_kit import paths_under
@@ -41,8 +41,8 @@ def hook(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    monkeypatch.setattr(notifier, "LOOK_S", 0.05)
-    monkeypatch.setattr(notifier, "LOOK_MAX_S", 0.05)
+    monkeypatch.setattr(notifier, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(notifier, "CHECK_INTERVAL_MAX_S", 0.05)
     monkeypatch.setattr(outbox, "PAUSES_S", (0.01, 0.01, 0.01))
 
 
@@ -168,7 +168,7 @@ def test_a_notify_command_is_killed_at_its_timeout_even_without_a_reconciler(tmp
 
 
 def test_a_notify_command_killed_by_a_signal_reports_the_signal(user):
-    assert tried(user, 'notify = "kill $$"') == Failure("it was ended by signal 15")
+    assert tried(user, 'notify = "kill $$"') == DeliveryFailure("it was ended by signal 15")
 
 
 def test_a_notify_command_runs_after_the_project_folder_was_moved(user):
@@ -190,7 +190,8 @@ def test_a_failing_notify_command_causes_a_warning_but_does_not_fail_the_run(use
 
     assert notifications(user) == []
     warning = (
-        "the command of notify[1] has not got the notification `succeeded`: it exited with code 7"
+        "the command of notify[1] did not receive the notification `succeeded`: "
+        "it exited with code 7"
     )
     assert f"{warning}: no mail" in said
     assert warning in user("events")
@@ -238,22 +239,22 @@ def test_a_hanging_notify_command_is_killed_with_its_children(user):
     assert "was killed" in failure.cause
     until(lambda: is_gone(int(child.read_text())))
     late = tried(user, 'notify = { command = "sleep 300", timeout = "50ms" }')
-    assert late == Failure("it was killed, because it had not ended within 50ms")
+    assert late == DeliveryFailure("it was killed, because it had not ended within 50ms")
 
 
 def test_a_slowly_responding_webhook_is_disconnected_at_the_timeout(user, hook):
     hook.answers = ["drips"]
     failure = tried(user, 'notify = { url = "env:HOOK", timeout = "2s" }')
-    assert failure == Failure("it has not answered within 2s", may_pass=True)
+    assert failure == DeliveryFailure("it has not answered within 2s", may_pass=True)
     until(lambda: hook.hung_up.is_set() or not hook.got)
 
 
 @pytest.mark.parametrize(
     ("answer", "failure"),
     [
-        (302, Failure("it answered 302 Found, and redirects are not followed")),
-        (404, Failure("it answered 404 Not Found")),
-        (429, Failure("it answered 429 Too Many Requests", may_pass=True)),
+        (302, DeliveryFailure("it answered 302 Found, and redirects are not followed")),
+        (404, DeliveryFailure("it answered 404 Not Found")),
+        (429, DeliveryFailure("it answered 429 Too Many Requests", may_pass=True)),
     ],
 )
 def test_a_webhook_http_error_is_reported_without_the_url(user, hook, monkeypatch, answer, failure):
@@ -272,7 +273,7 @@ def test_doctor_command_checks_notify_targets_and_sends_a_test_only_when_asked(
 
     hook.answers = [403]
     said = user("doctor --notify", 1)
-    assert "the webhook env:HOOK has not got the test notification: it answered 403" in said
+    assert "the webhook env:HOOK did not receive the test notification: it answered 403" in said
     assert hook.events == events(user) == ["test"]
 
     monkeypatch.delenv("HOOK")

@@ -2,7 +2,10 @@
 
 import pytest
 
-from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import (
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from tests.kits.cli.process_kit import up
 from tests.kits.cli.shape_file_kit import read, told
 
@@ -43,7 +46,7 @@ def test_an_invalid_group_count_causes_no_second_error_about_references_to_the_g
 
 def test_the_error_for_circular_address_references_lists_the_nodes_in_the_cycle():
     [fault] = read(FILE.replace('"serve"', '"serve"\nenv.W = "address:worker-1"')).faults
-    assert (fault.line, fault.found) == (8, "the circle worker-1 -> scheduler-0 -> worker-1")
+    assert (fault.line, fault.found) == (8, "the cycle worker-1 -> scheduler-0 -> worker-1")
 
 
 @pytest.mark.parametrize(
@@ -59,16 +62,22 @@ def test_a_street_address_is_not_mistaken_for_a_reference_to_a_nodes_address():
 
 
 def test_plan_command_shows_a_node_starting_after_the_node_whose_address_it_uses():
-    report = plan_report(None, read(FILE))
-    assert [*node_lines(report)][-1] == "    started after scheduler-0"
+    report = plan_shape_file_changes(None, read(FILE))
+    assert [*describe_node_changes(report)][-1] == "    started after scheduler-0"
     made = [wave["steps"][-1]["nodes"] for wave in report.waves]
     assert made == [["scheduler-0"], ["worker-0", "worker-1"]]
 
 
 def test_plan_command_warns_that_unchanged_nodes_may_restart_if_they_use_a_replaced_nodes_address():
     old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
-    assert "restarts" not in str([*node_lines(plan_report(read(old), read(old)))])
-    assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [
+    assert "restarts" not in str(
+        [*describe_node_changes(plan_shape_file_changes(read(old), read(old)))]
+    )
+    assert [
+        *describe_node_changes(
+            plan_shape_file_changes(read(old), read(old.replace("serve", "serve 2")))
+        )
+    ][2:] == [
         "= worker-0..worker-1: kept",
         "    group worker restarts if scheduler-0 gets another address",
         "= c-0: kept",

@@ -6,7 +6,10 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import Group, ShapeFileError
-from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import (
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from cluster_reconciler.messages import BootSpec, Lifecycle
 from tests.kits.cli.shape_file_kit import read, told
 
@@ -88,7 +91,7 @@ def test_the_workdir_option_of_a_plug_in_is_not_made_absolute():
         ),
         (f'{W}outputs = ["a", "~/b"]', "3:17: groups.w.outputs[1]", "leads out of"),
         (f'{W}restart = "on_failure"\nretries = 1', "3:1: groups.w.restart", '"on-failure"?'),
-        (f"{W}parallel = 2", "3:1: groups.w.parallel", "never make room; add restart"),
+        (f"{W}parallel = 2", "3:1: groups.w.parallel", "never start; add restart"),
         (f"{GANG}parallel = 1", "6:1: groups.w.parallel", "remove parallel or together"),
         (f'{GANG}env.A = "address:w-0"', "6:1: groups.w.env", "use MASTER_ADDR"),
         (f'{JOB}after = "prepar"\n{PREPARE}', "4:1: groups.w.after", '(did you mean "prepare"?)'),
@@ -104,7 +107,7 @@ def test_the_workdir_option_of_a_plug_in_is_not_made_absolute():
             'write its path there, such as "~/project"'),
         (f'{W}shell = "bash \'"', "3:1: groups.w.shell", 'such as "bash"'),
         (f'{JOB}count = 3\ntogether = true\nprovider = "ssh"\n{HOSTS}', "4:1: groups.w.count",
-            "all its 3 nodes at once, but these hosts have room for 2; lower count"),
+            "all its 3 nodes at once, but these hosts have capacity for 2; lower count"),
         (f'{JOB}count = 9\nparallel = 3\nprovider = "ssh"\n{HOSTS}', "5:1: groups.w.parallel",
             "lower parallel"),
     ],
@@ -117,7 +120,7 @@ def test_an_invalid_job_setting_gives_a_single_error_with_its_line_and_a_fix(tex
 
 
 def test_a_group_defined_in_python_validates_its_job_settings_but_not_the_names_of_its_dependencies():
-    with pytest.raises(ShapeFileError, match=r'Group\("w"\): parallel: .*never make room'):
+    with pytest.raises(ShapeFileError, match=r'Group\("w"\): parallel: .*never finish'):
         Group("w", command="go", parallel=2)
     assert Group("w", command="go", after="other").after == ("other",)
 
@@ -133,13 +136,13 @@ GANG_ON_HOSTS = (
     [
         ('parallel = 2\nafter = "prepare"', None),
         ("", None),
-        (f"parallel = 2\n{SERVICE_ON_HOSTS}", "room for 2 of 5 nodes"),
+        (f"parallel = 2\n{SERVICE_ON_HOSTS}", "capacity for 2 of 5 nodes"),
         (
             f'after = "prepare"\n{SERVICE_ON_HOSTS}',
-            "room for 2 of 51 nodes; give the jobs parallel",
+            "capacity for 2 of 51 nodes; give the jobs parallel",
         ),
         (GANG_ON_HOSTS.format("a"), None),
-        (GANG_ON_HOSTS.format("a") + GANG_ON_HOSTS.format("b"), "room for 2 of 4 nodes"),
+        (GANG_ON_HOSTS.format("a") + GANG_ON_HOSTS.format("b"), "capacity for 2 of 4 nodes"),
     ],
 )
 def test_validation_warns_when_more_nodes_must_run_at_once_than_the_ssh_hosts_allow(keys, warning):
@@ -169,23 +172,26 @@ def test_validation_warns_when_more_nodes_must_run_at_once_than_the_ssh_hosts_al
 def test_plan_command_shows_nodes_restarting_in_place_unless_the_change_needs_a_new_machine(
     old, new, summary, lines
 ):
-    report = plan_report(read(old), read(new))
+    report = plan_shape_file_changes(read(old), read(new))
 
-    assert (report.summary, [line.strip() for line in node_lines(report)]) == (summary, lines)
+    assert (report.summary, [line.strip() for line in describe_node_changes(report)]) == (
+        summary,
+        lines,
+    )
     assert sum(node.restarted for node in report.nodes) == report.restarted
 
 
 def test_plan_command_lists_a_dependent_job_one_phase_after_its_dependencies():
     new = f'{JOB}count = 3\nparallel = 2\nafter = "prepare"\n{PREPARE.replace("go", "again")}'
 
-    report = plan_report(read(PREPARE), read(new))
+    report = plan_shape_file_changes(read(PREPARE), read(new))
 
     steps = [[(s["action"], s["nodes"]) for s in w["steps"] if s["nodes"]] for w in report.waves]
     assert steps == [
         [("restart_command", ["prepare-0"])],
         [("create_lease", ["w-0", "w-1", "w-2"])],
     ]
-    assert [*node_lines(report)][:2] == [
+    assert [*describe_node_changes(report)][:2] == [
         "+ w-0..w-2: added, 2 at a time",
         "    started after the success of prepare",
     ]

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import ProviderMount
-from cluster_reconciler.actors.shapes.comparison import plan_report
+from cluster_reconciler.actors.shapes.comparison import plan_shape_file_changes
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.docker import settings
 from tests.kits.cli.shape_file_kit import read, told
@@ -61,13 +61,13 @@ def test_a_docker_group_overrides_the_ports_of_its_provider(own, ports):
 
 
 def test_editing_a_providers_default_image_plans_to_replace_nodes_but_not_to_restart_the_reconciler():
-    plan = plan_report(docker('image = "a"\ncpus = 1'), docker('image = "b"'))
+    plan = plan_shape_file_changes(docker('image = "a"\ncpus = 1'), docker('image = "b"'))
     assert (plan.counts.replaced, plan.settings) == (1, ())
 
 
 def test_plan_reports_no_change_when_a_setting_moves_from_the_provider_table_to_the_group():
     without_table = read('[groups.w]\nprovider = "docker"\nimage = "a"\ngpus = "1"')
-    plan = plan_report(docker('image = "a"\ngpus = 1.0'), without_table)
+    plan = plan_shape_file_changes(docker('image = "a"\ngpus = 1.0'), without_table)
     assert plan.valid and not plan.changed
 
 
@@ -85,7 +85,7 @@ def test_a_providers_explicit_kind_setting_overrides_the_kind_that_its_name_impl
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*kinds.BUILT_IN, "a:B"])
 def test_invalid_values_for_any_provider_key_give_errors_and_never_crash(kind):
-    of_providers = {key for each in kinds.built_in().values() for key in each.provider_keys()}
+    of_providers = {key for each in kinds.built_in_kinds().values() for key in each.provider_keys()}
     for value in '""', '"\\u0000"', '"~no/:"', "-1", "nan", "true", '[1, ""]', '["a"]', "{}":
         table, group = (
             "".join(f"{key} = {value}\n" for key in keys)

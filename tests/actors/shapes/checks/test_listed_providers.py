@@ -12,12 +12,12 @@ import yaml
 from msgspec.structs import replace
 
 from cluster_reconciler import Budget, ClusterExecutor, ClusterShape, Group, ShapeFileError
-from cluster_reconciler.actors.runtime.arguments import refuse_unable_providers
-from cluster_reconciler.actors.service.python_shape import content_of, keys_of
+from cluster_reconciler.actors.runtime.arguments import check_provider_features
+from cluster_reconciler.actors.service.python_shape import shape_file_text, to_shape_file_data
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load, load_shape
-from cluster_reconciler.actors.store.file import Stored, version_of
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.actors.store.file import Stored, required_format_version
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.slurm import SlurmProvider
@@ -64,7 +64,7 @@ def job(*providers, **keys):
 
 
 def through_up(shape, providers):
-    content = content_of(keys_of(shape, "mine", providers, None), "", Path.cwd())
+    content = shape_file_text(to_shape_file_data(shape, "mine", providers, None), "", Path.cwd())
     Path("mine.json").write_text(content)
     return load_shape("mine.json")
 
@@ -105,7 +105,7 @@ def test_the_option_provider_leaves_a_list_alone():
     found = loading(text_of(TWO), provider="spot")
 
     assert found.loaded.shape.groups[0].provider_names == ("process", "lab")
-    assert "none moves" in found.cautions[0].text
+    assert "this option has no effect" in found.cautions[0].text
     assert found.loaded.unlisted["t"]["spot"].shape.image == "torch:1"
 
 
@@ -147,7 +147,7 @@ REFUSED = {
     "an integer from 1": (9, text_of(FOUR.replace("= 8", "= 0"))),
     "from 0 to 7 days": (10, text_of(FOUR.replace("40m", "400h"))),
     "lab comes first": (6, text_of('[{ name = "lab", wait = 1 }, "process"]')),
-    "a job has no stay": (6, text_of('["lab", { name = "process", stay = "1h" }]')),
+    "`stay` does not apply to a job": (6, text_of('["lab", { name = "process", stay = "1h" }]')),
     "a gang cannot": (5, text_of(FOUR, "together = true", job='restart = "never"')),
     "lab needs a limit on the machines": (8, text_of(FOUR, "reuse = true")),
     "an open matrix": (5, text_of(FOUR, "open_matrix = true", job='restart = "never"')),
@@ -166,13 +166,14 @@ REFUSED = {
     ),
     'the entry { name = "lab", hosts': (5, text_of(FOUR, 'hosts = ["a"]')),
     'found "c" (on lab)': (7, text_of('["process",\n{ name = "lab", hosts = ["c"] }]')),
-    "room for 2 (on lab)": (7, text_of('["process",\n{ name = "lab", parallel = 3 }]')),
+    "capacity for 2 (on lab)": (7, text_of('["process",\n{ name = "lab", parallel = 3 }]')),
     "an image, found none (on docker)": (2, text_of('["lab", "docker"]')),
     'found "nowhere"': (5, text_of(FOUR, 'inputs = { data = "nowhere" }')),
     "x.requirements": (13, text_of(ON_X, tables='x = { kind = "process", requirements = "r" }')),
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", REFUSED)
 def test_a_mistake_is_reported_once_at_its_line(words):
     line, text = REFUSED[words]
@@ -202,7 +203,7 @@ def test_the_requirements_of_a_later_provider_are_digested_and_watched(tmp_path)
 def test_a_start_warns_about_a_later_provider_by_name():
     found = loading(text_of(), starts=True)
 
-    [notice] = [caution.text for caution in found.cautions if "taken away" in caution.text]
+    [notice] = [caution.text for caution in found.cautions if "preempted" in caution.text]
     assert notice.startswith("on spot: ")
 
 
@@ -244,7 +245,7 @@ def test_with_reuse_each_entry_has_a_pool_unless_its_kind_ignores_that(is_in_pyt
     counts = {pool.group_id: pool.count for pool in group.pools}
     assert counts == {"t.pool@lab": 6, "t.pool@spot": 6, "t.pool@demand": 4}
     assert {pool.idle_timeout for pool in group.pools} == {timedelta(minutes=5)}
-    assert (notices_of(found), version_of(Stored(shape))) == ([], 9)
+    assert (notices_of(found), required_format_version(Stored(shape))) == ([], 9)
 
 
 def test_a_group_in_python_has_a_pool_at_each_entry():
@@ -274,7 +275,7 @@ def test_reuse_gets_a_notice_if_every_listed_kind_ignores_it():
 def test_group_and_the_executor_refuse_what_cannot_have_a_list():
     with pytest.raises(ShapeFileError, match="a gang cannot"):
         job("a", "b", together=True)
-    with pytest.raises(TypeError, match="calls run on one provider"):
+    with pytest.raises(TypeError, match="require a single provider"):
         ClusterExecutor(provider=["a", "b"])
 
 
@@ -337,7 +338,7 @@ def test_a_plug_in_is_judged_by_its_capabilities(make, parallel, words):
     shape = ClusterShape(groups=[group], budget=Budget(per_hour=1))
 
     with closing(make()) as provider, pytest.raises(ShapeError, match=words):
-        refuse_unable_providers(shape, [proxy_of(provider, "a", ())])
+        check_provider_features(shape, [wrap_plug_in(provider, "a", ())])
 
 
 def test_failover_arrives_from_a_file_from_python_and_in_the_file_that_up_writes():
@@ -374,4 +375,4 @@ def test_a_failover_that_does_nothing_gets_one_warning(words):
 def test_a_store_with_the_key_is_refused_by_releases_that_would_drop_it():
     shapes = (loading(text_of(providers)).loaded.shape for providers in (TWO, WITH_KEY))
 
-    assert [version_of(Stored(shape)) for shape in shapes] == [8, 9]
+    assert [required_format_version(Stored(shape)) for shape in shapes] == [8, 9]

@@ -117,7 +117,7 @@ def test_a_matrix_variable_in_args_gets_a_warning_that_it_is_not_expanded(tmp_pa
 
     [caution] = load(write(tmp_path, keys)).cautions
 
-    assert "args[0]" in str(caution) and "$lr stays as it is" in str(caution)
+    assert "args[0]" in str(caution) and "$lr is not expanded" in str(caution)
 
 
 @pytest.mark.parametrize(
@@ -149,9 +149,12 @@ def test_matrix_values_are_substituted_literally_into_a_tasks_output_paths(
 @pytest.mark.parametrize(
     ("keys", "told"),
     [
-        ("outputs = 'runs/$SEED/*'", "$SEED stays as it is"),
-        ("matrix = { a = 1 }\noutputs = '$a_x'", "$a_x stays as it is"),
-        ("matrix = [{ a = 1 }, { b = 1 }]\nsummary = '$a.json'", "$a stays as it is"),
+        ("outputs = 'runs/$SEED/*'", "$SEED is not expanded"),
+        ("matrix = { a = 1 }\noutputs = '$a_x'", "$a_x is not expanded"),
+        (
+            "matrix = [{ a = 1 }, { b = 1 }]\nsetup = 'x $b'\nsummary = '$a.json'",
+            "$a is not expanded",
+        ),
         ("matrix = { a = '/x' }\ncheckpoints = '$a'", "with a=/x it leads out"),
         ("matrix = { a = 1 }\noutputs = 'm'\noutputs_to = '$a'", "all tasks share outputs_to"),
     ],
@@ -183,9 +186,9 @@ def test_a_matrix_variable_in_an_input_that_an_earlier_job_may_create_is_not_ref
 @pytest.mark.parametrize(
     ("keys", "told"),
     [
-        (f"{LATER}\ninputs.data = '$a/prep-0'\n{PREP}\noutputs_to = '$a'", "gets no values"),
-        (f"{LATER}\ninputs.'$a' = 'cluster.toml'\n{PREP}", "gets no values"),
-        (f"{LATER}\noutputs = ['m']\noutputs_to = '$a'\n{PREP}", "gets no values"),
+        (f"{LATER}\ninputs.data = '$a/prep-0'\n{PREP}\noutputs_to = '$a'", "not substituted"),
+        (f"{LATER}\ninputs.'$a' = 'cluster.toml'\n{PREP}", "not substituted"),
+        (f"{LATER}\noutputs = ['m']\noutputs_to = '$a'\n{PREP}", "not substituted"),
     ],
 )
 def test_a_matrix_variable_in_a_path_that_all_tasks_share_is_accepted_with_a_notice(

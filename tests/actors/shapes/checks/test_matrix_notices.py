@@ -64,7 +64,7 @@ def test_a_command_that_misses_the_value_of_its_row_gets_one_notice(command, tol
     ],
 )
 def test_a_right_command_gets_no_notice(command):
-    assert notices(GRID, command) == []
+    assert notices("matrix.lr = [1]", command) == []
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_variable_that_another_key_sets_gets_no_notice(keys, monkeypatch):
     if "inherit_env" in keys:
         monkeypatch.setenv("rate", "1")
 
-    assert notices(f"{GRID}\n{keys}", "train $rate") == []
+    assert notices(f"{GRID}\n{keys}", "train $lr $rate") == []
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,8 @@ def test_a_variable_that_another_key_sets_gets_no_notice(keys, monkeypatch):
 def test_a_table_gets_a_notice_for_a_name_of_the_system_or_a_comment(table, told):
     Path("rows.csv").write_text(table)
 
-    found = notices("matrix = 'rows.csv'")
+    first_name = table.split()[0].partition(",")[0]
+    found = notices("matrix = 'rows.csv'", f"train ${first_name}")
 
     assert all(part in notice for part, notice in zip(told, found, strict=True))
 
@@ -153,7 +154,8 @@ def test_a_setting_that_the_command_leaves_out_gets_a_notice(keys):
 @pytest.mark.parametrize(
     ("keys", "command"),
     [
-        (SEEDS, "train"),
+        (SEEDS, "lr=$lr seed=$seed train"),
+        ("matrix.OMP_NUM_THREADS = [1, 2]", "train"),
         (SEEDS, "train $lr ${seed}"),
         (SEEDS, "train $lr $((seed + 1))"),
         (f"{SEEDS}\nsetup = 'split $seed'", "train $lr"),
@@ -192,3 +194,16 @@ def test_a_misspelt_setting_is_not_also_reported_as_left_out():
     [notice] = notices(SEEDS, "train $lr $sead")
 
     assert "correct the name" in notice
+
+
+@pytest.mark.parametrize("name", ["lr", "BATCH_SIZE"])
+def test_a_command_that_uses_no_setting_gets_the_text_to_add(name):
+    [notice] = notices(f"matrix.{name} = [1, 2]", "python train.py")
+
+    assert f"does not use ${name}" in notice and notice.endswith(f'--{name} "${name}"')
+
+
+def test_a_script_that_reads_its_only_setting_itself_gets_no_notice():
+    Path("train.py").write_text('lr = float(os.getenv("lr"))')
+
+    assert notices(GRID, "python train.py") == []

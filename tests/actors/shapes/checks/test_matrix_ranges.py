@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from cluster_reconciler import Group, load_shape
-from cluster_reconciler.actors.service.python_shape import keys_of
+from cluster_reconciler.actors.service.python_shape import to_shape_file_data
 from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load
@@ -99,7 +99,7 @@ def test_a_sampled_group_equals_one_with_its_rows_written_out_and_is_started_so(
     group = Group("t", command="train", matrix=SPACE, samples=4)
 
     assert group == Group("t", command="train", matrix=group.matrix)
-    assert texts(keys_of(group, "n", None, None)["groups"][0]["matrix"]) == PINNED
+    assert texts(to_shape_file_data(group, "n", None, None)["groups"][0]["matrix"]) == PINNED
 
 
 def test_more_samples_only_append_rows_wherever_the_lists_are_written():
@@ -130,9 +130,10 @@ def test_equal_rows_count_once_and_a_notice_says_so(tmp_path):
 
     assert sorted(texts(loaded.shape.groups[0].matrix)) == ["3.10", "a b", "true"]
     [notice] = (warning for warning in loaded.warnings if warning.path == "groups.t.samples")
-    assert "notice: equal rows count once, so these 50 samples give 3" in str(notice)
+    assert "notice: duplicate rows are dropped, so the 50 samples give only 3" in str(notice)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "low", "high", "length"),
     [
@@ -161,6 +162,7 @@ def test_numbers_are_short_floats_that_fill_their_range_finely(kind, low, high, 
     assert not any(value.startswith("-") and "e" in value for value in values)
 
 
+@pytest.mark.slow
 def test_rounding_does_not_leave_a_range_whose_ends_have_many_digits():
     values = [*map(float, column({"uniform": [0.00001, 1.00999]}, 10_000))]
 

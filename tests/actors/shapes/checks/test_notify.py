@@ -5,7 +5,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.shapes.comparison import plan_report
+from cluster_reconciler.actors.shapes.comparison import plan_shape_file_changes
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from tests.kits.cli.shape_file_kit import read, told
 
@@ -29,7 +29,7 @@ def test_adding_the_notify_setting_in_any_supported_syntax_leaves_the_nodes_unch
     written, targets
 ):
     old, new = read(GROUP), read(written + GROUP)
-    plan = plan_report(old, new)
+    plan = plan_shape_file_changes(old, new)
     assert [*new.loaded.notify] == targets
     assert new.loaded.shape == old.loaded.shape
     assert (plan.changed, plan.summary) == (True, "1 kept")
@@ -51,7 +51,7 @@ def test_adding_the_notify_setting_in_any_supported_syntax_leaves_the_nodes_unch
         ('["./tell", "$HOOK"]', "notify[1]: expected a URL"),
         ('"${HOOK}"', 'or "env:NAME"'),
         ('"WEBHOOK_URL"', 'or "env:NAME"'),
-        (f'{{ url = "{URL}", command = "x" }}', "a target has url or command"),
+        (f'{{ url = "{URL}", command = "x" }}', "cannot have both url and command"),
         (f'{{ urll = "{URL}" }}', 'did you mean "url"'),
         (f'{{ url = "{URL}", on = ["faild"] }}', 'did you mean "failed"'),
         (f'{{ url = "{URL}", on = [] }}', "notify.on: expected an event"),

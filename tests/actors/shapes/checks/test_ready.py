@@ -8,10 +8,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, ReadyCheck
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.client.waiting import once_timeout
-from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
+from cluster_reconciler.actors.control.client.waiting import default_startup_timeout
+from cluster_reconciler.actors.shapes.comparison import (
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from cluster_reconciler.actors.testing.words import cluster, group, shape
-from cluster_reconciler.actors.trace.checksums import effect_mark
+from cluster_reconciler.actors.trace.checksums import effect_checksum
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets
 from cluster_reconciler.messages import ShapeError
 from tests.kits.cli.shape_file_kit import read, told
@@ -33,10 +36,10 @@ def shape_of(**boot):
         ('ready = { port = "80" }', "3:11", "without quotes"),
         ("ready = { prot = 80 }", "3:11", 'mean "port"'),
         ('ready = { command = " " }', "3:11", "a blank text"),
-        ('ready = { every = 1, output = "a" }', "3:11", "remove every"),
+        ('ready = { every = 1, output = "a" }', "3:11", "remove `every`"),
         (r'boot.ready = { output = "a\nb" }', "3:16", "a line break"),
-        (r'ready = { output = "a\u0000" }', "3:11", "without NUL"),
-        (r'ready = { command = "a\u0000" }', "3:11", "without NUL"),
+        (r'ready = { output = "a\u0000" }', "3:11", "without a NUL"),
+        (r'ready = { command = "a\u0000" }', "3:11", "without a NUL"),
         ("ready = { failures = 0, port = 1 }", "3:11", "from 1 to"),
         ("ready = { timeout = 0, port = 1 }", "3:11", "above 0"),
         ("ready = { interval = 1, port = 1 }", "3:11", 'mean "every"'),
@@ -68,10 +71,10 @@ def test_an_invalid_ready_setting_gives_a_single_error_at_its_position(text, pla
     [
         ("count = 2\nready.port = 80", "ready.port_step = 1"),
         ("ready.port = 80\n[groups.v]\nready.port = 80", 'group "w" has port 80'),
-        ("ready = { port = 80, failures = 2 }", "no effect without every"),
+        ("ready = { port = 80, failures = 2 }", "no effect without ready.every"),
         ("ready = { port = 80, check_time = 2 }", "no effect without ready.command"),
         ('ready = { port = 80, every = "99ms" }', "less than 100ms apart"),
-        ('ready.port = 80\nshape.options.join_after = "1s"', "no effect beside ready"),
+        ('ready.port = 80\nshape.options.join_after = "1s"', "no effect when `ready` is set"),
         ('ready.command = "ask --password tomato-3-and-more"', "looks like a secret"),
         ('boot.ready.command = "curl\xa0-f"', "no-break space"),
         ('ready.output = "is\xa0up"', "no-break space"),
@@ -103,9 +106,9 @@ def test_a_readiness_check_that_is_probably_misconfigured_loads_with_exactly_one
     ],
 )
 def test_plan_command_ignores_ready_and_stop_settings_that_equal_their_defaults(old, new, changes):
-    report = plan_report(read(HEAD + old), read(HEAD + new))
+    report = plan_shape_file_changes(read(HEAD + old), read(HEAD + new))
 
-    assert [line.strip() for line in node_lines(report)][1:] == changes
+    assert [line.strip() for line in describe_node_changes(report)][1:] == changes
     assert report.changed == bool(changes)
 
 
@@ -115,7 +118,7 @@ def test_plan_command_ignores_ready_and_stop_settings_that_equal_their_defaults(
 def test_the_timeout_of_up_with_the_once_flag_is_longer_for_groups_with_startup_checks(
     text, minutes
 ):
-    assert once_timeout(read(HEAD + text).loaded.shape) == timedelta(minutes=minutes)
+    assert default_startup_timeout(read(HEAD + text).loaded.shape) == timedelta(minutes=minutes)
 
 
 def test_the_json_schema_has_a_distinct_description_for_each_readiness_and_stop_timeout_setting(
@@ -158,7 +161,7 @@ def test_the_python_api_accepts_a_nodes_stop_timeout_as_plain_seconds():
 def test_only_non_default_stop_and_readiness_settings_change_a_provider_calls_checksum():
     boots = {}, {"stop_time": 10}, {"stop_time": 0}, {"verify_time": 1}, {"ready": ReadyCheck(1)}
 
-    plain, *sums = (effect_mark(cluster(shape_of(**boot)).drive()[0]).sum for boot in boots)
+    plain, *sums = (effect_checksum(cluster(shape_of(**boot)).drive()[0]).sum for boot in boots)
 
     assert [each == plain for each in sums] == [True, False, False, False]
 

@@ -95,8 +95,11 @@ def test_a_command_that_switches_to_another_python_gets_a_notice(start, notices)
         ({"uv.lock": LOCK}, "name the pyproject.toml"),
         ({"poetry.lock": ""}, "poetry export"),
         (POETRY, "poetry export"),
-        ({"pyproject.toml": "[project"}, "is no TOML"),
-        ({"pyproject.toml": "project.dynamic = ['dependencies']"}, "`dynamic`; name a file"),
+        ({"pyproject.toml": "[project"}, "is not valid TOML"),
+        (
+            {"pyproject.toml": "project.dynamic = ['dependencies']"},
+            "`dynamic`; name a requirements.txt",
+        ),
         ({"pyproject.toml": "[[tool.poetry.source]]"}, "poetry export"),
         ({**PROJECT, "uv.toml": "[[index]]"}, "`index` would be ignored; run `uv lock`"),
         ({"a/pyproject.toml": "", "pyproject.toml": "tool.uv.workspace.members = ['*']"}, "worksp"),

@@ -18,8 +18,8 @@ def write(tmp_path, keys):
     ("keys", "cause"),
     [
         (f"{JOB}\ncount = 2\nidle_timeout = '5m'", "only a group with reuse has idle machines"),
-        (f"{REUSED}\ncount = 2\ntogether = true", "the members of a gang do not take turns"),
-        ("command = 'serve'\ncount = 2\nreuse = true", "a service never leaves its machine"),
+        (f"{REUSED}\ncount = 2\ntogether = true", "the members of a gang run at the same time"),
+        ("command = 'serve'\ncount = 2\nreuse = true", "a service never finishes, so its machine"),
         (f"{REUSED}\nsetup = 'get $a'\nmatrix = {{ a = [1, 2] }}", "gets no $a from matrix"),
         (f"{REUSED}\nsetup = 'get $((1 + a))'\nmatrix = {{ a = [1, 2] }}", "gets no $a from"),
         (f"{REUSED}\nsetup = 'get ${{#a}}'\nmatrix = {{ a = [1, 2] }}", "gets no $a from"),

@@ -12,13 +12,13 @@ OWN = 'task_inputs.".call.pyz" = "calls/$n"\n'
     ("keys", "advice"),
     [
         (JOB + 'task_inputs.shard = "shards/$n"', "reserved for ClusterExecutor"),
-        (OWN, "this group is no job"),
+        (OWN, "this group is not a job"),
         (JOB + OWN + 'workdir = "."', "all tasks share the workdir"),
         (JOB + OWN + 'inputs.".call.pyz" = "cluster.toml"', "overlaps"),
         (JOB + OWN + 'outputs = [".call.pyz"]', "would also fetch"),
         (JOB + "final_exit_codes = [0]", "255"),
         (JOB + 'final_exit_codes = ["a"]', "255"),
-        ("final_exit_codes = [1]", "this group is no job"),
+        ("final_exit_codes = [1]", "this group is not a job"),
     ],
 )
 def test_unusable_settings_are_refused_with_advice(tmp_path, keys, advice):

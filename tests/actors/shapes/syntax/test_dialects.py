@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from cluster_reconciler.actors.shapes.syntax.newer_toml import newer_forms
+from cluster_reconciler.actors.shapes.syntax.newer_toml import newer_syntax_warnings
 from tests.kits.cli.shape_file_kit import read
 
 
@@ -19,7 +19,7 @@ from tests.kits.cli.shape_file_kit import read
     ],
 )
 def test_toml_1_1_syntax_is_reported_with_its_column(text, column, words):
-    [(at, warning)] = newer_forms(text)
+    [(at, warning)] = newer_syntax_warnings(text)
     loading = read(f"{text}\n[groups.w]")
 
     assert (at + 1, words in warning) == (column, True)
@@ -39,7 +39,7 @@ def test_toml_1_1_syntax_is_reported_with_its_column(text, column, words):
     ],
 )
 def test_toml_1_0_syntax_is_not_flagged_as_needing_a_newer_toml_version(text):
-    assert list(newer_forms(text)) == []
+    assert list(newer_syntax_warnings(text)) == []
 
 
 @pytest.mark.parametrize("odd", ["\u2028", "\u2029", "\x85"])

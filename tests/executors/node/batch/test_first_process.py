@@ -10,7 +10,7 @@ import pytest
 
 from cluster_reconciler.executors.node.batch import first_process as program
 from cluster_reconciler.executors.node.keeper import presence
-from cluster_reconciler.executors.node.machine import children
+from cluster_reconciler.executors.node.machine import child_pids
 from cluster_reconciler.executors.providers.common import first_process as words
 from tests.kits.schedulers.held_kit import PYTHON, first_process
 from tests.kits.waiting import DEADLINE_S, until
@@ -92,7 +92,7 @@ def test_a_command_sent_to_a_batch_job_ends_when_its_sender_is_killed(stack, nam
 
     step.kill()
 
-    until(lambda: not children(first.pid), "the command has ended, and is collected")
+    until(lambda: not child_pids(first.pid), "the command has ended, and is collected")
 
 
 @pytest.mark.process
@@ -167,7 +167,7 @@ def test_the_idle_timeout_of_a_batch_jobs_entrypoint_can_be_changed_through_its_
 def test_a_batch_jobs_entrypoint_remembers_its_idle_timeout_after_being_killed_and_restarted(
     stack, name, tmp_path
 ):
-    command = [*words.first_command(PYTHON, name, 900), str(tmp_path / "wait")]
+    command = [*words.first_process_command(PYTHON, name, 900), str(tmp_path / "wait")]
     first = stack.enter_context(subprocess.Popen(command))
     stack.callback(first.kill)
     for packet in (b"r0.25", b"k", b"h0.25"):
@@ -229,7 +229,7 @@ def test_a_command_for_a_batch_job_is_never_sent_to_another_users_socket(stack, 
 
 def test_a_batch_jobs_socket_name_and_command_line_stay_backward_compatible():
     """Kubernetes would also replace `$(NAME)` and `$$`."""
-    command = words.first_command("python3", "web-0", 5)
+    command = words.first_process_command("python3", "web-0", 5)
 
     assert words.handover_words("python3", "web-0")[-1] == command[-2] == "cc88b9fe"
     assert (program.PREFIX, program.VARIABLE) == ("cluster-reconciler", presence.VARIABLE)

@@ -16,7 +16,7 @@ def beating(loop):
     ours, theirs = socket.socketpair()
     connection = LineConnection(loop, *[ours.detach()] * 2, Mock())
     connection.silence = loops.NEVER
-    connection.beat(0.01)
+    connection.start_heartbeat(0.01)
     with theirs:
         yield loop, connection, theirs
     connection.close()
@@ -36,7 +36,10 @@ def test_a_heartbeat_is_never_written_into_the_middle_of_a_partly_sent_message(b
 
 def test_nodes_started_moments_apart_send_their_heartbeats_at_the_same_instant(loop, monkeypatch):
     ours, theirs = socket.socketpair()
-    beats = {now: loops.Beat(ours.fileno(), b"\n", 2.0, Mock()) for now in (100.0, 100.1, 100.4)}
+    beats = {
+        now: loops.PeriodicHeartbeat(ours.fileno(), b"\n", 2.0, Mock())
+        for now in (100.0, 100.1, 100.4)
+    }
     loop.watch(theirs.fileno(), lambda: theirs.recv(1))
 
     with ours, theirs:

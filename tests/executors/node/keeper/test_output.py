@@ -13,7 +13,7 @@ from cluster_reconciler.executors.node.keeper.logs import LogFile
 from cluster_reconciler.executors.node.keeper.streams import (
     FileTail,
     LineSplitter,
-    Mask,
+    SecretMask,
     as_terminal_shows,
 )
 
@@ -21,7 +21,7 @@ SECRETS = ["abab", "ababcd", "dxyz"]
 
 
 def lines_of(*secrets):
-    lines, shown = LineSplitter(Mask(secrets)), []
+    lines, shown = LineSplitter(SecretMask(secrets)), []
     lines.whole.append(lambda text: shown.extend(text.split("\n")))
     return lines, shown
 
@@ -47,7 +47,7 @@ def test_an_output_line_without_a_newline_is_shown_after_a_second_and_shown_agai
     assert shown == ["Password: "]
 
     lines.feed(then)
-    lines.end()
+    lines.flush_last_line()
     assert shown == ["Password: ", *more]
 
 
@@ -111,6 +111,7 @@ def test_tail_repeats_no_line_when_reading_during_an_append(tmp_path, monkeypatc
     assert shown == ["new"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([*SECRETS, "ab", "ü", "\n"])), st.sets(st.integers(0, 60)))
 def test_masked_output_is_the_same_however_the_input_is_split_into_chunks(words, cuts):
     data = " ".join([*words, "end"]).encode()
@@ -118,7 +119,7 @@ def test_masked_output_is_the_same_however_the_input_is_split_into_chunks(words,
 
     for begin, end in pairwise(sorted({0, *cuts, len(data)})):
         lines.feed(data[begin:end])
-    lines.end()
+    lines.flush_last_line()
 
     masked = ["***" if word in SECRETS else word for word in words]
     assert "\n".join(shown) == " ".join([*masked, "end"])
@@ -164,6 +165,6 @@ def test_log_file_on_a_full_disk_warns_once_and_records_the_missing_byte_count(t
     log.write(b"three\n")
 
     assert warnings == [
-        "its stdout.log cannot be written: No space left on device; the node goes on"
+        "the log file stdout.log cannot be written: No space left on device; the node keeps running"
     ]
     assert path.read_text() == "\n[keeper] 8 bytes are missing here\nthree\n"

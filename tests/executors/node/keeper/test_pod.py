@@ -16,7 +16,7 @@ def test_a_pod_with_a_read_only_home_gets_a_writable_home_that_still_shows_the_o
     monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write everywhere.
     monkeypatch.setattr(pod, "TERMINATION_LOG", str(tmp_path / "no" / "file"))
 
-    pod.enter_pod()
+    pod.set_up_pod_environment()
     (new / ".cache/torch").mkdir()
 
     assert os.environ.keys() == {"HOME", "USER"} and os.environ["HOME"] == str(new)

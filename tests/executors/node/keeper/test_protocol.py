@@ -14,16 +14,19 @@ from contextlib import ExitStack, chdir
 import pytest
 
 from cluster_reconciler.executors.node.keeper.life import unread_output
-from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.keeper.wall_time import NOTICE, plan_stop
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
+from cluster_reconciler.executors.node.keeper.wall_time import NOTICE, schedule_wall_time_stop
+from cluster_reconciler.executors.node.machine import read_proc
 from cluster_reconciler.executors.node.reasons import DETAILS
 from cluster_reconciler.executors.providers.common.keeper_program import (
     ARGUMENTS,
     agent_program,
     keeper_program,
 )
-from cluster_reconciler.executors.providers.process.processes import kill_lease, processes_of_lease
+from cluster_reconciler.executors.providers.process.processes import (
+    kill_processes_of_node,
+    pids_of_node,
+)
 from tests.kits.process.process_kit import SLEEP, STUBBORN
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
@@ -34,7 +37,7 @@ FURTHER_PYTHONS = [*filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":")
 PYTHONS = [*proofs(sys.executable), *FURTHER_PYTHONS] if FURTHER_PYTHONS else [sys.executable]
 """Beside a further Python, ours is a proof: every test with a local node runs the keeper on it."""
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
-STOP = encoded({"t": "stop"})
+STOP = encode_json_line({"t": "stop"})
 READY = {"port": None, "command": "test -e up", "output": "", "timeout": 20, "every": None}
 READY |= {"failures": 1, "check_time": 10}
 JOB = {"number": 1, "digest": "d", "may_end": True, "results": [], "in_gang": False}
@@ -87,7 +90,7 @@ class Host:
         spec = {**SPEC, "folder": str(self.folder), "command": command, **spec}
         connection = self.run(before)
         connection.send(keeper_program(compiled=False))
-        connection.send(encoded(spec) + encoded(hello) + then)
+        connection.send(encode_json_line(spec) + encode_json_line(hello) + then)
         return connection
 
     def attach(self, **hello):
@@ -96,12 +99,12 @@ class Host:
             line.connect("sock")
         file = self.opened.enter_context(line.makefile("rwb"))
         connection = Connection(file, file)
-        connection.send(encoded(HELLO | hello))
+        connection.send(encode_json_line(HELLO | hello))
         return connection
 
     def last_state(self):
         self.process.wait(DEADLINE_S)
-        assert processes_of_lease(str(self.folder)) == []
+        assert pids_of_node(str(self.folder)) == []
         return json.loads((self.folder / "state.json").read_text())
 
 
@@ -110,7 +113,7 @@ def host(request, tmp_path):
     folder = tmp_path / ("too long for a socket " * 6)
     with ExitStack() as opened:
         yield Host(request.param, folder, opened)
-    kill_lease(str(folder), 1)
+    kill_processes_of_node(str(folder), 1)
 
 
 def test_a_node_reports_state_changes_and_redacted_output_in_order(
@@ -134,7 +137,7 @@ def test_a_node_reports_state_changes_and_redacted_output_in_order(
 def test_agent_starts_without_importing_the_typing_module(host):
     agent = host.run(before="import sys; sys.modules['typing'] = None;")
 
-    agent.send(agent_program() + encoded({"t": "ping", "id": 1}))
+    agent.send(agent_program() + encode_json_line({"t": "ping", "id": 1}))
 
     assert agent.until(id=1) == {"id": 1}
 
@@ -208,7 +211,7 @@ def test_output_that_nobody_reads_is_dropped_and_counted_instead_of_blocking_the
 
     until((host.folder / "work" / "printed").exists, "the end of the output")
 
-    assert int(read(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
+    assert int(read_proc(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
     node.send(STOP)
     node.reports += map(json.loads, node.reads)
     shown = sum(r["text"].count("\n") + 1 for r in node.reports if r["t"] == "output")
@@ -231,7 +234,7 @@ def monotonic(file={str(self._file)!r}, start=int(time.monotonic()), real=time.m
     if os.path.exists(file):
         seconds = os.path.getsize(file)
         return start + seconds if seconds < 5 else real() + seconds
-    if sys._getframe(1).f_code.co_name == "_await_rest":
+    if sys._getframe(1).f_code.co_name == "_await_background_processes":
         open(file, "a").close()
     return start
 time.monotonic = monotonic
@@ -264,7 +267,7 @@ def test_huge_job_output_keeps_its_first_and_last_lines_while_memory_and_disk_us
     node = host.start(command, life=JOB)
     keeper = node.until(stage="running")["pids"]["keeper"]
     until((host.folder / "work" / "printed").exists, "the end of the output")
-    assert int(read(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
+    assert int(read_proc(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
 
     node.send(STOP)
     node.reads.read()
@@ -309,7 +312,7 @@ def test_a_job_that_exited_with_0_succeeds_even_if_stopped_while_its_background_
     node = host.start(f"({linger}) &", life=JOB, may_expire=True)
     node.until(text="alone")
 
-    node.send(STOP) if by == "a stop" else plan_stop(str(host.folder), 0)
+    node.send(STOP) if by == "a stop" else schedule_wall_time_stop(str(host.folder), 0)
 
     assert node.until(t="warning")["text"].startswith("killed what still ran")
     assert node.until(stage="ended")["end"].items() >= {"cause": "exit", "code": 0}.items()

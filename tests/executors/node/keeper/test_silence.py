@@ -41,7 +41,7 @@ def test_silence_is_counted_from_the_latest_output(tmp_path):
     job = Watched(tmp_path)
     for _ in range(3):
         assert job.lasts(LIMIT - 1)
-        job.watch.hear(b".")
+        job.watch.record_output(b".")
 
     assert job.lasts(LIMIT - 1)
     assert not job.lasts(1)

@@ -3,15 +3,18 @@
 import os
 
 from cluster_reconciler.executors.node import shared_directories
-from cluster_reconciler.executors.node.keeper.life import UNREAD_FILE, begin, unread_output
-from cluster_reconciler.executors.node.keeper.logs import Logs, encoded
-from cluster_reconciler.executors.node.keeper.streams import Mask
-from cluster_reconciler.executors.node.shared_directories import SharedDirectories, last_output
+from cluster_reconciler.executors.node.keeper.life import UNREAD_FILE, begin_life, unread_output
+from cluster_reconciler.executors.node.keeper.logs import Logs, encode_json_line
+from cluster_reconciler.executors.node.keeper.streams import SecretMask
+from cluster_reconciler.executors.node.shared_directories import (
+    SharedDirectories,
+    read_saved_output,
+)
 
 
 def printer(folder):
-    logs = Logs(str(folder), Mask([]), print, is_job=True)
-    return lambda stream, text: logs.source(stream).feed(f"{text}\n".encode())
+    logs = Logs(str(folder), SecretMask([]), print, is_job=True)
+    return lambda stream, text: logs.new_line_splitter(stream).feed(f"{text}\n".encode())
 
 
 def lines(reports):
@@ -33,9 +36,9 @@ def test_job_output_buffered_on_disk_can_be_read_page_by_page_from_a_given_line(
     for stream, _, text in printed:
         write(stream, text)
 
-    answers = [last_output(directories, "cr-w", 3)]
+    answers = [read_saved_output(directories, "cr-w", 3)]
     while "next" in answers[-1]:
-        answers.append(last_output(directories, "cr-w", answers[-1]["next"]))
+        answers.append(read_saved_output(directories, "cr-w", answers[-1]["next"]))
 
     assert len(answers) > 1
     assert [line for one in answers for line in lines(one["reports"])] == printed[3:]
@@ -56,7 +59,7 @@ def test_an_output_line_partly_written_to_a_full_disk_is_dropped_and_later_lines
 
 def test_node_output_that_an_older_release_buffered_on_disk_can_still_be_read(tmp_path):
     report = {"t": "output", "position": 7, "stream": "stdout", "number": 8, "text": "a\nb"}
-    (tmp_path / UNREAD_FILE).write_bytes(encoded(report))
+    (tmp_path / UNREAD_FILE).write_bytes(encode_json_line(report))
 
     assert lines(unread_output(str(tmp_path), 8)) == [("stdout", 9, "b")]
 
@@ -64,7 +67,7 @@ def test_node_output_that_an_older_release_buffered_on_disk_can_still_be_read(tm
 def test_unread_output_buffered_on_disk_is_discarded_when_the_command_starts_again(tmp_path):
     printer(tmp_path)("stdout", "old")
 
-    begin(
+    begin_life(
         str(tmp_path),
         {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False},
     )

@@ -167,12 +167,12 @@ def test_swarm_client_reconnect_backoff_grows_up_to_two_seconds(wire, monkeypatc
         (b"", ""),  # The connection is closed.
         # The swarm also refuses when it is full, so no refusal is final.
         (framed({"type": "refused", "reason": "it is full"}), "refused this node: it is full"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "a frame of"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "invalid length"),
         *((framed(body), "") for body in (b"\xff\xfe", b"[" * 60_000, b"[]", b"null", b"")),
         (framed(b'{"type":"welcome","version":1}'), "heartbeat_s"),
         *((framed({**WELCOME, "heartbeat_s": wrong}), "") for wrong in (None, 0, -1, math.nan)),
-        (struct.pack("!I", 64 * 1024 + 1), "a frame of"),
-        (struct.pack("!I", 0xFFFFFFFF), "a frame of"),
+        (struct.pack("!I", 64 * 1024 + 1), "invalid length"),
+        (struct.pack("!I", 0xFFFFFFFF), "invalid length"),
     ],
     ids=lambda value: repr(value[:60]),
 )

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster_reconciler.executors.node.agent.uploads import Caches
+from cluster_reconciler.executors.node.agent.caches import UploadCacheLocks
 from cluster_reconciler.executors.node.trees import cache, shared_code, stream
 from cluster_reconciler.executors.node.trees.delivery import deliver
 from tests.kits.trees import tree_of
@@ -16,12 +16,12 @@ def bring(tmp_path, source, node, *, is_shared=True):
     """How many files had to be sent."""
     tree, folder = tree_of(tmp_path / source), str(tmp_path / node)
     os.mkdir(folder)
-    with cache.locked(str(tmp_path / "cache")):
-        files = cache.Cache(str(tmp_path / "cache"), tree.entries, (), is_shared=is_shared)
-        receiver = files.receiver(stream.TransferProgress())
-        sent = stream.content(tree, receiver.wanted, stream.TransferProgress())
-        receiver.receive(stream.SectionReader(sent).section())
-        deliver(files.tree, folder, f"{folder}/work", source, make=files.make)
+    with cache.lock_cache(str(tmp_path / "cache")):
+        files = cache.UploadCache(str(tmp_path / "cache"), tree.entries, (), is_shared=is_shared)
+        receiver = files.evict_and_open_receiver(stream.TransferProgress())
+        sent = stream.encode_content(tree, receiver.wanted, stream.TransferProgress())
+        receiver.receive(stream.SectionReader(sent).read_section())
+        deliver(files.tree, folder, f"{folder}/work", source, make=files.place_file)
     assert (tmp_path / node / "work/data").read_bytes() == (tmp_path / source / "data").read_bytes()
     return len(receiver.wanted)
 
@@ -87,10 +87,10 @@ def test_upload_cache_on_macos_is_reused_only_if_sysctl_shows_that_the_machine_h
 ):
     def bring_in_a_new_process(node, sysctl):
         monkeypatch.setattr(cache, "_BOOT_OF_MACOS", sysctl.split())
-        monkeypatch.setattr(cache, "_boot_without_proc", ask)
+        monkeypatch.setattr(cache, "_boot_id_without_proc", ask)
         return bring(tmp_path, "a", node)
 
-    ask = cache._boot_without_proc.__wrapped__
+    ask = cache._boot_id_without_proc.__wrapped__
     monkeypatch.setattr(cache, "boot_id", str)
     make(tmp_path, a=1000)
     bring_in_a_new_process("first", first)
@@ -112,9 +112,9 @@ def test_upload_cache_can_be_removed_on_nfs_because_its_lock_is_closed_first(tmp
     monkeypatch.setattr(os, "rmdir", rmdir_as_nfs)
     monkeypatch.setattr(cache, "open", open_lock, raising=False)
     directories = SimpleNamespace(folder=lambda name: str(tmp_path / name), listing=dict)
-    (caches := Caches()).hold(directories, "run")
+    (caches := UploadCacheLocks()).hold(directories, "run")
 
-    caches.leave(directories)
+    caches.release_and_clean_up(directories)
 
     assert os.listdir(tmp_path) == []
 
@@ -123,13 +123,13 @@ def test_cleanup_of_a_shared_disk_removes_only_the_code_of_runs_that_no_longer_n
     tmp_path,
 ):
     for run in ("ended", "queued", "forgotten", "long"):
-        shared_code.share(str(tmp_path), run)
+        shared_code.create_shared_code_folder(str(tmp_path), run)
         (tmp_path / "code" / run / "key").touch()
     for run in ("forgotten", "long"):
         os.utime(tmp_path / "code" / run, (0, 0))
 
-    shared_code.drop(str(tmp_path), "ended", {"long"})
-    shared_code.drop(str(tmp_path), "long", {"long"})
+    shared_code.remove_shared_code(str(tmp_path), "ended", {"long"})
+    shared_code.remove_shared_code(str(tmp_path), "long", {"long"})
 
     assert sorted(os.listdir(tmp_path / "code")) == ["long", "queued"]
 
@@ -143,10 +143,10 @@ def test_a_jobs_input_files_are_not_overwritten_when_its_code_is_copied_in_after
         (tmp_path / name).write_text(text)
     (os.symlink if is_link else os.rename)(tmp_path / "old", tmp_path / "code/outputs")
     code, work = tree_of(tmp_path / "code"), tmp_path / "work"
-    shared_code.share(folder := str(tmp_path / "node"), "run")
-    shared_code.SharedCode(folder, "run", code.entries).defer(code, folder, "v1")
+    shared_code.create_shared_code_folder(folder := str(tmp_path / "node"), "run")
+    shared_code.SharedCode(folder, "run", code.entries).stage_for_queued_node(code, folder, "v1")
     deliver(tree_of(tmp_path / "in"), folder, str(work), "all", "inputs")
 
-    shared_code.deliver_deferred(folder, str(work))
+    shared_code.copy_deferred_code(folder, str(work))
 
     assert [(work / name).read_text() for name in ("train", "outputs/t-0/m")] == ["code", "new"]

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
+from cluster_reconciler.executors.node.trees.delivery import deliver, delivered_version
 from tests.kits.file_trees import write
 from tests.kits.trees import described, random_tree, tree_of
 
@@ -15,6 +15,7 @@ def bring(tmp_path, name):
     deliver(tree_of(tmp_path / "from"), str(tmp_path), str(tmp_path / "work"), name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_delivering_a_file_tree_replaces_the_previous_tree(tmp_path, seed):
     chance = random.Random(seed)
@@ -25,7 +26,7 @@ def test_delivering_a_file_tree_replaces_the_previous_tree(tmp_path, seed):
         bring(tmp_path, name)
 
         assert described(tmp_path / "work") == described(tmp_path / "from")
-        assert delivered(str(tmp_path)) == name
+        assert delivered_version(str(tmp_path)) == name
 
 
 def test_copying_code_to_a_node_again_skips_unchanged_files_and_restores_those_the_node_modified(
@@ -58,7 +59,7 @@ def test_a_failed_copy_of_code_to_a_node_clears_the_record_of_which_code_version
     with pytest.raises(OSError, match="has changed"):
         deliver(tree, str(tmp_path), str(tmp_path / "work"), "second")
 
-    assert delivered(str(tmp_path)) == ""
+    assert delivered_version(str(tmp_path)) == ""
 
 
 def test_code_can_be_delivered_again_after_the_node_replaced_a_code_folder_with_a_symlink(tmp_path):

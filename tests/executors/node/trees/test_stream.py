@@ -25,15 +25,19 @@ def source(tmp_path, **files):
 
 
 def over_the_wire(entries):
-    return listing.unpacked(SectionReader(stream.section(listing.packed(entries))).section())
+    return listing.unpack_entries(
+        SectionReader(stream.encode_section(listing.pack_entries(entries))).read_section()
+    )
 
 
 def send(tree, to, cut=None):
     """The receiver, and how many bytes the content took."""
     receiver = Receiver(str(to), over_the_wire(tree.entries), TransferProgress())
-    wanted = stream.wanted_in(SectionReader(receiver.request()).section(), tree.entries)
-    sent = b"".join(stream.content(tree, wanted, TransferProgress()))
-    receiver.receive(SectionReader([sent[:cut]]).section())
+    wanted = stream.decode_wanted_files(
+        SectionReader(receiver.request()).read_section(), tree.entries
+    )
+    sent = b"".join(stream.encode_content(tree, wanted, TransferProgress()))
+    receiver.receive(SectionReader([sent[:cut]]).read_section())
     return receiver, len(sent)
 
 
@@ -41,7 +45,7 @@ def test_a_transfer_does_not_go_silent_while_skipping_a_long_run_of_zeros(tmp_pa
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
     tree = source(tmp_path, zeros=listing.ZEROS * 12)
 
-    *blocks, _, _ = stream.content(tree, {0: 0}, TransferProgress())
+    *blocks, _, _ = stream.encode_content(tree, {0: 0}, TransferProgress())
     send(tree, tmp_path / "to")
 
     assert len(blocks) == 2
@@ -133,6 +137,6 @@ def test_tree_receiver_accepts_a_file_system_that_reports_no_free_inode_count(
 
     receiver = Receiver(str(tmp_path), [Entry("a", FILE, 1, key="a")], TransferProgress())
 
-    assert stream.wanted_in(SectionReader(receiver.request()).section(), [Entry("a", FILE, 1)]) == {
-        0: 0
-    }
+    assert stream.decode_wanted_files(
+        SectionReader(receiver.request()).read_section(), [Entry("a", FILE, 1)]
+    ) == {0: 0}

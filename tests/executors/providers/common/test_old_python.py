@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from cluster_reconciler.executors.providers.common.keeper_program import in_new_python
+from cluster_reconciler.executors.providers.common.keeper_program import with_python_fallback
 
 
 @pytest.mark.process
@@ -15,7 +15,9 @@ from cluster_reconciler.executors.providers.common.keeper_program import in_new_
 def test_a_program_moves_to_a_newer_python_with_its_arguments_and_input(tmp_path, name, printed):
     (tmp_path / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
     (tmp_path / name).chmod(0o755)
-    program = in_new_python("import sys; print(sys.version_info > (3, 8), sys.argv[1], input())")
+    program = with_python_fallback(
+        "import sys; print(sys.version_info > (3, 8), sys.argv[1], input())"
+    )
     words = sys.executable, "-c", f"import sys; sys.version_info = 3, 6\n{program}", "word"
 
     done = subprocess.run(

@@ -19,16 +19,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster_reconciler import ProviderError
-from cluster_reconciler.actors.reports.life_events import progress_text
+from cluster_reconciler.actors.reports.life_events import fetch_progress_text
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.copies import unpack
-from cluster_reconciler.executors.node.trees.listing import Entry, Tree, packed, unpacked
+from cluster_reconciler.executors.node.trees.listing import (
+    Entry,
+    Tree,
+    pack_entries,
+    unpack_entries,
+)
 from cluster_reconciler.executors.node.trees.stream import (
     SectionReader,
     TransferProgress,
-    content,
-    section,
+    encode_content,
+    encode_section,
 )
 from cluster_reconciler.executors.providers.common import outputs, staging
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
@@ -44,8 +49,8 @@ from tests.kits.trees import as_rsync_brings, described, random_tree
 
 
 def bringing(lease, *paths):
-    files.note_start(str(lease), paths)
-    return partial(WorkingFolder(lease, ProcessOptions()).bring, paths)
+    files.mark_outputs_unfetched(str(lease), paths)
+    return partial(WorkingFolder(lease, ProcessOptions()).fetch_outputs, paths)
 
 
 def fetch(lease, *paths):
@@ -81,7 +86,7 @@ def test_fetch_keeps_internal_symlinks_and_warns_about_large_targets_of_external
         "c/set": "12345", "data/set": "12345", "data/alias": "->set",
     }  # fmt: skip
     assert (tmp_path / "out/n-0/c/set").samefile(tmp_path / "out/n-0/data/set")
-    assert ["leads out of the outputs" in line for line in lines] == [True, True]
+    assert ["points outside the outputs" in line for line in lines] == [True, True]
 
 
 def test_if_one_output_is_nested_too_deeply_the_fetch_fails_but_saves_the_rest_in_a_separate_folder(
@@ -132,13 +137,13 @@ def test_fetching_many_files_needs_few_fsync_calls_and_reports_file_progress(tmp
     synced, transfer = [], Transfer(str(tmp_path / "out/n-0"))
     bring = bringing(tmp_path, ".")
     monkeypatch.setattr(os, "fsync", synced.append)
-    monkeypatch.setattr("cluster_reconciler.executors.synced._sync_file_system", bool)
+    monkeypatch.setattr("cluster_reconciler.executors.support.synced._sync_file_system", bool)
 
     transfer.run(bring)
 
     assert len(synced) < 5
     now = transfer.progress
-    said = progress_text(Fetching(now.size, now.size_total, now.files, now.files_total))
+    said = fetch_progress_text(Fetching(now.size, now.size_total, now.files, now.files_total))
     assert said == "100 bytes of 100 bytes, 100 of 100 files"
 
 
@@ -159,8 +164,8 @@ def test_partly_fetched_files_are_kept_until_the_fetch_is_cancelled_or_the_local
     assert [staged_after_a_cut(name) for name in "ab"] == [["a"], ["a", "b"]]
     fetches.cancel("a")
     assert staged_after_a_cut("c") == ["b", "c"]
-    monkeypatch.setattr(staging, "_boot", lambda: "next")
-    staging._staged_in.cache_clear()  # No process survives a reboot.
+    monkeypatch.setattr(staging, "_boot_key", lambda: "next")
+    staging._staging_folders.cache_clear()  # No process survives a reboot.
     assert staged_after_a_cut("d") == ["d"]
 
 
@@ -316,7 +321,7 @@ def fill():
 try:
     Transfer("disk/n-0").run(lambda one: bring(one, fill))
 except ProviderError as error:
-    print("make room" in str(error), os.path.exists("disk/n-0"))
+    print("free up space" in str(error), os.path.exists("disk/n-0"))
 os.unlink("disk/other")
 Transfer("disk/n-0").run(lambda one: bring(one, int))
 print(os.listdir("disk"), open("disk/n-0/b").read() == open("work/b").read())
@@ -350,7 +355,7 @@ def header(name, kind=tarfile.REGTYPE, size=0, link=""):
         (header("d/" * 128 + "x"), "more than 128 folders"),
         (header("n" * 256), "more than 255 bytes"),
         (header("huge", size=2**49), "No space left"),
-        (header("x", tarfile.XHDTYPE) * 9, "more than 8 headers"),
+        (header("x", tarfile.XHDTYPE) * 9, "more than 8 tar headers"),
     ],
     ids=["path", "depth", "name", "size", "headers"],
 )
@@ -376,8 +381,10 @@ def test_fetch_rejects_a_tar_stream_whose_file_names_exceed_the_total_size_limit
 def test_fetch_rejects_a_file_list_too_large_for_the_disk_before_receiving_content(tmp_path):
     huge = [Entry("huge", stat.S_IFREG | 0o644, 2**49, key="k")]
 
-    with pytest.raises(ProviderError, match="make room"):
-        Transfer(str(tmp_path / "n-0")).run(partial(receive, b"".join(section(packed(huge)))))
+    with pytest.raises(ProviderError, match="free up space"):
+        Transfer(str(tmp_path / "n-0")).run(
+            partial(receive, b"".join(encode_section(pack_entries(huge))))
+        )
 
 
 # -- fuzzing --------------------------------------------------------------------------------------
@@ -393,15 +400,16 @@ DAMAGE = st.lists(st.tuples(st.integers(0, 4000), st.binary(max_size=4)), max_si
 def damaged(data, damage):
     data = bytearray(data)
     for at, other in damage:
-        data[at % len(data) : at % len(data) + max(1, len(other))] = other
+        start = at % max(1, len(data))  # Earlier damage may have deleted every byte.
+        data[start : start + max(1, len(other))] = other
     return bytes(data)
 
 
 def receive(data, transfer):
     reader = SectionReader([data])
-    with transfer.listed(unpacked(reader.section()), {}, {}) as receiver:
+    with transfer.listed(unpack_entries(reader.read_section()), {}, {}) as receiver:
         if receiver is not None:
-            receiver.receive(reader.section())
+            receiver.receive(reader.read_section())
     return ()
 
 
@@ -413,7 +421,7 @@ def assert_stays_inside(bring):
             Transfer(str(folder := top / "out/n-0")).run(bring)
         for path in folder.rglob("*"):
             assert Path(os.path.realpath(path)).is_relative_to(folder)
-        staging.remove(str(folder))
+        staging.remove_tree(str(folder))
         found = {name: text for name, text in read(top).items() if staging.STAGED not in name}
         assert found == {"own": "mine", "out/own": "mine"}
         assert sorted(os.listdir(top)) == ["out", "own"]
@@ -433,9 +441,9 @@ def test_receiving_a_randomly_corrupted_folder_transfer_never_crashes_or_writes_
     ]
     tree = Tree(entries, {one.key: None for one in entries})
     wanted = {index: 0 for index, one in enumerate(entries) if one.size}
-    listing = b"".join(packed(entries)) or b"\0"
-    listing = b"".join(section([damaged(listing, damage * is_list_damaged)]))
-    rest = b"".join(content(tree, wanted, TransferProgress(), lambda *_: [(0, b"new")]))
+    listing = b"".join(pack_entries(entries)) or b"\0"
+    listing = b"".join(encode_section([damaged(listing, damage * is_list_damaged)]))
+    rest = b"".join(encode_content(tree, wanted, TransferProgress(), lambda *_: [(0, b"new")]))
 
     assert_stays_inside(partial(receive, listing + damaged(rest, damage * (not is_list_damaged))))
 
@@ -487,7 +495,7 @@ def own_folder():
     finally:
         if is_root:
             os.seteuid(0)
-        staging.remove(str(folder))
+        staging.remove_tree(str(folder))
 
 
 def test_fetch_moves_a_read_only_earlier_result_aside_and_keeps_its_permissions(own_folder):

@@ -56,4 +56,4 @@ def make(engine, told):
 @pytest.fixture
 def fast_heartbeats(monkeypatch):
     """Send heartbeats often enough to keep a container running in spite of `expire_heartbeat`."""
-    monkeypatch.setattr(watch, "BEAT_S", 0.25)
+    monkeypatch.setattr(watch, "HEARTBEAT_S", 0.25)

@@ -19,7 +19,7 @@ def test_doctor_command_reports_an_unreachable_docker_engine_as_an_error():
     with closing(DockerProvider(image="a")) as provider:
         [found] = provider.diagnose([])
 
-    assert found.level == "error" and found.advice.startswith("start it")
+    assert found.level == "error" and found.advice.startswith("start the engine")
 
 
 @pytest.mark.server

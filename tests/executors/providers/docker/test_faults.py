@@ -14,12 +14,13 @@ from loguru import logger
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
 from cluster_reconciler.executors.providers.docker.engine import configuration, pull
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoEngineAnswer
-from cluster_reconciler.executors.providers.docker.engine.connection import Location
+from cluster_reconciler.executors.providers.docker.engine.connection import EngineAddress
 from cluster_reconciler.executors.providers.docker.supervisor import watch
 from tests.kits.clocks import SteppedClock
 from tests.kits.docker.docker_kit import IDLE, Node, Told, expire_heartbeat, run_in, seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
+from tests.kits.documents import follow_guide
 from tests.kits.ports import free_port
 from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
@@ -283,9 +284,20 @@ def test_the_docker_example_runs_and_ctrl_c_removes_its_containers(
 
 
 @pytest.mark.server
+def test_the_docker_guide_fetches_its_result_and_leaves_no_container(engine, tmp_path, monkeypatch):
+    engine.add_image("busybox:1.37", root_files())
+    monkeypatch.setenv("DOCKER_HOST", engine.host)
+
+    follow_guide("docs/guides/docker.md", tmp_path)
+
+    assert (tmp_path / "outputs/count-0/count.txt").read_text() == "3\n"
+    assert engine.containers() == []
+
+
+@pytest.mark.server
 def test_every_call_to_a_docker_engine_that_is_shutting_down_fails_with_the_same_warning(relay):
     heard = []
-    with closing(Engine(Location(relay.host), heard.append)) as engine:
+    with closing(Engine(EngineAddress(relay.host), heard.append)) as engine:
         with engine.connection(reuse=True):
             relay.state = "closing"
             with pytest.raises(NoEngineAnswer):

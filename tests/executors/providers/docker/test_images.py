@@ -70,9 +70,9 @@ def test_apply_command_moves_containers_started_by_an_older_release_to_a_rebuilt
     # and only `apply` rolls it out
     status = user("status")
     assert "nodes with older code: web-0, web-1" in status
-    assert f"the image {TAG} was built anew" in status
+    assert f"the image {TAG} was rebuilt" in status
     plan = user("apply --yes")
-    assert f"~ web: the image {TAG} was built anew; the new code restarts 2 nodes" in plan
+    assert f"~ web: the image {TAG} was rebuilt; the new code restarts 2 nodes" in plan
     assert new_starts(2) == ["web-0=2", "web-1=2"]
     assert "no changes" in user("apply --dry-run") and "older" not in user("status")
     assert "nothing is left" in user("down") and engine.containers() == []

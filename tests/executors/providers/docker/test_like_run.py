@@ -49,7 +49,9 @@ def test_device_ulimit_capability_and_mount_settings_reach_the_container(make, e
 
 @pytest.mark.parametrize("options", ["", ":z"])
 def test_a_missing_docker_mount_source_is_refused_and_not_created(make, engine, tmp_path, options):
-    with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/a b; make it on the"):
+    with pytest.raises(
+        ProviderError, match=f"does not exist: {tmp_path}/a b; create that path on the"
+    ):
         Node(make(mounts=[f"{tmp_path}/a b:/a{options}", f"{tmp_path}:/b"]))
 
     assert not (tmp_path / "a b").exists() and engine.containers() == []

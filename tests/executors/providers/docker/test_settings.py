@@ -43,7 +43,7 @@ def test_docker_provider_rejects_an_invalid_setting_and_names_the_key(key, good,
 def test_the_gpus_setting_becomes_a_docker_device_request(gpus, asked):
     spec = shape(image="a", options={"gpus": gpus}).expand()["web-0"]
 
-    request = containers.describe(spec, {}, (), {}, {}, 1)
+    request = containers.container_creation_request(spec, {}, (), {}, {}, 1)
 
     assert request["HostConfig"]["DeviceRequests"] == [{**asked, "Capabilities": [["gpu"]]}]
 
@@ -52,7 +52,7 @@ def test_the_docker_engine_address_comes_from_the_configuration_source_with_the_
     tmp_path, monkeypatch
 ):
     def chosen(host=""):
-        return configuration.locate(host).url.removeprefix(f"unix://{tmp_path}/")
+        return configuration.locate_engine(host).url.removeprefix(f"unix://{tmp_path}/")
 
     monkeypatch.setattr(configuration, "SYSTEM_SOCKETS", (f"{tmp_path}/a", f"{tmp_path}/b"))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -65,7 +65,7 @@ def test_the_docker_engine_address_comes_from_the_configuration_source_with_the_
     docker.ContextAPI.set_current_context("other")
     assert chosen() == "context"
     monkeypatch.setenv("DOCKER_CONTEXT", "mistyped")
-    with pytest.raises(ProviderError, match="no context 'mistyped'"):
+    with pytest.raises(ProviderError, match="no Docker context 'mistyped'"):
         chosen()
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/variable")
     assert (chosen(), chosen(f"unix://{tmp_path}/key")) == ("variable", "key")
@@ -73,6 +73,6 @@ def test_the_docker_engine_address_comes_from_the_configuration_source_with_the_
 
 def test_the_error_for_a_missing_docker_engine_names_the_socket():
     with pytest.raises(
-        ProviderError, match="/none does not answer: No such file or directory; start it"
+        ProviderError, match="/none does not answer: No such file or directory; start the engine"
     ):
         DockerProvider().list_leases(1)

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from cluster_reconciler import ReadyCheck
-from cluster_reconciler.executors.providers.docker.scripts.node import linux_signal
+from cluster_reconciler.executors.providers.docker.scripts.node import parse_linux_signal
 from tests.kits.docker.docker_kit import Node, seconds
 from tests.kits.docker.engines import root_files
 from tests.kits.ports import free_port
@@ -32,7 +32,7 @@ http {{ access_log off; limit_rate 64k; server {{ listen 127.0.0.1:{port}; root 
     [("PWR", (30, "PWR")), ("3", (3, "QUIT")), ("RTMIN+3", (37, "RTMIN+3"))],
 )
 def test_stop_signal_names_and_numbers_resolve_to_linux_signals(text, found):
-    assert linux_signal(text) == found
+    assert parse_linux_signal(text) == found
 
 
 @pytest.mark.server

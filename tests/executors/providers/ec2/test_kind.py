@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.executors.providers.ec2.keys import host_key_in
+from cluster_reconciler.executors.providers.ec2.keys import parse_host_key
 from tests.kits.cli.shape_file_kit import read, told
 
 FILE = """budget.total = 5
@@ -47,6 +47,6 @@ def test_ec2_host_key_is_read_only_from_a_complete_line_in_the_cloud_init_block(
     def block(lines):
         return f"-----BEGIN SSH HOST KEY KEYS-----\r\n{lines}\r\n-----END SSH HOST KEY KEYS-----"
 
-    assert host_key_in(block(f"[  7.1] cloud-init[9]: {KEY} root@host")) == KEY
-    assert host_key_in(block(f"{KEY[:-5]}[  7.2] nvidia: loading")) == ""
-    assert host_key_in(f"{KEY} is a login key\n{block('')}") == ""
+    assert parse_host_key(block(f"[  7.1] cloud-init[9]: {KEY} root@host")) == KEY
+    assert parse_host_key(block(f"{KEY[:-5]}[  7.2] nvidia: loading")) == ""
+    assert parse_host_key(f"{KEY} is a login key\n{block('')}") == ""

@@ -337,12 +337,12 @@ def test_machine_options_written_for_an_older_release_still_select_the_same_ec2_
 
 
 def test_ec2_offers_are_refused_outside_the_requested_countries_or_continents(cloud, ec2):
-    from cluster_reconciler.executors.providers.ec2.regions import outside
+    from cluster_reconciler.executors.providers.ec2.regions import location_mismatch
 
     assert ec2.offers(shape_of(rent_location="DE north-america"))
     assert "us-east-1 lies in US" in need(ec2.offers, shape_of(rent_location="europe"))
     assert "ISO code" in need(ec2.offers, shape_of(rent_location="mars"))
-    assert "not known" in outside("eu-west-9", ["europe"])[0]
+    assert "not known" in location_mismatch("eu-west-9", ["europe"])[0]
     cloud.faults["DescribeSubnets"].append((200, LOCAL_ZONE))
     far = shape_of(subnet="subnet-1", rent_location="US")
     assert "us-east-1-bue-1a may lie in another country" in need(ec2.offers, far)
@@ -415,7 +415,9 @@ def test_the_price_limit_of_a_spot_instance_defaults_to_the_on_demand_price(clou
     [listed] = new().list(TAGS)
     assert listed.alive and listed.price == pytest.approx(0.08 + EXTRAS, abs=1e-6)
     assert listed.price_limit == offer.price_limit == pytest.approx(0.096 + EXTRAS, abs=1e-6)
-    assert MachinePrice().metadata(listed)[PRICE] == repr(offer.price_limit)  # As after a takeover.
+    assert MachinePrice().lease_metadata(listed)[PRICE] == repr(
+        offer.price_limit
+    )  # As after a takeover.
     assert capped.price_limit == 0.07 and new().offers(shape_of())[0].price_limit is None
 
 
@@ -482,10 +484,10 @@ def test_an_unexpected_aws_response_raises_an_error_for_every_api_operation(clou
     our_group(cloud).ingress_rules.clear()
 
     def offers():
-        return catalog.Catalog(ec2._api).offers(shape_of(spot=True))
+        return catalog.InstanceCatalog(ec2._api).offers(shape_of(spot=True))
 
     def group_in(vpc):
-        return lambda: security_group.SecurityGroups(ec2._api).of(vpc)
+        return lambda: security_group.SecurityGroups(ec2._api).ensure_group(vpc)
 
     def doctor():
         for one in findings(ec2):
@@ -513,7 +515,7 @@ def test_an_unexpected_aws_response_raises_an_error_for_every_api_operation(clou
         "DescribeRouteTables": doctor,
         "GetServiceQuota": doctor,
     }
-    assert calls.keys() == api._NEEDED.keys()
+    assert calls.keys() == api._REQUIRED_FIELDS.keys()
     for (operation, call), (answer, words) in product(calls.items(), UNCLEAR):
         cloud.faults[operation].append(answer)
 
@@ -543,7 +545,9 @@ def test_an_ec2_instance_missed_by_the_tag_search_stays_in_the_listing(cloud, ec
 
 
 def test_an_ec2_instance_in_an_unrecognized_state_is_assumed_to_be_alive_and_billed(cloud, ec2):
-    states = ec2._api._client("ec2").meta.service_model.shape_for("InstanceStateName").enum
+    states = (
+        ec2._api._client("ec2").meta.service_model.shape_after_applying("InstanceStateName").enum
+    )
     assert {*states} == {"pending", "running", *KEPT, *ENDED}
     one = cloud.instances[running(cloud, ec2)]
     answer = "<R><instancesSet><item><currentState><name>{}</name></currentState></item></instancesSet></R>"
@@ -608,17 +612,17 @@ def test_ec2_doctor_reports_an_insufficient_quota(cloud, ec2):
 
     [fault] = [one for one in findings(ec2, shape_of("g5.xlarge")) if one.level != "ok"]
 
-    assert fault.level == "error" and "room for 1 machines of w, which needs 2" in fault.text
+    assert fault.level == "error" and "capacity for 1 machines of w, which needs 2" in fault.text
     assert "L-DB2E81BA" in fault.advice
 
 
 def test_the_documented_iam_policy_lists_exactly_the_required_actions(cloud, new):
-    from cluster_reconciler.executors.providers.ec2.catalog import Catalog
+    from cluster_reconciler.executors.providers.ec2.catalog import InstanceCatalog
 
     shape, ec2 = shape_of(spot=True), new()
     for action in sorted(fake_ec2.documented_policy()):
         cloud.allowed = fake_ec2.documented_policy() - {action}
-        ec2._catalog = Catalog(ec2._api)  # It keeps answers.
+        ec2._catalog = InstanceCatalog(ec2._api)  # It keeps answers.
 
         faults = [one for one in findings(ec2, shape) if one.level != "ok"]
 

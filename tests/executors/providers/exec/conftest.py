@@ -11,7 +11,7 @@ from cluster_reconciler import DesiredNodeShape, DockerProvider, ProcessProvider
 from cluster_reconciler.actors.control.client.exec import ClientSessions
 from cluster_reconciler.actors.control.errors import ControlError, NodeError, RequestRefused
 from cluster_reconciler.executors.conformance import Subject, clean_up
-from cluster_reconciler.executors.conformance.trial import STAY, Trial
+from cluster_reconciler.executors.conformance.trial import SLEEP_COMMAND, Trial
 from cluster_reconciler.executors.inside import Run, Sync, Visit, VisitFailed
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Lifecycle, LifeSpec
@@ -26,19 +26,21 @@ KINDS = ["process", "ssh", "docker", *proofs("subreaper", "docker-without-tar")]
 class Node:
     takes_only_tar = False
 
-    def __init__(self, trial, command=STAY, **boot):
+    def __init__(self, trial, command=SLEEP_COMMAND, **boot):
         """It has an hour to stop, so a stop that waits for a visit fails the test."""
-        boot = trial.boot(
+        boot = trial.boot_spec_or_skip(
             f"echo started; {command}", lifecycle=Lifecycle(), stop_time=timedelta(hours=1), **boot
         )
-        self.trial, self.lease = trial, trial.machine(boot=boot)
+        self.trial, self.lease = trial, trial.create_and_find(boot=boot)
         self.session = trial.start(self.lease, {"TOKEN": SECRET}, life=LifeSpec(1))
-        trial.line_of(self.session, "started")
+        trial.wait_for_line(self.session, "started")
 
     def take_over(self):
         self.trial.take_over(self.lease)
-        self.trial.entries(self.lease.identity)
-        self.trial.joined(self.trial.start(self.lease, {"TOKEN": SECRET}, life=LifeSpec(1)))
+        self.trial.listed_leases(self.lease.identity)
+        self.trial.wait_until_joined(
+            self.trial.start(self.lease, {"TOKEN": SECRET}, life=LifeSpec(1))
+        )
 
     def open(self, request):
         return Visit(self.trial.provider.open_node(self.lease.identity, request))
@@ -149,4 +151,4 @@ def node(shared):
     """One that other tests use too.  Its folder is empty, and no visit may end it."""
     yield shared
     shared.sh("rm -rf ./* ./.[!.]*")
-    assert not shared.session.ends()
+    assert not shared.session.end_reports()

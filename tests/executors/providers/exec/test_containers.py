@@ -130,7 +130,7 @@ def test_exec_and_cp_work_with_a_docker_engine_over_tls(container, tmp_path, mon
 @pytest.mark.process
 def test_the_container_port_relay_script_forwards_data_and_end_of_input():
     with socket.create_server(("127.0.0.1", 0)) as server:
-        job = ["/bin/sh", "-c", exec_scripts.connect(server.getsockname()[1])]
+        job = ["/bin/sh", "-c", exec_scripts.connect_port_script(server.getsockname()[1])]
         with subprocess.Popen(job, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as relay:
             relay.stdin.write(b"\0asked")
             relay.stdin.close()
@@ -156,7 +156,7 @@ def test_container_port_forwarding_uses_nc_or_bash_and_fails_if_neither_exists(c
         node.sh("rm /bin/nc; ln -s sh /bin/bash")
         assert page().endswith(b"page\n")
         node.sh("rm /bin/bash")
-        with pytest.raises(VisitFailed, match="its image has no python3, bash or nc"):
+        with pytest.raises(VisitFailed, match="the image has no python3, bash or nc"):
             page()
 
 
@@ -169,5 +169,5 @@ def test_cp_works_on_a_stopped_container_but_exec_fails(container, engine, tmp_p
         node.get("model", tmp_path)
 
         assert (tmp_path / "model").read_text() == "result\n"
-        with pytest.raises(VisitFailed, match="its container has stopped"):
+        with pytest.raises(VisitFailed, match="the node's container has stopped"):
             node.sh("true")

@@ -42,7 +42,7 @@ def stream(*members):
 def test_cp_rejects_a_tar_stream_that_escapes_the_target(tmp_path, members):
     (tmp_path / "own").write_text("mine")
 
-    with pytest.raises(OSError, match=r"the archive|in the way"):
+    with pytest.raises(OSError, match=r"the (received )?archive|not a folder"):
         unpack(stream(*members), str(tmp_path), "d")
 
     assert (tmp_path / "own").read_text() == "mine"
@@ -80,7 +80,7 @@ def test_a_folder_packed_by_the_cp_command_can_be_unpacked_by_standard_tar(tmp_p
 def test_cp_refuses_a_named_pipe_as_source_or_target(tmp_path):
     os.mkfifo(pipe := str(tmp_path / "pipe"))
 
-    with pytest.raises(OSError, match="in the way of a file"):
+    with pytest.raises(OSError, match="exists and is not a file"):
         unpack(stream(("f", FILE)), pipe, "f")
     with pytest.raises(OSError, match="neither a file nor a folder"):
         Packed(pipe)
@@ -99,13 +99,13 @@ def test_cp_copies_a_folder_into_itself_and_skips_a_file_deleted_during_the_copy
 def test_cp_sends_the_old_version_of_a_file_replaced_during_packing(tmp_path, monkeypatch):
     (model := tmp_path / "model").write_text("old")
     (tmp_path / "next").write_text("a newer one")
-    member_of = copies.member_of
+    member_of = copies.encode_member
 
     def replacing(*given):
         os.replace(tmp_path / "next", model)
         return member_of(*given)
 
-    monkeypatch.setattr(copies, "member_of", replacing)
+    monkeypatch.setattr(copies, "encode_member", replacing)
     unpack(iter(Packed(str(model))), str(tmp_path / "copy"))
 
     assert (tmp_path / "copy").read_text() == "old"

@@ -290,10 +290,10 @@ def test_cp_with_a_missing_or_conflicting_path_explains_the_error_and_changes_no
 
     for copy, why in [
         (lambda: node.get("absent", tmp_path), "absent: No such file"),
-        (lambda: node.get("file", tmp_path), "in the way of a file"),
+        (lambda: node.get("file", tmp_path), "exists and is not a file"),
         (lambda: node.put(tmp_path / "absent", "."), "absent: No such file"),
-        (lambda: node.put(tmp_path / "folder", "."), "in the way of a file"),
-        (lambda: node.put(tmp_path / "file", "."), "in the way of a folder"),
+        (lambda: node.put(tmp_path / "folder", "."), "exists and is not a file"),
+        (lambda: node.put(tmp_path / "file", "."), "exists and is not a folder"),
         (lambda: node.put(tmp_path / "folder", "absent/"), "there is no folder"),
     ]:
         with pytest.raises(VisitFailed, match=why):

@@ -17,7 +17,7 @@ import pytest
 import cluster_reconciler
 from cluster_reconciler import ProcessProvider, SshProvider
 from cluster_reconciler.actors.control.client import sync as client_sync
-from cluster_reconciler.executors.conformance.trial import STAY, Lease
+from cluster_reconciler.executors.conformance.trial import SLEEP_COMMAND, Lease
 from cluster_reconciler.executors.inside import Visit, VisitFailed
 from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.exec import records
@@ -60,7 +60,7 @@ def test_exec_reuses_the_ssh_connection_and_a_disconnect_ends_exec_but_not_the_n
             with pytest.raises(VisitFailed, match="the connection to the node has ended"):
                 all_of(visit)
         until(lambda: not host.processes("tail"))
-        assert host.processes("sleep") and not node.session.ends()
+        assert host.processes("sleep") and not node.session.end_reports()
 
 
 @pytest.mark.server
@@ -99,7 +99,7 @@ def test_a_large_cp_reports_a_full_disk_and_leaves_no_partial_file(lab, tmp_path
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
         node = Node(trial)
 
-        with pytest.raises(VisitFailed, match=r"huge cannot be written: .* make room there"):
+        with pytest.raises(VisitFailed, match=r"huge cannot be written: .* free space there"):
             node.put(tmp_path / "huge", ".")
 
         assert node.sh("ls -A") == ""
@@ -114,7 +114,7 @@ def test_a_large_cp_uses_the_shared_connection_if_a_second_login_fails(lab, tmp_
     (tmp_path / "sent").write_bytes(data := os.urandom(500_000))
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
         node = Node(trial)
-        monkeypatch.setattr(link.Link, "open_another", refuse)
+        monkeypatch.setattr(link.Link, "open_extra_channel", refuse)
 
         node.put(tmp_path / "sent", ".")
         node.get("sent", tmp_path / "back")
@@ -144,13 +144,14 @@ def test_an_exec_session_survives_a_crash_of_the_nodes_command_but_ends_when_the
 ):
     with trial_of(without_namespace) as trial:
         node = Node(
-            trial, f"[ -e crash ] && {STAY}; until [ -e crash ]; do sleep 0.02; done; false"
+            trial,
+            f"[ -e crash ] && {SLEEP_COMMAND}; until [ -e crash ]; do sleep 0.02; done; false",
         )
         with node.start("read word; echo $word; exec sleep 900") as visit:
             node.sh(": >crash")
-            until(node.session.ends)
+            until(node.session.end_reports)
             trial.stop(node.lease, 1)
-            trial.joined(trial.start(node.lease, life=LifeSpec(2)))
+            trial.wait_until_joined(trial.start(node.lease, life=LifeSpec(2)))
 
             visit.send(b"still\n")
             read_until(visit, b"still")
@@ -168,7 +169,7 @@ def test_a_daemon_started_through_exec_ends_when_its_node_times_out_without_a_re
         Node(trial).sh(DETACH)
         until(sleepers)
 
-        trial.use_new_object(close_old=True)
+        trial.use_new_provider(close_old=True)
 
         until(lambda: not sleepers())
 
@@ -193,13 +194,13 @@ def test_node_stop_kills_exec_processes_whose_supervisor_dies_during_the_stop(
     (tmp_path / "visits").mkdir()
     marker = {**os.environ, records.EXEC_VARIABLE: key}
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=marker) as orphan:
-        until(lambda: records.marked([key], records.EXEC_VARIABLE))
+        until(lambda: records.pids_by_marked_folder([key], records.EXEC_VARIABLE))
         with (tmp_path / "visits" / key).open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: lock.close())
             monkeypatch.setattr(records, "time", clock)
 
-            records.end_commands(str(tmp_path), is_removed=True)
+            records.stop_exec_commands(str(tmp_path), is_removed=True)
 
     assert orphan.returncode == -signal.SIGKILL
 
@@ -211,7 +212,7 @@ def test_sigterm_during_a_send_does_not_corrupt_the_messages_to_an_exec_client(
         def sendall(self, *given):
             super().sendall(*given)
             if b"whole" in given[0]:
-                client.end(signal.SIGTERM, None)
+                client.abort_on_signal(signal.SIGTERM, None)
 
     for name in ("signal", "setitimer"):  # Those of pytest must stay.
         monkeypatch.setattr(signal, name, lambda *_: None)
@@ -253,7 +254,7 @@ def test_cp_saturating_a_slow_connection_does_not_trigger_the_ping_timeout(
 
     Pings(monkeypatch)
     host, data = lab.isolated_host(), os.urandom(2_000_000)
-    clock, take = host_clock(host), link.Link._take
+    clock, take = host_clock(host), link.Link._handle_message
     bytes_per_timeout = 750_000
     (tmp_path / "sent").write_bytes(data)
     with stepped_trial(lab, host) as trial, monkeypatch.context() as during_copy:
@@ -262,7 +263,7 @@ def test_cp_saturating_a_slow_connection_does_not_trigger_the_ping_timeout(
         run("tc", "qdisc", "add", "dev", host.cable, *slow)
         run(*host._prefix[:4], "tc", "qdisc", "add", "dev", "eth0", *slow)
         heard_at = [SILENCE_S * bytes_on(host.cable) // bytes_per_timeout]
-        during_copy.setattr(link.Link, "_take", note_and_take)
+        during_copy.setattr(link.Link, "_handle_message", note_and_take)
 
         node.takes_only_tar = way == "tar"
         node.put(tmp_path / "sent", "there")
@@ -272,7 +273,7 @@ def test_cp_saturating_a_slow_connection_does_not_trigger_the_ping_timeout(
         until(lambda: heard_at[-1] - heard_at[0] > 5 * SILENCE_S, "the host is heard again")
         assert max(later - earlier for earlier, later in pairwise(heard_at)) < SILENCE_S
         own_connections = 0 if way == "tar" else 2
-        assert host.logins() == logins + own_connections and not node.session.ends()
+        assert host.logins() == logins + own_connections and not node.session.end_reports()
 
 
 def await_read_by_receiver(folder):
@@ -316,7 +317,7 @@ def test_cp_survives_a_local_read_slower_than_the_ping_timeout(lab, tmp_path, mo
 @pytest.mark.parametrize("user", [(), spawning._USER], ids=["as root", "as any user"])
 def test_exec_runs_in_the_namespaces_of_its_node(user, tmp_path, monkeypatch):
     prefix = (*spawning.unshare_command()[:-1], *user, "--")
-    monkeypatch.setattr(spawning, "_prefix_for", lambda _containment: prefix)
+    monkeypatch.setattr(spawning, "_namespace_prefix", lambda _containment: prefix)
     show = "readlink /proc/self/ns/pid /proc/self/ns/mnt /proc/self/ns/user"
     with trial_of(partial(ProcessProvider, tmp_path)) as trial:
         node = Node(trial, verify_commands=(f"{show} >own",))
@@ -348,12 +349,15 @@ def test_exec_and_cp_work_on_a_node_started_by_the_previous_release(name, lab, e
         program = _EARLIER.format(**given, command=command)
         old = released_build("b118468")
         subprocess.run([sys.executable, "-c", program], cwd=old, check=True)
-        [listed] = trial.entries(identity := trial.identity())
+        [listed] = trial.listed_leases(identity := trial.identity())
         node = Node.__new__(Node)
-        node.trial, node.lease = trial, Lease(identity, listed.lease, trial.boot(command))
+        node.trial, node.lease = (
+            trial,
+            Lease(identity, listed.lease, trial.boot_spec_or_skip(command)),
+        )
         trial.take_over(node.lease)
-        trial.entries(identity)
-        trial.joined(trial.start(node.lease, {"TOKEN": "old"}))
+        trial.listed_leases(identity)
+        trial.wait_until_joined(trial.start(node.lease, {"TOKEN": "old"}))
 
         node.get("pids", tmp_path)
 

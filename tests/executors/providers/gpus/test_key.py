@@ -5,8 +5,11 @@ import pytest
 from cluster_reconciler import DesiredNodeShape, Group
 from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import load_shape
-from cluster_reconciler.executors.providers.gpus.key import is_model
-from cluster_reconciler.executors.providers.vast.requirements import requirements_of, spellings
+from cluster_reconciler.executors.providers.gpus.key import matches_gpu_model
+from cluster_reconciler.executors.providers.vast.requirements import (
+    build_search_requirements,
+    gpu_name_spellings,
+)
 
 TABLES = {
     "process": "",
@@ -42,7 +45,7 @@ def loaded(tmp_path):
 def test_a_gpu_model_matches_only_whole_words_of_the_device_name(name, fit, others):
     wanted = [*fit.split(","), *others.split(",")]
 
-    assert [one for one in wanted if is_model(one, name)] == fit.split(",")
+    assert [one for one in wanted if matches_gpu_model(one, name)] == fit.split(",")
 
 
 def test_a_gpu_model_matches_the_same_cards_in_nvidia_smi_vast_and_ec2_names():
@@ -66,10 +69,15 @@ def test_a_gpu_model_matches_the_same_cards_in_nvidia_smi_vast_and_ec2_names():
 
     for wanted, numbers in fits.items():
         shape = DesiredNodeShape(image="x", options={"gpu": wanted})
-        memory = [one for one in requirements_of(shape).conditions if one.field == "gpu_ram"]
+        memory = [
+            one for one in build_search_requirements(shape).conditions if one.field == "gpu_ram"
+        ]
         for number, (here, vast, ec2, mib) in enumerate(cards):
-            at_vast = vast in spellings(wanted) and all(one.allows(mib) for one in memory)
-            verdicts = {at_vast, *(is_model(wanted, name, mib) for name in (here, ec2) if name)}
+            at_vast = vast in gpu_name_spellings(wanted) and all(one.allows(mib) for one in memory)
+            verdicts = {
+                at_vast,
+                *(matches_gpu_model(wanted, name, mib) for name in (here, ec2) if name),
+            }
             assert verdicts == {number in numbers}, (wanted, here)
 
 

@@ -18,7 +18,7 @@ from tests.kits.waiting import NEVER_S, until
 def run(bench, monkeypatch):
     monkeypatch.setattr(sites, "USABLE_S", 0)
     monkeypatch.setattr(waiting_line, "PAUSE_S", 0.01)
-    monkeypatch.setattr(gpu_queue, "TIDY_S", 0.01)
+    monkeypatch.setattr(gpu_queue, "CLEANUP_INTERVAL_S", 0.01)
     monkeypatch.setattr(gpu_queue, "SURVEY_S", NEVER_S)
 
     def made(name, **keys):
@@ -199,9 +199,9 @@ def test_a_look_shows_whether_enough_gpus_are_free_and_claims_none(machine, run)
     machine.set(1, processes=[{"pid": 7, "process_name": "python"}])
     looking, other = run("looking", gpu=2), run("other", gpu=2)
 
-    assert looking.look() is Room.FREE
+    assert looking.query_capacity() is Room.FREE
     assert other.ask() == "0,2"
 
-    until(lambda: looking.look() is Room.FULL, "the other run's GPUs are seen")
+    until(lambda: looking.query_capacity() is Room.FULL, "the other run's GPUs are seen")
     assert looking.waits_for == {}
-    assert run("without").look() is Room.FREE
+    assert run("without").query_capacity() is Room.FREE

@@ -18,9 +18,9 @@ from cluster_reconciler import (
     ProviderError,
     RetryPolicy,
 )
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from cluster_reconciler.executors.providers.docker import gpus as docker_gpus
-from cluster_reconciler.executors.providers.docker.leases import Leases
+from cluster_reconciler.executors.providers.docker.leases import ContainerLeases
 from cluster_reconciler.executors.providers.gpus import waiting_line
 from cluster_reconciler.messages import Room
 from tests.kits.docker.engines import IMAGE
@@ -86,7 +86,7 @@ def test_closing_the_docker_provider_removes_a_hanging_gpu_probe_container(bench
     provider = DockerProvider(host=bench.engine.host, image=IMAGE)
     (site := provider._gpus.site).image = IMAGE
     with ThreadPoolExecutor() as pool:
-        pool.submit(site._ask, "--query-gpu=uuid")
+        pool.submit(site._cached_nvidia_smi, "--query-gpu=uuid")
         until(lambda: any(one["State"] == "running" for one in bench.engine.containers()))
 
         provider.close()
@@ -96,7 +96,7 @@ def test_closing_the_docker_provider_removes_a_hanging_gpu_probe_container(bench
 
 @pytest.mark.server
 def test_docker_picks_another_gpu_if_a_competing_container_claims_the_same_gpu(bench, monkeypatch):
-    engine, make = bench.engine, Leases._make
+    engine, make = bench.engine, ContainerLeases._create_container
 
     def make_beside_a_rival(*arguments):
         if not engine.containers():
@@ -107,7 +107,7 @@ def test_docker_picks_another_gpu_if_a_competing_container_claims_the_same_gpu(b
             )
         return make(*arguments)
 
-    monkeypatch.setattr(Leases, "_make", make_beside_a_rival)
+    monkeypatch.setattr(ContainerLeases, "_create_container", make_beside_a_rival)
     mounts = [f"{bench.shared}:{bench.shared}"]
     provider = DockerProvider(host=engine.host, image=IMAGE, network="host", mounts=mounts)
     with started(bench, provider, gpu=1) as cluster:
@@ -132,7 +132,7 @@ def test_a_restarted_node_keeps_its_gpu_unless_that_gpu_has_disappeared(bench, m
 
         def has_moved():
             for pid in bench.commands():
-                if machine.uuids[1].encode() in read(pid, "environ"):
+                if machine.uuids[1].encode() in read_proc(pid, "environ"):
                     kill(pid)
             return bench.starts()[-1][1] == ["0"]
 
@@ -273,13 +273,17 @@ def test_a_hanging_nvidia_smi_neither_disconnects_the_host_nor_restarts_its_node
 
 @pytest.mark.server
 def test_docker_shows_its_room_without_a_pull_and_none_while_its_engine_is_off(bench):
-    def look(image=IMAGE, host=bench.engine.host, **keys):
+    def query_capacity(image=IMAGE, host=bench.engine.host, **keys):
         with closing(DockerProvider(host=host, image=image)) as provider:
-            return QueuedRun(provider, Group("w", count=1, command="true", **keys)).look()
+            return QueuedRun(provider, Group("w", count=1, command="true", **keys)).query_capacity()
 
-    assert [look(), look(gpu=4), look(gpu=5)] == [Room.FREE, Room.FREE, Room.FULL]
-    with mock.patch.object(docker_gpus.EngineSite, "is_here", return_value=False):
-        assert look("absent", gpu=1) is Room.UNKNOWN
+    assert [query_capacity(), query_capacity(gpu=4), query_capacity(gpu=5)] == [
+        Room.FREE,
+        Room.FREE,
+        Room.FULL,
+    ]
+    with mock.patch.object(docker_gpus.EngineGpuHost, "is_local", return_value=False):
+        assert query_capacity("absent", gpu=1) is Room.UNKNOWN
     with pytest.raises(ProviderError):
-        look(host=f"unix://{bench.folder}/none")
+        query_capacity(host=f"unix://{bench.folder}/none")
     assert not bench.engine.containers()

@@ -9,8 +9,8 @@ import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, DockerProvider, Group, ProcessProvider
 from cluster_reconciler.actors.runtime.monitors import usage
-from cluster_reconciler.executors.node.agent.usage import measure
-from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads
+from cluster_reconciler.executors.node.agent.usage import measure_node_usage
+from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, read_gpu_usage
 from cluster_reconciler.executors.providers.common import usage as common
 from cluster_reconciler.executors.usage import GpuReading
 from tests.kits.clouds.vast_kit import project_at_vast
@@ -46,11 +46,11 @@ def start(provider, **groups):
 
 
 def seen(cluster, node, holds):
-    def look():
+    def matching_status():
         [found] = [one for one in cluster.status().nodes if one.node == node]
         return found.usage and holds(found) and found
 
-    return until(look)
+    return until(matching_status)
 
 
 @pytest.mark.server
@@ -106,9 +106,9 @@ def test_a_node_with_a_machine_to_itself_reports_the_usage_of_every_gpu_it_can_s
         monkeypatch.setenv(name, value)
 
     with subprocess.Popen(["cat"], cwd=tmp_path, stdin=subprocess.PIPE) as keeper:
-        answer = measure({str(tmp_path): keeper.pid}, 20, is_alone=True)
+        answer = measure_node_usage({str(tmp_path): keeper.pid}, 20, is_alone=True)
 
-    [reading] = common.readings_in(answer).values()
+    [reading] = common.parse_readings(answer).values()
     assert reading.gpus == tuple(
         GpuReading() if n == 1 else GpuReading(0, 4 * MIB) for n in indexes
     )
@@ -134,9 +134,9 @@ def test_usage_reports_unknown_gpu_readings_when_nvidia_smi_is_unusable(
     with subprocess.Popen(["cat"], cwd=tmp_path, stdin=subprocess.PIPE) as keeper:
         for name, value in {"PATH": str(tmp_path), **env}.items():
             monkeypatch.setenv(name, value)
-        answer = measure({str(tmp_path): keeper.pid}, 20, is_alone=True)
+        answer = measure_node_usage({str(tmp_path): keeper.pid}, 20, is_alone=True)
 
-    assert [reading.gpus for reading in common.readings_in(answer).values()] == [gpus]
+    assert [reading.gpus for reading in common.parse_readings(answer).values()] == [gpus]
 
 
 @pytest.mark.server
@@ -146,7 +146,9 @@ def test_status_shows_gpu_usage_of_a_rented_machine_only_while_the_reconciler_ru
     machine.set(0, **{"utilization.gpu": 80})
     printed = []
     program = machine.bin / "nvidia-smi"
-    loads(lambda query: printed.append(subprocess.getoutput(f"{program} {query} {FORMAT}")) or "")
+    read_gpu_usage(
+        lambda query: printed.append(subprocess.getoutput(f"{program} {query} {FORMAT}")) or ""
+    )
     script = shlex.quote(f"#!/bin/sh\necho {shlex.quote(printed[0])}")
 
     def node():

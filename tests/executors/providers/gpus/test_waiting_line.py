@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler import Group, ProcessProvider
 from cluster_reconciler.executors.node.gpus import ledger
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
-from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, shortage
+from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, describe_shortage
 from tests.kits.gpus.queue import Run
 
 
@@ -17,7 +17,9 @@ def programs(monkeypatch):
     rows = [f"GPU-{n}, {n}, 81920, 4, Disabled, Default, [N/A], NVIDIA A100" for n in range(4)]
     found = []
     monkeypatch.setattr(
-        ledger, "ask_here", lambda query: "\n".join(found if "apps" in query else rows)
+        ledger,
+        "run_nvidia_smi_locally",
+        lambda query: "\n".join(found if "apps" in query else rows),
     )
     return found
 
@@ -104,11 +106,11 @@ def test_a_group_that_may_share_gpus_with_other_programs_gets_a_busy_gpu_only_wh
 
 @pytest.mark.usefixtures("bench", "programs")
 def test_the_gpu_shortage_message_says_how_many_gpus_are_needed_and_which_gpu_host_is_drained():
-    survey, requirement = ledger.Ledger().survey(), GpuRequirement("A100", "A100", 1, None)
+    survey, requirement = ledger.GpuLedger().survey(), GpuRequirement("A100", "A100", 1, None)
     surveys = {"h1": {**survey, "devices": []}, "h2": survey}
     barred = {name: f"{name} is drained" for name in surveys}
 
-    assert shortage(requirement, 1, surveys, barred) == "1 free A100 GPU (h2 is drained)"
-    assert shortage(requirement, 3, surveys) == (
+    assert describe_shortage(requirement, 1, surveys, barred) == "1 free A100 GPU (h2 is drained)"
+    assert describe_shortage(requirement, 3, surveys) == (
         "3 free A100 GPUs for its gang, 1 for each member on hosts with free slots"
     )

@@ -12,13 +12,17 @@ import yaml
 from cluster_reconciler import DesiredNodeShape, Group, ProviderError
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.kubernetes import scale_ups, states
-from cluster_reconciler.executors.providers.kubernetes.kubeconfig import find
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import resolve_target
 from cluster_reconciler.executors.providers.kubernetes.machines import (
     KubernetesMachines,
     KubernetesProvider,
 )
-from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
+from cluster_reconciler.executors.providers.remote.transport.programs import (
+    ProgramResult,
+    ProgramRunner,
+)
 from cluster_reconciler.messages import AttemptIdentity, BootSpec, Lifecycle
 
 TAGS, SHAPE = {"run": "1"}, DesiredNodeShape("image")
@@ -41,7 +45,7 @@ class Server:
 
     def machines(self, *, wraps=False):
         return KubernetesMachines(
-            find(), python="python3", alone=60, poll_interval=0, start_timeout=3600,
+            resolve_target(), python="python3", alone=60, poll_interval=0, start_timeout=3600,
             boot_of=lambda _: self.boot, is_unused=lambda _: False, wraps=wraps,
         )  # fmt: skip
 
@@ -49,7 +53,9 @@ class Server:
         self.calls.append(words)
         path = next(word for word in words if word.startswith("--raw="))
         if self.error or ("events" in path and self.events is None):
-            return Finished(1, "", self.error or "Error from server (Forbidden): it is forbidden")
+            return ProgramResult(
+                1, "", self.error or "Error from server (Forbidden): it is forbidden"
+            )
         if "create" in words:
             answer = json.loads(input)
             name = answer["metadata"]["uid"] = answer["metadata"]["name"]
@@ -61,7 +67,7 @@ class Server:
         else:
             pods = self.pods.values()
             answer = {"items": [p for p in pods if p["metadata"]["labels"] or "?" not in path]}
-        return Finished(0, json.dumps(answer), "")
+        return ProgramResult(0, json.dumps(answer), "")
 
     def reports(self, kind, reason, message=""):
         event = {"type": kind, "reason": reason, "message": message, "involvedObject": {"uid": "p"}}
@@ -77,7 +83,7 @@ def server(tmp_path, monkeypatch):
     made = Server(tmp_path / "config")
     monkeypatch.setenv("KUBECONFIG", str(made.file))
     monkeypatch.delenv("KUBERC", raising=False)
-    monkeypatch.setattr(Programs, "run", made.run)
+    monkeypatch.setattr(ProgramRunner, "run", made.run)
     monkeypatch.setattr(states, "monotonic", lambda: made.now)
     return made
 
@@ -144,20 +150,27 @@ def test_if_the_server_url_has_a_path_kubectl_gets_that_path_in_its_raw_flag_not
 def test_kubernetes_calls_are_refused_when_the_context_points_to_a_different_server(
     server, machines
 ):
-    stored, calls = ProviderEntry("kubernetes").pinning(), len(server.calls)
+    stored, calls = ProviderEntry("kubernetes").with_pinned_defaults(), len(server.calls)
 
     server.moves_to("https://two.invalid")
 
     for call in (
         lambda: machines.list(TAGS),
         lambda: machines.destroy("p"),
-        lambda: find(**ProviderEntry("kubernetes").pinning(stored).in_effect()),
+        lambda: resolve_target(
+            **ProviderEntry("kubernetes").with_pinned_defaults(stored).effective_settings()
+        ),
     ):
-        with pytest.raises(ProviderError, match=r"leads to https://two.* belong on https://one"):
+        with pytest.raises(ProviderError, match=r"points to https://two.* belong on https://one"):
             call()
     assert len(server.calls) == calls
-    moved = ProviderEntry("kubernetes", {"server": "https://two.invalid"}).pinning(stored)
-    assert find(**moved.in_effect()) and moved.whereabouts() == stored.whereabouts()
+    moved = ProviderEntry("kubernetes", {"server": "https://two.invalid"}).with_pinned_defaults(
+        stored
+    )
+    assert (
+        resolve_target(**moved.effective_settings())
+        and moved.location_settings() == stored.location_settings()
+    )
 
 
 @pytest.mark.parametrize(
@@ -334,7 +347,7 @@ def test_a_stuck_pod_is_not_force_deleted_if_its_job_may_keep_running_without_a_
     machines.finishes_jobs = lambda: now
 
     with pytest.raises(ProviderError, match="whose job may still run"):
-        machines._force_if_due(stuck_terminating(pod, hours=1000))
+        machines._force_delete_if_due(stuck_terminating(pod, hours=1000))
 
     assert [*server.pods] == ["p"]
 
@@ -345,10 +358,10 @@ def test_a_stuck_pod_whose_job_may_still_run_is_force_deleted_only_after_the_job
     machines, pod = job_pod(server, finishes=True, time_limit=timedelta(hours=2))
 
     with pytest.raises(ProviderError, match="is removed by force after"):
-        machines._force_if_due(stuck_terminating(pod, hours=1))
+        machines._force_delete_if_due(stuck_terminating(pod, hours=1))
     assert [*server.pods] == ["p"]
 
-    machines._force_if_due(stuck_terminating(pod, hours=3))
+    machines._force_delete_if_due(stuck_terminating(pod, hours=3))
     assert not server.pods
 
 
@@ -357,7 +370,7 @@ def test_a_pod_stuck_in_terminating_is_force_deleted_if_its_job_may_not_outlive_
 ):
     machines, pod = job_pod(server, finishes=False)
 
-    machines._force_if_due(stuck_terminating(pod, hours=1))
+    machines._force_delete_if_due(stuck_terminating(pod, hours=1))
 
     assert not server.pods
 
@@ -400,6 +413,33 @@ def test_a_pod_counts_as_placed_until_its_scale_up_fails_or_is_overdue(
 
     assert (machine.is_queued, machine.is_placed) == (True, is_placed)
     assert ("autoscaler" in machine.waiting) is is_placed
+
+
+@pytest.mark.parametrize(
+    ("reason", "minutes", "placed"),
+    [
+        ("Nominated", 2, {"named", "peer"}),
+        ("Nominated", 16, set()),
+        ("TriggeredScaleUp", 2, {"named"}),
+    ],
+)
+def test_a_nomination_covers_the_groups_pods_that_were_pending_and_were_not_refused(
+    server, reason, minutes, placed
+):
+    machines = server.machines()
+    machines.may_move = lambda _tags: True
+    nodes = {"named": "w-0", "peer": "w-1", "refused": "w-2", "late": "w-3", "other": "x-0"}
+    for name, node in nodes.items():
+        machines.create(name, TAGS | {NODE: node}, SHAPE)
+        del server.pods[name]["spec"]["nodeName"]
+        server.pods[name]["metadata"]["creationTimestamp"] = ago(1 if name == "late" else 60)
+    at = ago(minutes)
+    server.reports("Normal", reason)
+    server.reports("Warning", "FailedScheduling", "Failed to schedule pod, x")
+    for event, name in zip(server.events, ("named", "refused"), strict=True):
+        event.update(involvedObject={"uid": name}, lastTimestamp=at)
+
+    assert {machine.name for machine in machines.list(TAGS) if machine.is_placed} == placed
 
 
 def test_a_pod_stops_counting_as_placed_at_the_next_reading_of_the_events(

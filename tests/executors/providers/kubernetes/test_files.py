@@ -9,15 +9,18 @@ import pytest
 import yaml
 
 from cluster_reconciler import DesiredNodeShape, KubernetesProvider, ProviderError
-from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import (
+    describe_node_changes,
+    plan_shape_file_changes,
+)
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers.kubernetes import states
-from cluster_reconciler.executors.providers.kubernetes.kubeconfig import find
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import resolve_target
 from cluster_reconciler.executors.providers.kubernetes.manifest import (
     VALUE,
-    manifest_of,
-    values_for,
+    build_pod_manifest,
+    gpu_product_label_values,
 )
 
 ROOT = Path(__file__).parents[4]
@@ -86,7 +89,7 @@ def test_plan_output_shows_the_old_and_new_value_of_a_changed_pod_template_field
     old = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /x}}]}")
     new = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /y}}]}")
 
-    _, line = node_lines(plan_report(old, new))
+    _, line = describe_node_changes(plan_shape_file_changes(old, new))
 
     assert line.endswith('pod_template: spec.volumes[b].nfs.path: "/x" -> "/y"')
 
@@ -94,10 +97,10 @@ def test_plan_output_shows_the_old_and_new_value_of_a_changed_pod_template_field
 @pytest.mark.parametrize(
     ("template", "fault"),
     [
-        ("spec: [", "not one YAML or JSON document"),
-        ("# Later.", "it is empty"),
+        ("spec: [", "a single valid YAML or JSON document"),
+        ("# Later.", "the pod template is empty"),
         ("- a", "Expected `object`, got `array`"),
-        ("kind: Deployment", "it is a Deployment"),
+        ("kind: Deployment", "the pod template is a Deployment"),
         ("containers: []", "unknown field `containers`"),
         ("spec: {volumes: 3}", "$.spec.volumes"),
         ("metadata: {name: x}", "metadata.name cannot be set"),
@@ -127,7 +130,7 @@ def test_pod_manifest_merges_cpu_memory_and_gpu_keys_into_the_pod_template():
     options = {"pod_template": json.dumps(template), "cpus": "0.5", "gpu": "2", "memory": "1g"}
     tags = {"node": "_My group-0"}
 
-    pod = manifest_of("p", tags, DesiredNodeShape("i", options=options), ["$(HOME)"], ["T4"])
+    pod = build_pod_manifest("p", tags, DesiredNodeShape("i", options=options), ["$(HOME)"], ["T4"])
 
     [own], [terms] = pod["spec"]["containers"], pod["spec"]["affinity"]["nodeAffinity"].values()
     limits = {"cpu": "500m", "memory": "1048576Ki", "nvidia.com/gpu": "2", "rdma/hca": 1}
@@ -151,7 +154,7 @@ def test_pod_manifest_merges_cpu_memory_and_gpu_keys_into_the_pod_template():
     ],
 )
 def test_a_gpu_model_maps_to_the_matching_kubernetes_product_labels(model, fits, other):
-    values = values_for(model, [("Acme-X9", 0), (other, 0)])
+    values = gpu_product_label_values(model, [("Acme-X9", 0), (other, 0)])
 
     assert fits in values and other not in values
 
@@ -163,11 +166,11 @@ def test_multiple_kubeconfig_files_are_merged_like_kubectl_does(tmp_path, monkey
     )
     monkeypatch.setenv("KUBECONFIG", os.pathsep.join([first, "/none", str(second)]))
 
-    target = find()
+    target = resolve_target()
 
     assert target == (f"{first}:{second}", "b", "7", "https://cluster.invalid")
-    assert target.kubectl()[:3] == ("env", f"KUBECONFIG={first}:{second}", "kubectl")
-    assert find(context="a").namespace == "one"
+    assert target.kubectl_prefix()[:3] == ("env", f"KUBECONFIG={first}:{second}", "kubectl")
+    assert resolve_target(context="a").namespace == "one"
 
 
 @pytest.mark.parametrize(
@@ -180,7 +183,7 @@ def test_multiple_kubeconfig_files_are_merged_like_kubectl_does(tmp_path, monkey
             "current-context: a\ncontexts: [{name: b}]",
             "has no context a; set `context` to one of b",
         ),
-        ("token: s3cret: [", "is no kubeconfig"),
+        ("token: s3cret: [", "is not a valid kubeconfig"),
     ],
 )
 def test_kubernetes_provider_rejects_a_missing_or_incomplete_kubeconfig(
@@ -201,15 +204,15 @@ def test_an_existing_run_ignores_a_kubectl_context_switch_but_follows_an_explici
 ):
     monkeypatch.setenv("KUBECONFIG", kubeconfig(tmp_path / "config", a="one", b="two"))
     table = ProviderEntry("kubernetes")
-    old = ProviderEntry.restored(ProviderEntry, table.pinning().stored())
+    old = ProviderEntry.from_stored(ProviderEntry, table.with_pinned_defaults().to_stored())
 
     kubeconfig(tmp_path / "config", "b", a="three", b="two")
 
-    assert old == table and old.in_effect()["namespace"] == "one"
-    assert table.pinning().in_effect()["namespace"] == "two"
+    assert old == table and old.effective_settings()["namespace"] == "one"
+    assert table.with_pinned_defaults().effective_settings()["namespace"] == "two"
     for context, is_same in (None, True), ("a", True), ("b", False):
-        new = ProviderEntry("kubernetes", {"context": context}).pinning(old)
-        assert (new.whereabouts() == old.whereabouts()) is is_same
+        new = ProviderEntry("kubernetes", {"context": context}).with_pinned_defaults(old)
+        assert (new.location_settings() == old.location_settings()) is is_same
 
 
 def own(**state):
@@ -249,7 +252,7 @@ def test_pod_status_is_translated_into_a_readable_failure_or_wait_reason(
     spec = {"nodeName": "host", "containers": [container]}
     pod = {"metadata": {"name": "p", "uid": "1"}, "spec": spec, "status": status}
 
-    found = states.machine_of(pod, (), "py")
+    found = states.machine_status_from_pod(pod, (), "py")
 
     assert text in (found.waiting if found.alive else found.cause)
     assert found.never_starts == never_starts and found.address is None

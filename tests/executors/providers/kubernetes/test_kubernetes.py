@@ -133,7 +133,7 @@ def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project
 
     project.shows('"converged":true')
     assert uids(project.cluster) == before
-    assert "wait for a new start" not in project.run("status")
+    assert "when the reconciler restarts" not in project.run("status")
     assert "providers" not in project.run("apply", "--yes")
     assert project.run("exec", "w-0", "--", "echo", "reached") == "reached\n"
     assert project.run("logs", "w-0").count("started") == 1
@@ -235,7 +235,7 @@ def test_a_pod_left_without_a_reconciler_times_out_even_if_its_container_was_kil
     phase = "get", "pods", "-ojsonpath={.items[*].status.phase}"
     clock.advance_until(lambda: project.cluster.admin(*phase) == "Succeeded", step=NEVER_S)
     [pod] = project.cluster.pods().values()
-    assert "no reconciler was there" in states.machine_of(pod, (), "python3").cause
+    assert "no reconciler was there" in states.machine_status_from_pod(pod, (), "python3").cause
     assert "no reconciler was there for 10800 s" in str(pod["status"])
 
 
@@ -674,12 +674,12 @@ def test_a_pod_reports_its_host_and_is_not_scheduled_on_avoided_hosts(kubernetes
 def test_restart_command_gives_a_job_a_new_pod_after_its_first_pod_failed_to_start_in_time(project):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
-        volumes=[{"name": "v", "configMap": {"name": "late"}}],
+        volumes=[{"name": "v", "configMap": {"name": "after-timeout"}}],
     )
     project.write(provider="start_timeout = '15s'", w=f"{JOB}\n{SERVICE}\n{template}", b=SERVICE)
     project.up()
     project.shows("deleted to free its host")
-    project.cluster.admin("create", "configmap", "late")
+    project.cluster.admin("create", "configmap", "after-timeout")
 
     project.run("restart", "w-0", "--timeout", "60s")
 

@@ -14,7 +14,7 @@ from cluster_reconciler.executors.node.keeper import logs
 from cluster_reconciler.executors.node.keeper.streams import LINE_BYTES_MAX
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
-from cluster_reconciler.executors.providers.process.processes import processes_of_lease
+from cluster_reconciler.executors.providers.process.processes import pids_of_node
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.baseline import Baseline
 from tests.kits.process.fixtures import ANY_CONTAINMENT
@@ -132,7 +132,7 @@ def test_a_secret_spanning_the_line_length_limit_is_masked(ground):
 
 @pytest.mark.process
 def test_a_secret_with_invalid_unicode_is_refused_without_appearing_in_the_error(ground):
-    with pytest.raises(ProviderError, match="is no text") as refused:
+    with pytest.raises(ProviderError, match="is not valid text") as refused:
         ground.bootstrap(ground.create(), resolved={"API_KEY": "s3cr3t\ud800"})
     assert "s3cr3t" not in f"{refused.value} {refused.value.__cause__!r}"
 
@@ -234,7 +234,7 @@ def test_a_log_file_rotates_at_its_size_limit(tmp_path, monkeypatch):
 
 
 def test_a_state_dir_with_a_non_utf8_name_is_refused(tmp_path):
-    with pytest.raises(ProviderError, match="choose another state_dir"):
+    with pytest.raises(ProviderError, match="choose another `state_dir`"):
         ProcessProvider(tmp_path / os.fsdecode(b"caf\xe9"))
 
 
@@ -253,7 +253,7 @@ def test_node_processes_are_found_when_the_state_dir_is_a_symlink(tmp_path):
     ground = Ground(tmp_path / "link", Containment.SUBREAPER)
     node = ground.start()
     real = str(tmp_path / "real" / node.lease_id)
-    until(lambda: len(processes_of_lease(real)) >= 3, "keeper, its parent, and command")
+    until(lambda: len(pids_of_node(real)) >= 3, "keeper, its parent, and command")
     assert ground.destroy(node)
     ground.close()
 

@@ -16,8 +16,8 @@ from cluster_reconciler import (
     ReadyCheck,
     RunNodeGroupSpec,
 )
-from cluster_reconciler.executors.providers.common.reporter import end_in
-from cluster_reconciler.executors.providers.process.session import Session
+from cluster_reconciler.executors.providers.common.reporter import end_from_state
+from cluster_reconciler.executors.providers.process.session import LocalSession
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from tests.kits.conformance.subjects import Here
 from tests.kits.node_ends import assert_end, each_end, first_event
@@ -95,7 +95,7 @@ def test_a_nodes_exit_code_is_queried_from_the_provider_if_it_disconnects_before
     provider.exit_code_of = answer or provider.exit_code_of
     cluster = start(provider, command)
     cluster.wait_converged(DEADLINE_S)
-    monkeypatch.setattr(Session, "fail", lambda *_: None)
+    monkeypatch.setattr(LocalSession, "fail", lambda *_: None)
 
     end()
 
@@ -104,7 +104,7 @@ def test_a_nodes_exit_code_is_queried_from_the_provider_if_it_disconnects_before
 
 @pytest.mark.parametrize("reason", [None, "its check failed: `ready.command` exited with code 1"])
 def test_a_command_stopped_by_its_supervising_process_has_no_reported_exit_code(reason):
-    assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
+    assert end_from_state({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 
 @pytest.mark.process

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from cluster_reconciler.executors.providers.process import Containment, fork_client, spawning
-from cluster_reconciler.executors.providers.process.processes import identify
+from cluster_reconciler.executors.providers.process.processes import read_process_identity
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, fork_servers
 from tests.kits.waiting import DEADLINE_S, until
@@ -38,14 +38,14 @@ def joined(ground, name, command=SLEEP, **boot):
 
 def is_fork(node):
     """A fork has the stack of its server, where a new Python has one at random."""
-    stack = lambda pid: re.search(rb"-(\w+) .*\[stack\]", read(pid, "maps"))[1]
+    stack = lambda pid: re.search(rb"-(\w+) .*\[stack\]", read_proc(pid, "maps"))[1]
     return stack(node.pids()["keeper"]) in map(stack, fork_servers(os.getpid()))
 
 
 def memory_of(pid):
     pieces = []
     with open(f"/proc/{pid}/mem", "rb", 0) as memory:
-        for begin, end in re.findall(rb"^(\w+)-(\w+) rw", read(pid, "maps"), re.MULTILINE):
+        for begin, end in re.findall(rb"^(\w+)-(\w+) rw", read_proc(pid, "maps"), re.MULTILINE):
             pieces.append(os.pread(memory.fileno(), int(end, 16) - int(begin, 16), int(begin, 16)))
     return b"".join(pieces)
 
@@ -67,7 +67,7 @@ def test_the_shared_fork_server_is_not_counted_among_a_nodes_processes(ground, s
     assert command_line(keeper).endswith(" keeper")
     assert keeper in node.processes() and server not in node.processes()
     ground.provider.close()
-    assert identify(server) is None
+    assert read_process_identity(server) is None
 
 
 @ANY_CONTAINMENT
@@ -94,7 +94,7 @@ def test_killing_or_pausing_the_process_that_forks_local_nodes_harms_neither_old
     (server,) = servers()
 
     os.kill(server, number)
-    until(lambda: re.search(rb"State:\s[TZ]", read(server, "status")), "the signal arrives")
+    until(lambda: re.search(rb"State:\s[TZ]", read_proc(server, "status")), "the signal arrives")
 
     assert is_fork(joined(ground, "b"))
     assert first.losses == []
@@ -108,7 +108,7 @@ def test_a_local_node_is_spawned_from_scratch_if_the_helper_that_should_fork_it_
     ground, monkeypatch
 ):
     with monkeypatch.context() as patch:
-        patch.setattr(fork_client.ForkServer, "ask", lambda server, *_: server.close())
+        patch.setattr(fork_client.ForkServer, "request_fork", lambda server, *_: server.close())
         first = joined(ground, "a")
 
     assert [is_fork(first), is_fork(joined(ground, "b"))] == [False, True]
@@ -152,7 +152,7 @@ def test_a_node_command_starts_with_no_ignored_or_blocked_signals(ground):
         signal.signal(signal.SIGQUIT, before)
     node.wait_command()
 
-    masks = re.findall(rb"Sig(?:Blk|Ign):\s(\w+)", read(node.pids()["command"], "status"))
+    masks = re.findall(rb"Sig(?:Blk|Ign):\s(\w+)", read_proc(node.pids()["command"], "status"))
     of_libc = 0b11 << 31  # Whatever has started this test may ignore them.
     assert [int(mask, 16) & ~of_libc for mask in masks] == [0, 0]
 
@@ -170,14 +170,14 @@ def test_a_command_that_cannot_be_spawned_exits_with_127_and_the_os_error(ground
 AS_NOBODY = """
 import os, sys, encodings.ascii
 from pathlib import Path
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.machine import read_proc
 from tests.kits.process.process_kit import Ground, fork_servers
 sys.frozen, os.environ["PATH"] = True, os.defpath  # This Python may be for root alone.
 ground = Ground(Path(sys.argv[1]), sys.argv[2])
 os.setgroups([]), os.setgid(65534), os.setuid(65534)
 node = ground.start("id -u; id -g; read pid rest </proc/self/stat; echo $((pid - $$)); sleep 1000")
 node.wait_said("0")
-status = read(node.pids()["keeper"], "status").decode()
+status = read_proc(node.pids()["keeper"], "status").decode()
 print(*node.said, len(fork_servers(os.getpid())), int(status.split("CapPrm:")[1].split()[0], 16))
 ground.close()
 """

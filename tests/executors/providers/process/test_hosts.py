@@ -62,11 +62,11 @@ def test_a_node_beyond_the_open_file_limit_is_refused_with_advice_to_raise_ulimi
     ground, limit_files
 ):
     limit_files(
-        len(os.listdir("/proc/self/fd")) + open_files.RESERVED + 2 * open_files.FILES_A_NODE
+        len(os.listdir("/proc/self/fd")) + open_files.RESERVED + 2 * open_files.FILES_PER_NODE
     )
     first, second = (ground.start(name=name) for name in "ab")
 
-    with pytest.raises(ProviderError, match="has room for 2 nodes; raise `ulimit -n`"):
+    with pytest.raises(ProviderError, match="is only enough for 2 nodes; raise `ulimit -n`"):
         ground.create("c")
 
     second.wait_joined()

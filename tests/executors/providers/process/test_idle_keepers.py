@@ -10,11 +10,11 @@ from subprocess import PIPE
 import pytest
 
 from cluster_reconciler.executors.inside import Run, Visit
-from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.node.keeper.logs import encode_json_line
+from cluster_reconciler.executors.node.machine import read_proc
 from cluster_reconciler.executors.providers.process import Containment, idle_keepers, kept, sessions
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
-from cluster_reconciler.executors.providers.process.processes import identify
+from cluster_reconciler.executors.providers.process.processes import read_process_identity
 from cluster_reconciler.messages import EndCause
 from tests.kits.exec_streams import read_until
 from tests.kits.process.lives import live, stop
@@ -34,7 +34,7 @@ def patience(monkeypatch):
 
 
 def keeper_of(node):
-    return kept.read_start(node.directory).process
+    return kept.read_start_record(node.directory).process
 
 
 def ran(ground, name, command="true", **boot):
@@ -51,7 +51,7 @@ def test_a_task_gets_a_clean_environment_when_it_reuses_a_supervising_process(gr
     first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
     files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
     assert not any(str(ground.state_dir) in name for name in files)
-    assert str(ground.state_dir).encode() not in read(first.pid, "environ")
+    assert str(ground.state_dir).encode() not in read_proc(first.pid, "environ")
 
     node = live(ground, 1, f'echo "$PWD$ONLY_FIRST"; {STUBBORN}{SLEEP}', name="n-1")
 
@@ -59,7 +59,7 @@ def test_a_task_gets_a_clean_environment_when_it_reuses_a_supervising_process(gr
     assert keeper_of(node) == first and first.pid in node.processes()
     assert node.lines[0][1:] == (1, str(node.directory / "work"))
     assert stop(ground, node, 1).cause is EndCause.STOPPED
-    assert not node.processes() and identify(first.pid) is None
+    assert not node.processes() and read_process_identity(first.pid) is None
 
 
 def test_a_supervising_process_is_reused_after_the_reconciler_has_raised_its_limit_on_files(
@@ -122,7 +122,7 @@ def test_a_supervising_process_is_not_reused_after_a_task_changed_its_os_setting
 
     first = ran(ground, "n-0", change, env={"EMPTY": str(empty)})
 
-    assert identify(first.pid) is None
+    assert read_process_identity(first.pid) is None
 
 
 def test_a_brief_success_of_a_reused_supervising_process_leaves_no_state_file_and_no_log(ground):
@@ -180,7 +180,9 @@ def test_a_signal_to_an_idle_supervising_process_does_not_end_the_next_task(grou
 
 def test_a_reused_supervising_process_that_fails_gives_its_error_as_the_reason(ground, monkeypatch):
     first = ran(ground, "n-0")
-    monkeypatch.setattr(sessions, "encoded", lambda spec: encoded({**spec, "verify": 1}))
+    monkeypatch.setattr(
+        sessions, "encode_json_line", lambda spec: encode_json_line({**spec, "verify": 1})
+    )
 
     node = live(ground, 1, "true", name="n-1")
 
@@ -192,12 +194,12 @@ def test_a_supervising_process_is_not_reused_after_an_exec_session(
 ):
     node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
     node.wait_joined()
-    ground.provider._sessions.get(node.identity).visit()
+    ground.provider._sessions.get(node.identity).begin_exec()
 
     node.touch("go")
 
     assert node.wait_end().is_success and stop(ground, node, 1).is_success
-    assert identify(keeper_of(node).pid) is None
+    assert read_process_identity(keeper_of(node).pid) is None
 
 
 def test_killing_an_idle_supervising_process_does_not_harm_the_next_task(
@@ -232,7 +234,7 @@ def test_an_idle_supervising_process_exits_when_the_reconciler_is_killed(contain
 
     pid = int(subprocess.run([sys.executable, "-c", program], stdout=PIPE, check=False).stdout)
 
-    until(lambda: identify(pid) is None, "the end of the idle keeper")
+    until(lambda: read_process_identity(pid) is None, "the end of the idle keeper")
 
 
 def test_a_task_that_reuses_a_supervising_process_survives_a_provider_restart(

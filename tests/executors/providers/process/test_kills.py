@@ -11,9 +11,9 @@ import pytest
 
 from cluster_reconciler import ProcessProvider
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject
-from cluster_reconciler.executors.node.machine import marked
+from cluster_reconciler.executors.node.machine import pids_by_marked_folder
 from cluster_reconciler.executors.providers.process.leases import LeaseDirectories
-from cluster_reconciler.executors.providers.process.processes import kill_leases
+from cluster_reconciler.executors.providers.process.processes import kill_processes_of_nodes
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.waiting import DEADLINE_S
 
@@ -70,7 +70,7 @@ def start(tmp_path, containment, repository):
         return program
 
     yield start
-    kill_leases(folders(tmp_path), 5)
+    kill_processes_of_nodes(folders(tmp_path), 5)
 
 
 def noted(home, what):
@@ -102,7 +102,7 @@ def test_killing_the_reconciler_at_random_times_leaves_no_node_duplicated_restar
     assert not noted(tmp_path, "doubled")
     assert set(began.values()) == {1}
     assert not (lost.keys() & began.keys()) - noted(tmp_path, "unwanted").keys()
-    assert not marked(folders(tmp_path))
+    assert not pids_by_marked_folder(folders(tmp_path))
     assert not (tmp_path / "state" / "run-7").exists()
 
 

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster_reconciler.executors.node.machine import remove_flat
+from cluster_reconciler.executors.node.machine import remove_flat_folder
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import (
     Containment,
@@ -22,7 +22,7 @@ from cluster_reconciler.executors.providers.process import (
     ended,
 )
 from cluster_reconciler.executors.providers.process import files as process_files
-from cluster_reconciler.executors.providers.process.files import mounts_at, remove_tree
+from cluster_reconciler.executors.providers.process.files import mount_points_under, remove_tree
 from cluster_reconciler.executors.providers.process.leases import MANY_FILES, LeaseDirectories
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
@@ -66,7 +66,7 @@ def test_a_local_node_whose_folder_is_missing_can_be_destroyed_but_not_started(
     ground,
 ):
     node = ground.node()
-    with pytest.raises(ProviderError, match="is gone: there is no"):
+    with pytest.raises(ProviderError, match=r"folder .* is gone"):
         ground.bootstrap(node)
     ground.provider.cancel_bootstrap(node.identity, node.session_id)
     assert ground.destroy(node)
@@ -78,7 +78,7 @@ def test_a_node_whose_folder_is_deleted_before_its_first_start_is_not_started(gr
 
     remove_tree(node.directory)
 
-    with pytest.raises(ProviderError, match="is gone: there is no"):
+    with pytest.raises(ProviderError, match=r"folder .* is gone"):
         ground.bootstrap(node)
 
 
@@ -169,13 +169,13 @@ def test_describe_node_ignores_unknown_keys_in_the_json_file_that_lists_the_node
 
 def test_creating_a_local_node_on_a_full_disk_fails_and_leaves_no_folder(ground, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
-    with pytest.raises(ProviderError, match="No space left on device; make the place writable"):
+    with pytest.raises(ProviderError, match="No space left on device; make that folder writable"):
         ground.create()
     assert list(ground.state_dir.glob("run-7/*")) == []
 
 
 def test_the_logs_of_ended_local_nodes_are_deleted_after_a_week(ground, monkeypatch):
-    monkeypatch.setattr(ended, "AGES_EVERY_S", 0)
+    monkeypatch.setattr(ended, "AGE_CHECK_INTERVAL_S", 0)
     for attempt, days in ((1, 8), (2, 6)):
         end_with_log(ground, attempt)
         [kept] = ground.provider.ended_dir.glob(f"*-{attempt}-*")
@@ -230,7 +230,7 @@ def test_logs_of_two_ended_nodes_are_both_kept_even_if_the_nodes_had_the_same_at
     ground, monkeypatch
 ):
     seconds = count(1)
-    monkeypatch.setattr(ended, "_ended_at", lambda: f"20260101T00000{next(seconds)}")
+    monkeypatch.setattr(ended, "_timestamp_suffix", lambda: f"20260101T00000{next(seconds)}")
     for word in ("first", "second"):
         end_with_log(ground, 1, word)
     logs = [(path / "stdout.log").read_text() for path in ground.kept()]
@@ -255,9 +255,11 @@ def test_creating_a_node_and_locking_the_run_each_fail_with_a_clear_error_if_sta
 ):
     (tmp_path / "file").touch()
     ground = Ground(tmp_path / "file", containment)
-    with pytest.raises(ProviderError, match="the node's folder cannot be made"):
+    with pytest.raises(ProviderError, match="cannot create the node's folder"):
         ground.create()
-    with pytest.raises(ProviderError, match=r"no lock can be taken below .*file: .*choose another"):
+    with pytest.raises(
+        ProviderError, match=r"cannot create the run's lock file in .*file: .*choose another"
+    ):
         ground.provider.lock_run(7)
     ground.close()
 
@@ -266,12 +268,12 @@ def test_a_run_stays_locked_after_its_state_directory_is_removed(ground):
     lock, other = ground.provider.lock_run(7), ProcessProvider(ground.state_dir)
     half = ground.state_dir / "run-7" / "n-0-being-made-1"
     half.mkdir(parents=True)
-    with pytest.raises(RunHeld, match="keeps this run already"):
+    with pytest.raises(RunHeld, match="already manages this run"):
         other.lock_run(7)
     assert half.is_dir()  # Only who gets the lock cleans up.
 
     shutil.rmtree(ground.state_dir)
-    with pytest.raises(RunHeld, match="another process of this machine keeps this run"):
+    with pytest.raises(RunHeld, match="another process on this machine already manages this run"):
         other.lock_run(7)
     other.lock_run(8).close()
     lock.close()
@@ -335,8 +337,8 @@ def test_destroying_a_local_node_is_refused_while_its_folder_contains_a_mount_po
     (node.directory / "work" / "precious").touch()
     mounted = str(node.directory / "work" / "data")
     with monkeypatch.context() as patch:
-        patch.setattr(process_files, "mounts_at", lambda _path: [mounted])
-        with pytest.raises(ProviderError, match=f"mounted at {mounted}: unmount that first"):
+        patch.setattr(process_files, "mount_points_under", lambda _path: [mounted])
+        with pytest.raises(ProviderError, match=f"mounted at {mounted}; unmount it first"):
             ground.destroy(node)
     assert (node.directory / "work" / "precious").exists()
     assert ground.listed() == [node.identity]
@@ -350,8 +352,8 @@ def test_a_node_with_an_empty_working_folder_stays_whole_while_a_disk_is_mounted
     (mounted := node.directory / "data").mkdir()
 
     with monkeypatch.context() as patch:
-        patch.setattr(process_files, "mounts_at", lambda _path: [str(mounted)])
-        with pytest.raises(ProviderError, match="unmount that first"):
+        patch.setattr(process_files, "mount_points_under", lambda _path: [str(mounted)])
+        with pytest.raises(ProviderError, match="unmount it first"):
             ground.destroy(node)
 
     assert ground.listed() == [node.identity]
@@ -363,8 +365,8 @@ def test_a_disk_that_is_mounted_over_a_nodes_folder_keeps_its_files(ground, monk
     (node.directory / "identity.json").rename(node.directory / "precious")
 
     with monkeypatch.context() as patch:
-        patch.setattr(process_files, "mounts_at", lambda path: [str(path)])
-        with pytest.raises(ProviderError, match="unmount that first"):
+        patch.setattr(process_files, "mount_points_under", lambda path: [str(path)])
+        with pytest.raises(ProviderError, match="unmount it first"):
             ground.destroy(node)
 
     assert (node.directory / "precious").exists()
@@ -375,9 +377,9 @@ def test_mount_points_with_escaped_spaces_are_parsed_from_mountinfo(tmp_path, mo
     points = (rb"/srv/a\040b/job/data", rb"/srv/a\040b", rb"/srv/a\040bc/x")
     table.write_bytes(b"".join(b"36 35 98:0 / %s rw - ext4 /dev/root rw\n" % at for at in points))
     monkeypatch.setattr(process_files, "MOUNTS", table)
-    assert mounts_at(Path("/srv/a b")) == ["/srv/a b/job/data", "/srv/a b"]
+    assert mount_points_under(Path("/srv/a b")) == ["/srv/a b/job/data", "/srv/a b"]
     monkeypatch.setattr(process_files, "MOUNTS", tmp_path / "none")
-    assert mounts_at(Path("/srv/a b")) == []
+    assert mount_points_under(Path("/srv/a b")) == []
 
 
 @pytest.mark.process
@@ -433,12 +435,13 @@ def test_removing_a_flat_folder_does_not_follow_symlinks(tmp_path):
     for place in (link, lease / "link"):
         place.symlink_to(theirs)
 
-    assert not remove_flat(link, ["precious"])
-    assert remove_flat(lease, ["link"])
+    assert not remove_flat_folder(link, ["precious"])
+    assert remove_flat_folder(lease, ["link"])
     assert (theirs / "precious").exists()
     assert not lease.exists()
 
 
+@pytest.mark.slow
 def test_node_is_made_while_the_only_other_node_of_its_run_is_removed(ground, tmp_path):
     # given nodes that come and go, so that their run's directory is often empty
     leases = LeaseDirectories(tmp_path / "leases")

@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import descendants
 from cluster_reconciler.executors.provider import ProviderError, Stream
-from cluster_reconciler.executors.providers.process.processes import identify
+from cluster_reconciler.executors.providers.process.processes import read_process_identity
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line
 from tests.kits.waiting import NEVER, until
 
@@ -60,7 +60,7 @@ def test_describe_node_returns_the_folders_and_process_ids_of_a_local_node(groun
 
     pids = node.pids()
     assert sorted(pids) == ["agent", "command", "keeper", "shim"]
-    found = {part: identify(pid) for part, pid in pids.items()}
+    found = {part: read_process_identity(pid) for part, pid in pids.items()}
     assert provider.describe_node(node.identity) == {
         "directory": str(node.directory),
         "logs_when_ended": str(provider.ended_dir),
@@ -93,11 +93,11 @@ def test_a_running_node_is_unaffected_by_a_second_start_call_or_a_cancel_call_wi
     node = ground.start()
     node.wait_joined()
     before = node.pids()
-    with pytest.raises(ProviderError, match="still runs"):
+    with pytest.raises(ProviderError, match="is still running"):
         ground.bootstrap(node)
     ground.provider.cancel_bootstrap(node.identity, 99)
     assert node.pids() == before
-    assert all(identify(pid) for pid in before.values())
+    assert all(read_process_identity(pid) for pid in before.values())
 
 
 def test_a_local_nodes_failure_is_reported_again_when_its_startup_status_is_queried(
@@ -150,6 +150,13 @@ LONG = f"for i in 1 2 3 4 5 6; do printf '%s\\n' {'y' * 50_000}; done; exit 9"
         (r"printf ' 10%%\r 90%%\rout of memory' >&2; exit 1", {}, "code 1: out of memory; "),
         (r"printf 'a long bar\r\033[K\033[31mno\033[0m\r\n'; exit 1", {}, "code 1: no; "),
         ("seq 30000 | tr '\n' '\r'; exit 1", {}, "code 1: 30000; "),
+        ("python3 -c 'from collections import Gone'", {}, "another version of Python"),
+        ("echo \"No module named 'imp'\"; exit 1", {}, "another version of Python"),
+        (
+            "echo 'cannot import name a (/lib/python3.9/site-packages/b.py)'; exit 1",
+            {},
+            "b.py); its command: ",
+        ),
         ("kill -40 $$", {}, "was ended by signal 40; "),
         ("./worker.sh", {}, f"; {EMPTY}; its command: "),
         ("cd /; ./worker.sh", {}, "not found; its command: "),
@@ -279,4 +286,4 @@ def test_a_child_process_with_a_cleared_environment_ends_with_its_node(ground):
     os.kill(node.pids()["shim"], signal.SIGKILL)
 
     node.wait_lost()
-    until(lambda: identify(hidden) is None, "the end of the child")
+    until(lambda: read_process_identity(hidden) is None, "the end of the child")

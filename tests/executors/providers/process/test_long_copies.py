@@ -27,7 +27,7 @@ def test_copying_code_to_a_local_node_times_out_only_when_stalled(tmp_path, monk
         deliver(*arguments, **options)
 
     monkeypatch.setattr(working_folder, "deliver", slowly)
-    monkeypatch.setattr(copy_progress, "LOOK_S", 0.05)
+    monkeypatch.setattr(copy_progress, "POLL_S", 0.05)
     shape = load_shape(file).shape
     provider = ProcessProvider(tmp_path / "state", kind=shape.groups[0].provider, join_after=0.1)
     retry, clock = RetryPolicy(operation_timeout=NEVER, join_timeout=10 * NEVER), SteppedClock()

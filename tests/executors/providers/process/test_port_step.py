@@ -4,7 +4,7 @@ import pytest
 
 from cluster_reconciler import Group, ShapeFileError
 from cluster_reconciler.messages import ReadyCheck
-from cluster_reconciler.messages.boot import ready_of
+from cluster_reconciler.messages.boot import ready_check_for_node
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ports import free_port
 from tests.kits.process.servers import serve
@@ -23,14 +23,16 @@ SERVE = serve("$CLUSTER_RECONCILER_PORT")
     ],
 )
 def test_a_per_replica_port_offset_changes_only_the_port_in_the_readiness_check_url(written, own):
-    assert ready_of(ReadyCheck(http=written, port_step=10), "a-b-2") == ReadyCheck(http=own)
+    assert ready_check_for_node(ReadyCheck(http=written, port_step=10), "a-b-2") == ReadyCheck(
+        http=own
+    )
 
 
 @pytest.mark.parametrize(
     ("ready", "said"),
     [
         ({"port": 65_535, "port_step": 1}, "would have port 65536"),
-        ({"output": "up", "port_step": 1}, "port or http beside it"),
+        ({"output": "up", "port_step": 1}, "port or http together with this key"),
         ({"port": 80, "port_step": -1}, "port_step: expected"),
     ],
 )

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Group, ShapeFileError
-from cluster_reconciler.executors.node.keeper.http_check import connect_here, fault_of
+from cluster_reconciler.executors.node.keeper.http_check import check_url, open_tcp_connection
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import ClusterShape, ReadyCheck, ShapeError
 from tests.kits.process import web_server
@@ -47,15 +47,15 @@ def serving():
         ("/307/%2F500", "500 Internal Server Error"),
         ("/302/https:%2F%2Flogin.invalid%2F", None),
         ("/302", "more than 10 redirects"),
-        ("/nothing", "connection closed without an answer"),
-        ("/raw/SSH-2.0%0D%0A", "the answer is not HTTP"),
+        ("/nothing", "the server closed the connection without a response"),
+        ("/raw/SSH-2.0%0D%0A", "the server's response is not valid HTTP"),
         ("/raw/HTTP/1.1%20500%20a%1B[2Jb%0D%0A%0D%0A", "500 a[2Jb"),
     ],
 )
 def test_http_readiness_check_judges_statuses_and_redirects_like_a_kubernetes_probe(
     serving, path, fault
 ):
-    assert fault_of(f"http://localhost:{serving()}{path}", connect_here) == fault
+    assert check_url(f"http://localhost:{serving()}{path}", open_tcp_connection) == fault
 
 
 def test_http_readiness_check_sends_the_literal_path_with_basic_auth_and_ignores_proxies(
@@ -64,7 +64,9 @@ def test_http_readiness_check_sends_the_literal_path_with_basic_auth_and_ignores
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
     host = f"localhost:{serving()}"
 
-    assert fault_of(f"http://ada:p%40ss@{host}/200/$(id);'é'?a=$B&c#d", connect_here) is None
+    assert (
+        check_url(f"http://ada:p%40ss@{host}/200/$(id);'é'?a=$B&c#d", open_tcp_connection) is None
+    )
 
     request = f"GET /200/$(id);'%C3%A9'?a=$B&c {host} Basic YWRhOnBAc3M=\n"
     assert capsys.readouterr().out == request
@@ -73,7 +75,9 @@ def test_http_readiness_check_sends_the_literal_path_with_basic_auth_and_ignores
 def test_http_readiness_check_drops_credentials_on_a_redirect_to_another_port(serving, capsys):
     other = f"localhost:{serving()}"
 
-    fault_of(f"http://ada:pw@localhost:{serving()}/302/http:%2F%2F{other}%2F200", connect_here)
+    check_url(
+        f"http://ada:pw@localhost:{serving()}/302/http:%2F%2F{other}%2F200", open_tcp_connection
+    )
 
     assert capsys.readouterr().out.endswith(f"GET /200 {other} None\n")
 
@@ -85,7 +89,7 @@ def test_http_readiness_check_on_localhost_also_tries_the_ipv6_loopback(serving)
         pytest.skip("this machine has no IPv6")
 
     faults = [
-        fault_of(f"http://{host}:{number}/200", connect_here)
+        check_url(f"http://{host}:{number}/200", open_tcp_connection)
         for host in ("localhost", "[::1]", "127.0.0.1")
     ]
 
@@ -101,8 +105,10 @@ def test_http_readiness_check_accepts_any_certificate_and_suggests_http_for_a_se
     line = ["openssl", "req", "-x509", *key.split(), "-keyout", pem, "-out", pem]
     subprocess.run(line, check=True, capture_output=True)
 
-    assert fault_of(f"https://localhost:{serving(certificate=pem)}/200", connect_here) is None
-    assert "write http://" in fault_of(f"https://localhost:{serving()}/200", connect_here)
+    assert (
+        check_url(f"https://localhost:{serving(certificate=pem)}/200", open_tcp_connection) is None
+    )
+    assert "write http://" in check_url(f"https://localhost:{serving()}/200", open_tcp_connection)
 
 
 @pytest.mark.process

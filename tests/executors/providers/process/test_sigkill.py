@@ -10,7 +10,10 @@ import pytest
 
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.process import ProcessProvider
-from cluster_reconciler.executors.providers.process.processes import identify, processes_of_lease
+from cluster_reconciler.executors.providers.process.processes import (
+    pids_of_node,
+    read_process_identity,
+)
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from tests.kits.process.process_kit import STUBBORN, fork_servers
 from tests.kits.waiting import until
@@ -55,7 +58,7 @@ def reconciler(request, tmp_path, containment, repository):
 
 def left(state_dir):
     found = state_dir.glob("run-7/*")
-    return [pid for directory in found for pid in processes_of_lease(str(directory))]
+    return [pid for directory in found for pid in pids_of_node(str(directory))]
 
 
 def kill(reconciler, state_dir):
@@ -63,7 +66,7 @@ def kill(reconciler, state_dir):
     reconciler.kill()
     reconciler.wait()
     until(lambda: not left(state_dir), "the end of all nodes")
-    until(lambda: not any(map(identify, servers)), "the end of the fork server")
+    until(lambda: not any(map(read_process_identity, servers)), "the end of the fork server")
 
 
 @pytest.mark.parametrize("lines", [1, 4], ids=["on its way", "complete"])
@@ -74,7 +77,7 @@ def test_sigkill_of_the_reconciler_ends_its_nodes_and_the_next_reconciler_cleans
     for _ in range(lines):
         assert reconciler.stdout.readline() in (b"started\n", b"all\n")
     provider = ProcessProvider(tmp_path)
-    with pytest.raises(RunHeld, match=f"process {reconciler.pid} keeps this run"):
+    with pytest.raises(RunHeld, match=f"process {reconciler.pid} already manages this run"):
         provider.lock_run(7)
     if lines == 4:
         until(lambda: len(left(tmp_path)) >= 3 * 4, "all processes of three nodes")

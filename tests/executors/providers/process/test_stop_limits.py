@@ -27,7 +27,7 @@ from cluster_reconciler.executors.providers.process import sessions
 now = 0.0
 def step():
     global now
-    now += sessions.LOOK_SECONDS
+    now += sessions.POLL_SECONDS
     return now
 sessions.monotonic = step
 drain_time.monotonic = stop_limits.monotonic = lambda: now

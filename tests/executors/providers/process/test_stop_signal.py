@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Group, ShapeFileError
-from cluster_reconciler.actors.store.file import Stored, encoded
+from cluster_reconciler.actors.store.file import Stored, encode_state
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import BootSpec, ClusterShape, ReadyCheck
@@ -144,5 +144,5 @@ def test_a_group_with_a_stop_signal_or_an_http_readiness_check_is_stored_as_stat
 ):
     group = Group("g", count=1, command="nginx", **keys)
 
-    assert encoded(Stored(ClusterShape(groups=(group,)))).startswith(b'{"version":3,')
+    assert encode_state(Stored(ClusterShape(groups=(group,)))).startswith(b'{"version":3,')
     assert digest_of(group.boot) != digest_of(BootSpec(start_swactor_command="nginx"))

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from cluster_reconciler.executors.node.agent import usage
-from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, descendants, stat
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, descendants, proc_stat_fields
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -47,7 +47,9 @@ def start(tmp_path):
 
 
 def measured(folder, keeper):
-    return usage.measure({str(folder): keeper}, 0, is_alone=False)["nodes"].get(str(folder))
+    return usage.measure_node_usage({str(folder): keeper}, 0, is_alone=False)["nodes"].get(
+        str(folder)
+    )
 
 
 def test_cpu_usage_includes_child_processes_that_have_exited(start, tmp_path):
@@ -78,7 +80,7 @@ def test_resource_usage_reports_a_node_as_computing_while_its_process_is_in_a_bu
 def test_memory_shared_by_forked_workers_is_counted_once(start, tmp_path, monkeypatch, walked_max):
     monkeypatch.setattr(usage, "WALKED_BYTES_MAX", walked_max)
     keeper = start(KEEPER, LOADER)
-    assert sum(int(stat(pid)[21]) for pid in descendants(keeper)) * 4096 > 17 * 64 * MB
+    assert sum(int(proc_stat_fields(pid)[21]) for pid in descendants(keeper)) * 4096 > 17 * 64 * MB
 
     assert 60 * MB < measured(tmp_path, keeper)["memory"] < 128 * MB
 

@@ -22,7 +22,7 @@ def test_outputs_keep_their_links_modes_and_times(tmp_path):
     (made / "empty").touch()
     folder = WorkingFolder(tmp_path / "node", ProcessOptions())
 
-    answer = Transfer(str(tmp_path / "out/n-0")).run(partial(folder.bring, ["d", "absent"]))
+    answer = Transfer(str(tmp_path / "out/n-0")).run(partial(folder.fetch_outputs, ["d", "absent"]))
 
     fetched = tmp_path / "out/n-0/d"
     info = (fetched / "a").stat()

@@ -7,9 +7,9 @@ import pytest
 
 from cluster_reconciler import CommandAddress
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
-from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
+from cluster_reconciler.executors.providers.remote.batch.queue_poller import BatchMachineRecord
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
-from cluster_reconciler.executors.providers.slurm.allocations import Allocations, GangTooLarge
+from cluster_reconciler.executors.providers.slurm.allocations import GangJobs, GangTooLarge
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.messages import AttemptIdentity
@@ -19,8 +19,8 @@ TAGS = {NODE: "my-gang-1", ATTEMPT: "20", DIGEST: "2-abc"}
 
 def submitted(attempts, hosts="host|n1\nhost|n2\nhost|n3\n"):
     """The object that has submitted job 7, and that job as it runs."""
-    made = Allocations(
-        lambda *_: hosts, lambda job: job.machine(CommandAddress((), job.host)), list
+    made = GangJobs(
+        lambda *_: hosts, lambda job: job.to_machine(CommandAddress((), job.host)), list
     )
     members = [AttemptIdentity(1, f"my-gang-{n}", one) for n, one in enumerate(attempts)]
     sent = {}
@@ -57,7 +57,7 @@ def test_gang_members_get_no_address_while_the_slurm_host_list_is_incomplete():
 def test_ending_a_multi_node_slurm_job_needs_scancel_only_if_some_node_will_not_exit_on_its_own(
     first_exits, is_cancelled
 ):
-    records = LeaseRecords(QueueRecord, None, None)
+    records = LeaseRecords(BatchMachineRecord, None, None)
     orders = SimpleNamespace(starter=None)
     gangs = Gangs(SimpleNamespace(records=records, listing=None, expiry=None, orders=orders))
     for index in range(2):
@@ -67,7 +67,7 @@ def test_ending_a_multi_node_slurm_job_needs_scancel_only_if_some_node_will_not_
     answers = []
     for record, exits in zip(records.values(), (first_exits, True), strict=True):
         record.is_ending, record.exits = True, exits
-        answers.append(gangs.needs_cancel(record, "7"))
+        answers.append(gangs.must_cancel_unused_job(record, "7"))
 
     assert answers == [False, is_cancelled]
 

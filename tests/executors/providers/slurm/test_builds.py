@@ -4,7 +4,10 @@ import pytest
 
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.slurm.builds import LoginBuilds, _recipe_of
+from cluster_reconciler.executors.providers.slurm.builds import (
+    LoginNodeEnvironmentBuilds,
+    _environment_recipe,
+)
 from cluster_reconciler.executors.providers.slurm.clients import PASS_JOB
 
 CONDA = "requirements = 'environment.yml'\n"
@@ -50,7 +53,7 @@ def test_the_key_changes_no_node(loading, keys):
 def test_the_rows_of_a_sweep_share_a_build_unless_they_choose_packages(loading):
     nodes = loading("matrix = { seed = [1, 2, 3], TINY = [1, 2] }").loaded.shape.expand()
 
-    assert len({_recipe_of(node).key for node in nodes.values()}) == 2
+    assert len({_environment_recipe(node).key for node in nodes.values()}) == 2
 
 
 def test_a_pass_in_a_job_submits_nothing_after_a_killed_build(loading, tmp_path, monkeypatch):
@@ -58,4 +61,6 @@ def test_a_pass_in_a_job_submits_nothing_after_a_killed_build(loading, tmp_path,
     [node] = loading().loaded.shape.expand().values()
 
     with pytest.raises(ProviderError, match="run `apply` on a login node"):
-        LoginBuilds(None, None, tmp_path, list).prepare(None, node, has_passes=True)
+        LoginNodeEnvironmentBuilds(None, None, tmp_path, list).defer_until_built(
+            None, node, has_passes=True
+        )

@@ -4,7 +4,7 @@ import pytest
 
 from cluster_reconciler import SlurmProvider
 from cluster_reconciler.executors.conformance import Subject, check
-from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from tests.kits.conformance.shares import OF_THE_NODE, others
 from tests.kits.variants import proofs
@@ -17,7 +17,9 @@ def provider():
 
 
 def machines():
-    return SlurmMachines(Clients(None, "python3", None), python="python3", poll_s=0, timeout=120)
+    return SlurmMachines(
+        SlurmCommands(None, "python3", None), python="python3", poll_s=0, timeout=120
+    )
 
 
 @pytest.mark.parametrize("law", [*others(OF_THE_NODE), *proofs(*OF_THE_NODE)])

@@ -3,9 +3,9 @@
 import pytest
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.service.later_steps import check_start
-from cluster_reconciler.executors.providers.remote.transport.programs import Finished
-from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.actors.service.later_steps import refuse_unstartable_run
+from cluster_reconciler.executors.providers.remote.transport.programs import ProgramResult
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider
 from tests.kits.cli.shape_file_kit import read
 
@@ -42,14 +42,14 @@ def refusal(monkeypatch, tmp_path):
     def of(site, *, first="", later="", poll_interval=0, is_pass=False):
         def run(_, *words, **__):
             text = next((text for word, text in (SITE | site).items() if word in words), "")
-            return Finished(0, text, text)
+            return ProgramResult(0, text, text)
 
-        monkeypatch.setattr(Clients, "run", run)
+        monkeypatch.setattr(SlurmCommands, "run", run)
         shape = read(FILE.format(first=first, later=later)).loaded.shape
         provider = SlurmProvider(poll_interval=poll_interval)
         provider.is_pass = is_pass
         try:
-            check_start(shape, [provider], None)
+            refuse_unstartable_run(shape, [provider], None)
         except RequestRefused as refused:
             return str(refused)
         finally:

@@ -33,6 +33,6 @@ def test_removing_a_node_cancels_its_shared_slurm_job_unless_the_job_is_still_in
 ):
     leases = Mock()
     leases.records.copy.return_value = {0: leaving, 1: other}
-    leases.records.held.return_value = [] if other.is_ending else [other]
+    leases.records.active_records.return_value = [] if other.is_ending else [other]
 
-    assert Gangs(leases).is_left_to_others(leaving.machine) is is_spared
+    assert Gangs(leases).should_skip_cancel(leaving.machine) is is_spared

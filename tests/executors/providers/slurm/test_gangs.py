@@ -84,7 +84,7 @@ def test_the_logs_and_exec_commands_reach_the_named_gang_member_within_a_shared_
     with partition(slurm, "MinNodes=2") as key:
         login = project.through_login() if where == "through ssh" else ""
         project.write(gang(f"{FACTS}; {WAITS}", 3, f'{key}\nsbatch = "--export=NONE"'), login)
-        assert "group w: Slurm would accept its jobs" in project.run("doctor")
+        assert "group w: Slurm would accept the group's jobs" in project.run("doctor")
         project.run("up", "-d")
         nodes = project.until_ready()
 

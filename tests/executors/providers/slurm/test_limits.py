@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.variants import proofs
@@ -32,7 +32,7 @@ def listed(slurm, *jobs):
         return {"None", "Priority"}.isdisjoint(reasons)
 
     slurm.until(have_reasons)
-    clients = Clients(None, "python3", None)
+    clients = SlurmCommands(None, "python3", None)
     with closing(
         SlurmMachines(clients, python="python3", poll_s=0, timeout=DEADLINE_S)
     ) as machines:

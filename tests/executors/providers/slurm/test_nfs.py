@@ -5,7 +5,9 @@ import sys
 
 import pytest
 
-from cluster_reconciler.executors.providers.remote.batch.stored_starts import starter_script
+from cluster_reconciler.executors.providers.remote.batch.stored_starts import (
+    unattended_start_script,
+)
 from tests.kits.schedulers.nfs import LOGIN, NODE, run_on_nfs
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -16,7 +18,9 @@ def test_two_nfs_clients_see_each_others_starts_ends_and_locks_at_once(tmp_path)
     program = sys.executable, "-m", "tests.kits.schedulers.nfs_handover"
 
     # when
-    seen = json.loads(run_on_nfs(tmp_path, *program, LOGIN, NODE, starter_script("python3")))
+    seen = json.loads(
+        run_on_nfs(tmp_path, *program, LOGIN, NODE, unattended_start_script("python3"))
+    )
 
     # then a job that has looked too early takes its start, although NFS still hides that
     assert (seen["is_hidden"], seen["taken"]) == (True, "start")

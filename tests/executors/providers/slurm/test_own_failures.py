@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler.executors.machines import Machine
-from cluster_reconciler.executors.providers.remote.machines.expiry import _was_given_back
+from cluster_reconciler.executors.providers.remote.machines.expiry import _ended_by_command_failure
 from cluster_reconciler.messages import EndCause, LifeEnd
 
 
@@ -21,4 +21,4 @@ def test_the_listing_tells_a_commands_own_failure_from_a_preemption(code, listin
     end = LifeEnd(1, EndCause.EXIT, exit_code=code)
     listed = Machine("7", "t-0", {}, alive=False, **listing)
 
-    assert _was_given_back(end, listed) is is_own
+    assert _ended_by_command_failure(end, listed) is is_own

@@ -7,8 +7,11 @@ import pytest
 
 from cluster_reconciler import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import OWNER
-from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
-from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.remote.transport.programs import (
+    ProgramResult,
+    ProgramRunner,
+)
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from cluster_reconciler.messages import DesiredNodeShape
 from tests.kits.waiting import DEADLINE_S
@@ -28,26 +31,30 @@ class Controller:
                 word[2:].split("=", 1) for word in words if word[:2] == "--" and "=" in word
             )
             self.job = {"state": "RUNNING", "at": NOW, "name": given["job-name"], "comment": given["comment"]}  # fmt: skip
-            return Finished(0, "7\n", "") if self.answers else Finished(1, "", "Socket timed out")
+            return (
+                ProgramResult(0, "7\n", "")
+                if self.answers
+                else ProgramResult(1, "", "Socket timed out")
+            )
         if "sh" in words:  # Its host's name resolves.
-            return Finished(0, "", "")
+            return ProgramResult(0, "", "")
         if "scancel" in words:
             self.cancelled.append(words[-1])
         line = "7|{state}|n1|1:00|1:00|1|2|N/A|0|0|p|{at}|u|q|a|node=1|None|{name}|{comment}|\n"
-        return Finished(0, line.format(**self.job), "")
+        return ProgramResult(0, line.format(**self.job), "")
 
 
 @pytest.fixture
 def controller(tmp_path, monkeypatch):
     made = Controller()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(Programs, "run", made.run)
+    monkeypatch.setattr(ProgramRunner, "run", made.run)
     monkeypatch.setattr(time, "time", lambda: NOW)
     return made
 
 
 def process():
-    clients = Clients(None, "python3", None)
+    clients = SlurmCommands(None, "python3", None)
     return SlurmMachines(clients, python="python3", poll_s=0, timeout=DEADLINE_S, run_name="my run")
 
 

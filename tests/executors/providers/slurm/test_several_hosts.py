@@ -81,7 +81,7 @@ def test_a_multi_host_slurm_node_fails_if_state_dir_is_not_shared(project):
     project.write(TWO_HOSTS + tasks("touch task"), 'state_dir = "/dev/shm/nodes"')
     said = " ".join(project.run("up", code=None).split())
     assert "not all hosts of its job have its folder /dev/shm/nodes/" in said
-    assert "set `state_dir` to a folder that they share" in said
+    assert "set `state_dir` to a folder that all hosts share" in said
 
 
 @proof

@@ -11,10 +11,10 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler import SlurmProvider, connect
-from cluster_reconciler.actors.web.history import spans_of
+from cluster_reconciler.actors.web.history import build_node_timeline
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
-from cluster_reconciler.executors.providers.slurm.clients import Clients
-from cluster_reconciler.executors.providers.slurm.request import excluding
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
+from cluster_reconciler.executors.providers.slurm.request import with_excluded_hosts
 from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_kit import SERVICE, project
@@ -130,7 +130,7 @@ def test_status_follows_a_slurm_job_from_waiting_in_the_queue_to_being_cancelled
     slurm.admin("scancel", node["machine"])
 
     assert "it was cancelled (CANCELLED)" in project.until_failure()
-    spans = spans_of(connect("t").events("w-0", steps=True), is_job=False)
+    spans = build_node_timeline(connect("t").events("w-0", steps=True), is_job=False)
     assert [span.phase for span in spans[:4]] == ["booting", "queued", "booting", "running"], spans
 
 
@@ -188,9 +188,9 @@ def test_slurm_doctor_checks_each_group_without_submitting_jobs(project, slurm):
     said = project.run("doctor", code=1)
 
     assert "the login to login works" in said
-    assert "state_dir: it can be written on login" in said
+    assert "state_dir: the folder can be written on login" in said
     assert "secrets: besides you, only the cluster's administrators can read" in said
-    assert "group w: Slurm would accept its jobs, and start one in partition p" in said
+    assert "group w: Slurm would accept the group's jobs, and start one in partition p" in said
     assert "group long: time = 2h is above the partition's limit of 1:00:00" in said
     assert re.search("group big: Slurm refuses the job: .*(Memory|not available)", said)
     assert "group rare: no host of the cluster has A100:8 (Slurm lists a100:4)" in said
@@ -473,8 +473,10 @@ def test_a_new_reconciler_still_manages_slurm_jobs_whose_names_and_comments_were
 def test_a_slurm_job_is_resubmitted_without_exclude_if_the_only_host_is_on_the_avoid_list(
     project, monkeypatch
 ):
-    asked, submit = [], Clients.submit
-    monkeypatch.setattr(Clients, "submit", lambda *given: asked.append(given[1]) or submit(*given))
+    asked, submit = [], SlurmCommands.submit
+    monkeypatch.setattr(
+        SlurmCommands, "submit", lambda *given: asked.append(given[1]) or submit(*given)
+    )
 
     with closing(SlurmProvider()) as provider:
         provider.watch_avoided_hosts(lambda _node: frozenset({"box"}))
@@ -486,4 +488,6 @@ def test_a_slurm_job_is_resubmitted_without_exclude_if_the_only_host_is_on_the_a
 
 
 def test_hosts_to_avoid_are_appended_to_the_users_sbatch_exclude_flag():
-    assert excluding(["--exclude=a[1-2]", "--exclusive"], ["b"])[-1] == "--exclude=a[1-2],b"
+    assert (
+        with_excluded_hosts(["--exclude=a[1-2]", "--exclusive"], ["b"])[-1] == "--exclude=a[1-2],b"
+    )

@@ -80,5 +80,5 @@ def test_the_reconciler_starts_a_queued_slurm_jobs_command_itself_if_no_disk_is_
 
     # then
     assert (project.folder / "outputs/w-0/result").read_text() == "data a 'b'\n"
-    assert "do not see the state_dir of the login host" in project.run("events")
+    assert "do not see the `state_dir` of the login host" in project.run("events")
     assert paths_under(slurm.home, "cr-*") + paths_under(project.folder, "cr-*") == []

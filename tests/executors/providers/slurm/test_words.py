@@ -4,16 +4,19 @@ import pytest
 
 from cluster_reconciler import CommandAddress, ProviderError
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
+from cluster_reconciler.executors.providers.remote.transport.programs import (
+    ProgramResult,
+    ProgramRunner,
+)
 from cluster_reconciler.executors.providers.slurm import partitions
 from cluster_reconciler.executors.providers.slurm.clients import failure_of_sbatch
 from cluster_reconciler.executors.providers.slurm.jobs import BLANK, Job
 from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
-    minutes,
+    can_share_slurm_job,
+    parse_time_as_minutes,
     sbatch_options,
-    shares_job,
 )
 from cluster_reconciler.messages import Disposition
 from tests.kits.cli.shape_file_kit import read, told
@@ -51,7 +54,7 @@ def test_slurm_time_accepts_durations_and_slurm_notation():
         "4h": 240, "61s": 2, "04:00:00": 240, "0:00:30": 1, "2-0": 2880, "1-01:30": 1530,
         "1-00:00:01": 1441, "UNLIMITED": 0,
     }  # fmt: skip
-    assert {text: minutes(text) for text in expected} == expected
+    assert {text: parse_time_as_minutes(text) for text in expected} == expected
 
 
 @pytest.mark.parametrize(
@@ -62,12 +65,12 @@ def test_slurm_time_accepts_durations_and_slurm_notation():
         ("time = 60", '"4h"'),
         ('time = "0s"', "a time above 0"),
         ('time = "soon"', '"2-00:00:00"'),
-        ('partition = "a b"', "a name without blanks"),
+        ('partition = "a b"', "a name without spaces"),
         ('sbatch = ["-C", "ib"]', "long options"),
         ('sbatch = "--constraint ib"', "long options"),
         ('sbatch = "--job=x"', "finds its jobs by their names"),
         ('sbatch = "--array=1-4"', "set count"),
-        ('sbatch = "--wckey=\'"', "quotes are closed"),
+        ('sbatch = "--wckey=\'"', "a closing quote"),
         ('gpu = 1\nsbatch = "--gres=gpu:2"', "both gpu and --gres"),
         ('memory = "1g"\nsbatch = "--mem-per-cpu=1G"', "both memory and --mem-per-cpu"),
     ],
@@ -90,7 +93,7 @@ def test_slurm_replicas_that_use_the_same_port_cause_a_warning_unless_each_gets_
     assert ["same host" in str(one) for one in loading.cautions] == [True] * warnings
 
 
-HOSTS = partitions.read("""Welcome!
+HOSTS = partitions.parse_sinfo("""Welcome!
 hosts|cpu*|1-00:00:00|90|(null)|intel,v100
 hosts|gpu|infinite|2|gpu:A100_80GB:8(S:0-1),shard:A100_80GB:64(S:0,1)|(null)
 hosts|gpu|infinite|9|gpu:nvidia_a100-pcie-40gb:2(S:0),gpu:a10:1|(null)
@@ -110,24 +113,27 @@ hosts|old|infinite|5|gpu:4(S:0-1),tmp:100|ib,V100
     ],
 )
 def test_a_gpu_model_maps_to_the_sites_gres_type_or_feature(partition, model, count, found):
-    assert partitions.name_of_model(HOSTS, partition, model, count) == found
+    assert partitions.slurm_name_of_gpu_model(HOSTS, partition, model, count) == found
 
 
 def test_a_gpu_model_missing_from_the_partition_is_refused_with_the_available_models():
     with pytest.raises(ProviderError, match=r"partition old has A100:1 .*without a type:4"):
-        partitions.name_of_model(HOSTS, "old", "A100", 1)
+        partitions.slurm_name_of_gpu_model(HOSTS, "old", "A100", 1)
 
 
 def machine(state, reason="None", *, left="1:00", start="N/A", preempted="N/A", status=0, more=""):
     line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|5|u|q|a|node=1|{reason}|cr|{{"a":"|"}}{more}|'
-    return Job.read(line).machine(ADDRESS)
+    return Job.from_squeue_line(line).to_machine(ADDRESS)
 
 
 def test_squeue_parser_skips_non_job_lines_and_ignores_invalid_comments():
     fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|5|u|q|a|node=1|None|name|"
     lines = "CLUSTER: a", "", f"7_[1-3]{fields[1:]}{{}}|"
-    assert [Job.read(line) for line in lines] == [None] * 3
-    assert [Job.read(fields + comment).tags for comment in ("(null)|", "{broken|")] == [{}, {}]
+    assert [Job.from_squeue_line(line) for line in lines] == [None] * 3
+    assert [Job.from_squeue_line(fields + comment).tags for comment in ("(null)|", "{broken|")] == [
+        {},
+        {},
+    ]
 
 
 def test_the_squeue_line_of_a_running_job_is_parsed_into_its_tags_address_and_remaining_time():
@@ -173,15 +179,15 @@ def test_a_slurm_qos_limit_given_as_a_percentage_is_not_mistaken_for_a_number_of
 ):
     line = "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|p|5|u|q|a|cpu=32|QOSMaxCpuPerUserLimit|cr|{}|"
     limits = QueueLimits(lambda *_: f"q|{flags}|cpu=20", list)
-    assert bool(limits.misfit(Job.read(line))) == is_misfit
+    assert bool(limits.describe_exceeded_limit(Job.from_squeue_line(line))) == is_misfit
 
 
 def test_a_slurm_job_over_one_partitions_time_limit_keeps_waiting_if_it_may_also_use_another():
-    job = Job.read(
+    job = Job.from_squeue_line(
         "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|u|q|a|node=1|PartitionTimeLimit|cr|{}|"
     )
-    assert not job.machine(ADDRESS).never_starts
-    assert "PartitionTimeLimit" in job.machine(ADDRESS).waiting
+    assert not job.to_machine(ADDRESS).never_starts
+    assert "PartitionTimeLimit" in job.to_machine(ADDRESS).waiting
 
 
 @pytest.mark.parametrize(
@@ -232,7 +238,7 @@ def test_slurm_end_states_are_translated_into_failure_causes(found, cause, is_ov
 def test_sbatch_errors_are_classified_as_ambiguous_throttled_retryable_or_needing_the_user(
     code, error, meaning
 ):
-    failure = failure_of_sbatch(Finished(code, "", f"sbatch: error: {error}\n"))
+    failure = failure_of_sbatch(ProgramResult(code, "", f"sbatch: error: {error}\n"))
     holds = {
         "unknown": failure.error.disposition is Disposition.AMBIGUOUS,
         "wait": isinstance(failure, Throttled),
@@ -258,19 +264,19 @@ def test_sbatch_errors_are_classified_as_ambiguous_throttled_retryable_or_needin
     ],
 )  # fmt: skip
 def test_an_sbatch_refusal_names_the_setting_to_check(error, advice):
-    failure = failure_of_sbatch(Finished(1, "", error), lambda: ["cpu", "gpu"])
+    failure = failure_of_sbatch(ProgramResult(1, "", error), lambda: ["cpu", "gpu"])
     assert str(failure).endswith(f"; check {advice}")
 
 
 def test_whether_a_job_was_submitted_is_unknown_if_ssh_drops_after_sbatch_printed_only_a_notice():
-    failure = failure_of_sbatch(Finished(255, "", "sbatch: using your default account\n"))
+    failure = failure_of_sbatch(ProgramResult(255, "", "sbatch: using your default account\n"))
     assert failure.error.disposition is Disposition.AMBIGUOUS
 
 
 @pytest.mark.process
 def test_a_slurm_command_timeout_names_the_command():
     with pytest.raises(ProviderError, match=r"^`squeue` has not answered"):
-        Programs().run(["env", "sleep", "60"], seconds=0.01, name="squeue")
+        ProgramRunner().run(["env", "sleep", "60"], seconds=0.01, name="squeue")
 
 
 @pytest.mark.parametrize(
@@ -297,7 +303,7 @@ def test_gang_members_get_separate_slurm_jobs_only_if_their_script_uses_srun_out
     (tmp_path / "serve").write_text(script)
     keys = f'count = 2\ntogether = true\ncopy = "{tmp_path}"'
     [group] = read(FILE.format("", keys)).loaded.shape.groups
-    assert shares_job(group.shape, group.boot) == is_one_job
+    assert can_share_slurm_job(group.shape, group.boot) == is_one_job
 
 
 @pytest.mark.parametrize(
@@ -313,7 +319,7 @@ def test_gang_members_get_separate_slurm_jobs_only_if_their_script_uses_srun_out
     ],
 )
 def test_only_a_limit_on_all_time_used_is_a_spent_allocation(reason, is_spent):
-    machine = BLANK._replace(state="PENDING", reason_code=reason).machine(None)
+    machine = BLANK._replace(state="PENDING", reason_code=reason).to_machine(None)
 
     assert (machine.needs_user, "is spent" in machine.waiting) == (is_spent, is_spent)
     assert not machine.never_starts

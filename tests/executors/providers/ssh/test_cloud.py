@@ -57,7 +57,7 @@ def test_a_reachable_cloud_machine_missing_from_the_listing_is_not_replaced(lab,
 
     cloud.is_hiding = True
 
-    assert first(cluster, EventKind.WARNING, "whose nodes go on").endswith("w-0")
+    assert first(cluster, EventKind.WARNING, "whose nodes are still running").endswith("w-0")
     assert restarts(cluster) == 0
     await_commands(lab.hosts, [1])
 
@@ -170,5 +170,5 @@ def test_doctor_command_checks_each_ssh_host_and_gives_advice_for_an_unreachable
     provider.close()
 
     assert [(one.topic, one.level) for one in findings] == [("host h0", "ok"), ("host h1", "error")]
-    assert findings[1].advice == "check that it is on and runs sshd"
+    assert findings[1].advice == "check that the host is on and runs sshd"
     assert (provider.machine_prices, good.places()) == ("free", [])

@@ -41,4 +41,4 @@ def test_doctor_warns_of_a_workdir_that_a_host_lacks(lab, tmp_path):
     report = diagnose(load_shape(next(tmp_path.glob("cluster.*"))))
 
     [found] = [one for one in report.providers[0].findings if one.topic.startswith("workdir")]
-    assert found.topic == "workdir of b" and "use copy" in found.advice
+    assert found.topic == "workdir of b" and "use `copy`" in found.advice

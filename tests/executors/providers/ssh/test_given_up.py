@@ -3,7 +3,10 @@
 import pytest
 
 from cluster_reconciler.executors.outages import HostLogin
-from cluster_reconciler.executors.providers.common.abandoned import Abandoned, given_up
+from cluster_reconciler.executors.providers.common.abandoned import (
+    AbandonedDirectoryNames,
+    abandoned_directories,
+)
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean
@@ -36,8 +39,8 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
 def test_the_list_of_nodes_left_behind_on_a_host_is_loaded_only_when_connecting_to_that_same_host(
     root, login, said, is_there
 ):
-    Abandoned(GPU1).store("place", {}, root)
-    abandoned = Abandoned(login)
+    AbandonedDirectoryNames(GPU1).store("place", {}, root)
+    abandoned = AbandonedDirectoryNames(login)
 
     abandoned.reload(said)
 
@@ -60,7 +63,7 @@ def test_abandoned_nodes_are_cleaned_up_even_on_a_host_that_is_no_longer_configu
     host, mend = give_up(user, lab)
     (user.folder / "cluster.toml").write_text(LOCAL)
 
-    assert "not checked: h0 was given up, and may still run w-0" in user("up --once", 1)
+    assert "not checked: h0 was abandoned, and may still run w-0" in user("up --once", 1)
     assert "not checked: h0" in user("gc", 1)
     assert host.processes("sleep")
 
@@ -92,7 +95,7 @@ def test_nodes_left_on_an_unreachable_host_are_cleaned_up_later_despite_changed_
     else:
         user(verb)
 
-    assert given_up() == []
+    assert abandoned_directories() == []
     assert_clean([host])
 
 
@@ -102,7 +105,7 @@ def test_gc_command_with_the_forget_flag_deletes_the_record_of_an_abandoned_host
     assert "there are some on h0" in user("gc --forget h9", 2)
 
     assert "h0 is forgotten, with w-0" in user(hint_in(user("gc", 1), "gc --forget"))
-    assert given_up() == []
+    assert abandoned_directories() == []
 
 
 @pytest.mark.server

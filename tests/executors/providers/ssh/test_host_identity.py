@@ -24,7 +24,7 @@ FIRST = {"name": "gpu", "boot": "1", "network": "n", "machine": 7, "hardware": "
 @pytest.fixture
 def folder_of(tmp_path, monkeypatch):
     def found(alias="h0", places=(), **facts):
-        monkeypatch.setattr(identity, "_facts", lambda _: FIRST | facts | {"aliases": [alias]})
+        monkeypatch.setattr(identity, "_host_facts", lambda _: FIRST | facts | {"aliases": [alias]})
         return os.path.basename(identity.host_folder(str(tmp_path), alias, places))
 
     return found
@@ -80,7 +80,7 @@ def test_machines_that_share_a_disk_are_told_apart_by_hardware_address(
     monkeypatch.setattr(processes, "machine_name", lambda: "gpu (1)")
     monkeypatch.setattr(processes, "hardware_address", lambda: "aa")
 
-    assert processes.is_this_machine(name, processes.Hardware(address, is_shared)) is is_own
+    assert processes.is_this_machine(name, processes.HardwareIdentity(address, is_shared)) is is_own
 
 
 @pytest.mark.server

@@ -6,11 +6,14 @@ import pytest
 
 from cluster_reconciler import Group, SshHost, SshProvider
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.service.run_identity import plain
-from cluster_reconciler.actors.shapes.comparison import change_words, plan_report
+from cluster_reconciler.actors.service.run_identity import to_json_without_webhook_urls
+from cluster_reconciler.actors.shapes.comparison import describe_change, plan_shape_file_changes
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.providers.ssh.host_list import chosen_by, hosts_by_name
+from cluster_reconciler.executors.providers.ssh.host_list import (
+    expand_host_arguments,
+    matching_hosts,
+)
 
 LAB = """hosts = ["login", { host = "me@gpu[1-2]:2222", slots = 2, labels = ["a100"] }]"""
 
@@ -59,14 +62,14 @@ def test_settings_given_for_a_range_of_hosts_apply_to_each_host_and_can_be_saved
         SshHost("n1", 4, "10.1.0.5", ("ib",)),
         SshHost("n2", 4, "10.1.0.6", ("ib",)),
     ]
-    stored = json.loads(json.dumps(plain(loading.loaded.providers)))["ssh"]
-    assert ProviderEntry.restored(ProviderEntry, stored) == loading.loaded.providers["ssh"]
+    stored = json.loads(json.dumps(to_json_without_webhook_urls(loading.loaded.providers)))["ssh"]
+    assert ProviderEntry.from_stored(ProviderEntry, stored) == loading.loaded.providers["ssh"]
 
 
 @pytest.mark.parametrize(
     ("entry", "said"),
     [
-        ("'gpu[4-1]'", "the smaller number comes first"),
+        ("'gpu[4-1]'", "write the smaller number first"),
         ("'gpu[1-'", 'expected a range such as "gpu[01-16]"'),
         ("'gpu{1..4}'", 'expected a range such as "gpu[01-16]"'),
         ("'n[1-999999999][1-999999999]'", "expected at most 10000 hosts"),
@@ -111,10 +114,10 @@ def test_hosts_from_a_hosts_file_are_added_to_those_in_the_shape_file(read, cont
     ("content", "said"),
     [
         (None, "expected a file that exists"),
-        ("# none yet\n", "a file with at least one host"),
+        ("# none yet\n", "a host file with at least one host"),
         ("a\n10.0.0.2 b\n", 'found "b" on line 2 of hosts'),
         ("a slots=eight\n", 'found "slots=eight" on line 1'),
-        ("a slots=2\na slots=4\n", "the slots of each host only once"),
+        ("a slots=2\na slots=4\n", "a host's slot count only on the first line"),
         ("name,slots\ngpu1,8\n", "CSV is not read"),
         ("gpu1, a100\ngpu2, v100\n", 'found "gpu1,a100" on line 1'),
         ("gpu1,8\n", "CSV is not read"),
@@ -144,9 +147,9 @@ def test_a_negated_host_selector_is_reported_as_unsupported(read, word):
     [("a100", 2), ("gpu*", 2), ("gpu[2-9]", 1), ("GPU1 login", 2), ("me@gpu1:2222", 1), ("gpu", 0)],
 )
 def test_hosts_are_chosen_by_label_pattern_range_or_name(words, chosen):
-    hosts = hosts_by_name(["login", {"host": "me@gpu[1-2]:2222", "labels": ["a100"]}], None)
+    hosts = expand_host_arguments(["login", {"host": "me@gpu[1-2]:2222", "labels": ["a100"]}], None)
 
-    assert len(chosen_by(words.split(), hosts)) == chosen
+    assert len(matching_hosts(words.split(), hosts)) == chosen
 
 
 def test_a_groups_host_selector_is_stored_in_its_provider_options(read):
@@ -162,10 +165,14 @@ def test_a_groups_host_selector_is_stored_in_its_provider_options(read):
     ("groups", "faults", "cautions"),
     [
         (group("w", 5), "", ""),
-        (group("w", 6), "", "providers.ssh.hosts: warning: these hosts have room for 5 of 6"),
+        (group("w", 6), "", "providers.ssh.hosts: warning: these hosts have capacity for 5 of 6"),
         (group("w", 1, "hosts = 'a10'"), 'found "a10"; did you mean "a100"?', ""),
-        (group("w", 5, "hosts = 'a100'\ntogether = true"), "have room for 4", ""),
-        (group("a", 3, "hosts = 'a100'") + group("b", 2, "hosts = 'gpu1'"), "", "room for 4 of 5"),
+        (group("w", 5, "hosts = 'a100'\ntogether = true"), "have capacity for 4", ""),
+        (
+            group("a", 3, "hosts = 'a100'") + group("b", 2, "hosts = 'gpu1'"),
+            "",
+            "capacity for 4 of 5",
+        ),
         (group("w", 40, "gpu = 1\ntogether = true"), "", ""),
     ],
 )
@@ -181,9 +188,11 @@ def test_validate_command_reports_unknown_host_selectors_and_too_few_slots(
 def test_plan_command_lists_each_changed_host_and_ignores_host_order(read):
     old = read("hosts = ['a', 'b', 'c', 'd']\npython = 'python3'")
 
-    report = plan_report(old, read("hosts = ['d', 'e', {host='b', slots=2}, 'a']\npython = 'py'"))
+    report = plan_shape_file_changes(
+        old, read("hosts = ['d', 'e', {host='b', slots=2}, 'a']\npython = 'py'")
+    )
 
-    assert {change_words(one): one.takes_effect for one in report.settings} == {
+    assert {describe_change(one): one.takes_effect for one in report.settings} == {
         'providers.ssh.hosts: nothing -> "e"': "at_once",
         'providers.ssh.hosts: "b" -> "b slots=2"': "at_once",
         'providers.ssh.hosts: "c" -> nothing': "at_once",
@@ -218,7 +227,7 @@ def test_the_json_schema_covers_each_way_of_specifying_ssh_hosts(capsys):
         ({"hosts": ["gpu1"], "slots": 0}, "^slots: expected"),
         ({"hosts": [{"host": "a", "slot": 2}]}, "unknown field `slot`"),
         ({"hosts": [SshHost("a", slots=0)]}, "hosts: expected slots from 1"),
-        ({"hosts": [SshHost("a", labels="big")]}, "hosts: expected a text, or a table"),
+        ({"hosts": [SshHost("a", labels="big")]}, "hosts: expected a string, or a table"),
         ({"hosts": ["a", SshHost("a", 2)]}, "each host only once"),
         ({"hosts_file": "none"}, "hosts_file: expected a file that exists"),
     ],

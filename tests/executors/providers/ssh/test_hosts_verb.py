@@ -76,8 +76,8 @@ def test_hosts_table_counts_gpu_nodes_separately_from_used_slots():
 
 def test_hosts_command_rejects_invalid_arguments_with_a_hint(user):
     assert "did you mean resume?" in user("hosts uncordon h0", 2)
-    assert "a host is missing" in user("hosts gone", 2)
-    assert "only with `hosts drain`" in user("hosts gone h0 --force", 2)
+    assert "missing host name" in user("hosts gone", 2)
+    assert "only be used with `hosts drain`" in user("hosts gone h0 --force", 2)
     assert "has no hosts" in user("hosts", 2)
 
 
@@ -114,7 +114,9 @@ def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unrea
     )
 
     # when the run is started anew, it waits for that host no longer than it is told to
-    with patch.object(RunFolder, "hurried", nullcontext):  # So the `down` cannot end first.
+    with patch.object(
+        RunFolder, "skip_unreachable_hosts", nullcontext
+    ):  # So the `down` cannot end first.
         assert "nothing was started" in user("up -d --timeout 1ms", 4)
     assert "not checked: h0 does not answer" in user(f"up -d --timeout {DEADLINE_S}s")
     await_commands(hosts, [1, 1])
@@ -189,7 +191,7 @@ def test_taking_a_host_out_of_use_moves_its_services_with_their_outputs_and_lets
     user("up -d")
     until(lambda: {node.state for node in run.status().nodes} == {"running"}, "the takeover")
     with timing_out(control):
-        assert "waits for the end of job-0" in user(f"hosts drain h0 --timeout {NEVER_S}s", 4)
+        assert "waiting for job-0 to finish" in user(f"hosts drain h0 --timeout {NEVER_S}s", 4)
 
     # then the host is empty when the job has ended by itself
     (hosts[0].home / "end").touch()
@@ -203,15 +205,15 @@ def test_taking_a_host_out_of_use_moves_its_services_with_their_outputs_and_lets
 def test_a_service_stays_on_a_host_being_taken_out_of_use_if_no_other_host_has_room(
     user, lab, monkeypatch
 ):
-    monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
+    monkeypatch.setattr(control, "NO_CAPACITY_TIMEOUT_S", 0.2)
     hosts = up(user, lab, 2, {"w": workers(3)}, "slots = 2")
     stays = max(node.node for node in connect().status().nodes if node.host == "h0")
 
-    assert f"the other hosts have no room for {stays}" in user("hosts drain h0", 4)
+    assert f"the other hosts have no capacity for {stays}" in user("hosts drain h0", 4)
 
     await_commands(hosts, [1, 2])
-    assert f"h0 is drained, but the other hosts have no room for {stays}" in user("status")
-    assert "no room" not in user("hosts resume h0") + user("status")
+    assert f"h0 is drained, but the other hosts have no capacity for {stays}" in user("status")
+    assert "no capacity" not in user("hosts resume h0") + user("status")
     assert sum(node.restarts for node in connect().wait(DEADLINE_S).nodes) == 1
 
 
@@ -251,9 +253,9 @@ def test_hosts_are_listed_although_the_exiting_reconciler_has_closed_its_provide
     run.folder.is_ending.return_value = True
     run.folder.pid.side_effect = [7, 7, None, None]
     run.ask.side_effect = control.ControlError("the provider is closed: make another one")
-    monkeypatch.setattr(control, "report_of", lambda arguments, _type: arguments)
+    monkeypatch.setattr(control, "run_subcommand_for_report", lambda arguments, _type: arguments)
 
-    assert control.ask(run, control.protocol.Hosts()) == ["hosts", "--run=1-a"]
+    assert control.send_hosts_request(run, control.protocol.Hosts()) == ["hosts", "--run=1-a"]
 
 
 @pytest.mark.server

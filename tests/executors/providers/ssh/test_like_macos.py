@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.machine import describe_exit_code
 from cluster_reconciler.executors.providers.common.outputs import Transfer
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
@@ -173,11 +173,11 @@ def test_on_macos_every_module_can_be_imported(mac):
 
 
 def test_on_macos_node_signals_are_reported_with_their_linux_names(monkeypatch):
-    on_linux = [how_it_ended(-number) for number in range(1, 34)]
+    on_linux = [describe_exit_code(-number) for number in range(1, 34)]
 
     monkeypatch.setattr(sys, "platform", "darwin")
 
-    assert [how_it_ended(-number) for number in range(1, 34)] == on_linux
+    assert [describe_exit_code(-number) for number in range(1, 34)] == on_linux
 
 
 def test_fetch_renames_outputs_that_collide_on_a_case_insensitive_disk(tmp_path, monkeypatch):

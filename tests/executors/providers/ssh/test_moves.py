@@ -11,8 +11,8 @@ from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.node.gpus import ledger
-from cluster_reconciler.executors.providers.gpus.sites import Surveys
-from cluster_reconciler.executors.providers.ssh.provider import those_that_fit
+from cluster_reconciler.executors.providers.gpus.sites import GpuSurveyCache
+from cluster_reconciler.executors.providers.ssh.provider import nodes_that_fit
 from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape
 from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401
@@ -49,15 +49,15 @@ def test_the_number_of_nodes_that_can_move_to_a_host_is_limited_by_its_free_slot
 ):
     rows = [f"GPU-{n}, {n}, 81920, 4, Disabled, Default, [N/A], NVIDIA A100" for n in range(2)]
     monkeypatch.setattr(
-        ledger, "ask_here", lambda query: "" if "apps" in query else "\n".join(rows)
+        ledger, "run_nvidia_smi_locally", lambda query: "" if "apps" in query else "\n".join(rows)
     )
     monkeypatch.setenv("HOME", str(tmp_path))
-    site = SimpleNamespace(name="h1", survey=ledger.Ledger().survey)
+    site = SimpleNamespace(name="h1", list_gpus=ledger.GpuLedger().survey)
     wanted = DesiredNodeShape(options={"gpu": gpu, "enable": "gpu"})
     specs = shape(replace(group("g", 3), shape=wanted)).expand()
     nodes = {AttemptIdentity(1, name, 1): spec for name, spec in specs.items()}
 
-    found = those_that_fit(nodes, lambda *_: [(site, slots)], Surveys())
+    found = nodes_that_fit(nodes, lambda *_: [(site, slots)], GpuSurveyCache())
 
     assert [*found] == ["g-0", "g-1"][:fit]
 
@@ -144,14 +144,14 @@ def test_draining_a_host_times_out_if_the_moved_service_does_not_start_again(use
 def test_up_command_that_times_out_waiting_for_a_drained_host_suggests_resuming_the_host(
     user, lab, monkeypatch
 ):
-    monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
+    monkeypatch.setattr(control, "NO_CAPACITY_TIMEOUT_S", 0.2)
     lab.host()
     write_project(user.folder, lab, {"w": workers(1)})
     user("up -d")
 
-    assert "no room for w-0" in user("hosts drain --force h0", 4)
+    assert "no capacity for w-0" in user("hosts drain --force h0", 4)
 
     with timing_out(waiting, after=lambda: "h0 is drained" in str(connect().status().nodes)):
         assert "h0 is drained; `hosts resume h0`" in user(f"up -d --timeout {NEVER_S}s", 4)
-    assert "room" not in user("hosts resume h0")
+    assert "capacity" not in user("hosts resume h0")
     assert connect().wait(DEADLINE_S).converged

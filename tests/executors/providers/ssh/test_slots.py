@@ -91,7 +91,7 @@ def test_a_nodes_slot_on_an_ssh_host_is_freed_only_after_a_timeout_once_the_reco
     for name, seconds in ("cr-short", 1e-9), ("cr-long", 600):
         agent = NodeDirectories(str(tmp_path))
         agent.claim(name, {}, 2)
-        agent.leave(seconds)
+        agent.reserve_after_exit(seconds)
         agent.release(name)
 
     found = {name: (one["alive"], one["taken"]) for name, one in agent.listing().items()}

@@ -87,7 +87,7 @@ def test_a_job_moves_to_the_host_that_has_its_workdir_and_a_missing_workdir_is_n
     said = user("up", 5)
 
     assert (folder / "outputs/w-0/model").read_text() == "data"
-    assert "/typo is no folder that it can enter there" in said
+    assert "/typo is not an accessible folder on the node's host" in said
     assert not [*lacking.home.glob("t*"), *having.home.glob("typo")]
 
 
@@ -98,4 +98,4 @@ def test_a_relative_workdir_is_refused_unless_the_ssh_host_shares_the_local_proj
     monkeypatch.chdir(host.home)
     write_project(host.home, lab, {"w": {"workdir": ".", **JOB}})
 
-    assert "is another folder there than the one beside the shape file" in user("up", 5)
+    assert "is not shared with this computer" in user("up", 5)

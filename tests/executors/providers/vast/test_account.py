@@ -77,6 +77,7 @@ def taken_over(fake, account, count=1):
     return later, machines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restricted", [[], [KEY], [NEW]])
 def test_listing_or_destroying_a_vast_machine_fails_with_another_accounts_api_key(fake, restricted):
     fake.restricted = restricted

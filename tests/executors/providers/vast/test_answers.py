@@ -12,8 +12,8 @@ from cluster_reconciler import Cluster, ClusterShape, Group
 from cluster_reconciler.executors.machines import OfferGone
 from cluster_reconciler.executors.providers.remote.machines import logins
 from cluster_reconciler.executors.providers.vast import VastProvider, start
-from cluster_reconciler.executors.providers.vast.api import Api, account_key
-from cluster_reconciler.executors.providers.vast.instances import Instances
+from cluster_reconciler.executors.providers.vast.api import VastApi, resolve_api_key
+from cluster_reconciler.executors.providers.vast.instances import InstanceConverter
 from cluster_reconciler.messages import Disposition
 from tests.kits.cli.shape_file_kit import told
 from tests.kits.clouds.fake_vast import EXPIRED, KEY
@@ -30,6 +30,8 @@ from tests.kits.clouds.vast_api_kit import (
     vast,
 )
 from tests.kits.waiting import until
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["fake", "own_user", "vast"]
 
@@ -76,11 +78,11 @@ def test_a_renewed_vast_two_factor_session_is_picked_up_without_a_restart(fake, 
 def test_a_saved_vast_api_key_takes_precedence_over_a_two_factor_session(monkeypatch, save):
     monkeypatch.delenv("VAST_API_KEY")
     save("tfa", SESSION)
-    assert account_key(None) == SESSION
+    assert resolve_api_key(None) == SESSION
 
     save("api", KEY)
 
-    assert account_key(None) == KEY
+    assert resolve_api_key(None) == KEY
 
 
 def test_a_saved_vast_two_factor_login_is_ignored_if_it_belongs_to_another_api_key(fake, save):
@@ -99,8 +101,8 @@ def test_a_saved_vast_two_factor_login_is_ignored_if_it_belongs_to_another_api_k
 INSTANCE_KEY = "ab12" * 16
 ODD = f"odd {KEY} {INSTANCE_KEY}"
 REPLIES = [  # With the words to show, and whether it proves that nothing was done.
-    (200, "", "it is empty", False),
-    (200, {}, "it is empty", False),
+    (200, "", "the answer is empty", False),
+    (200, {}, "the answer is empty", False),
     (200, "null", "null", False),
     (200, {"instance_api_key": "a-key"}, "instance_api_key", False),
     (200, {"success": False, "msg": ODD}, "odd", False),
@@ -156,7 +158,7 @@ def test_vast_self_destruct_command_fails_unless_the_api_confirms_success(
     env = {"PATH": str(folder), "CONTAINER_ID": str(rental.id), "CONTAINER_API_KEY": rental.key}
 
     def tried():
-        command = ["/bin/sh", "-c", start.self_destruct(fake.url)]
+        command = ["/bin/sh", "-c", start.self_destruct_command(fake.url)]
         return subprocess.run(command, env=env, capture_output=True, text=True, check=False)
 
     for answer in {"success": False, "msg": "odd", "retry": True}, "odd":
@@ -170,7 +172,7 @@ def test_vast_self_destruct_command_fails_unless_the_api_confirms_success(
 
 def test_attaching_the_ssh_key_is_retried_after_each_unexpected_vast_response(fake, vast):
     rental = running(fake, vast)
-    vast.let_in(str(rental.id))
+    vast.schedule_key_attach(str(rental.id))
 
     for status, answer, *_ in REPLIES:
         fake.replies = {"attach": (status, answer)}
@@ -190,7 +192,7 @@ def test_attaching_the_ssh_key_is_retried_after_each_unexpected_vast_response(fa
 def test_adding_the_ssh_key_to_a_vast_machine_is_retried_on_a_server_error_but_not_if_already_added(
     fake, vast, reply, tries
 ):
-    vast.let_in(str(running(fake, vast).id))
+    vast.schedule_key_attach(str(running(fake, vast).id))
     fake.replies = {"attach": reply}
 
     vast.list({})
@@ -262,10 +264,13 @@ def test_vast_destroy_succeeds_for_a_missing_instance_despite_an_unknown_error_c
 def test_vast_image_errors_are_attributed_to_either_the_image_or_the_host(
     message, has_login, has_run, is_replaced
 ):
-    instances, row = Instances("key", 600, 60, has_login=has_login), {"id": 1, "image_uuid": "a"}
-    instances.machines([{**row, "id": 2, "actual_status": "running"}] * has_run)
+    instances, row = (
+        InstanceConverter("key", 600, 60, has_login=has_login),
+        {"id": 1, "image_uuid": "a"},
+    )
+    instances.to_machines([{**row, "id": 2, "actual_status": "running"}] * has_run)
 
-    [machine] = instances.machines([{**row, "actual_status": "loading", "status_msg": message}])
+    [machine] = instances.to_machines([{**row, "actual_status": "loading", "status_msg": message}])
 
     assert instances.wrong_images == (set() if is_replaced else {machine.id})
     assert message in machine.cause
@@ -273,7 +278,7 @@ def test_vast_image_errors_are_attributed_to_either_the_image_or_the_host(
 
 def test_the_registry_password_is_hidden_in_api_and_validation_errors(fake):
     fake.replies = {"user": (400, {"error": "wrong password t0ken"})}
-    api = Api(fake.url, KEY, "-u me -p t0ken ghcr.io")
+    api = VastApi(fake.url, KEY, "-u me -p t0ken ghcr.io")
 
     error = error_of(lambda: api.ask("GET", "/api/v0/users/current/", penalty=0))
     refusal = "".join(told(file("").replace("\n", "\nimage_login = '-u me -p t0ken'\n", 1)))

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from cluster_reconciler import Cluster, ClusterShape, DesiredNodeShape, Group
 from cluster_reconciler.executors.machines import OfferGone, Order, Throttled
 from cluster_reconciler.executors.providers.common.ownership import Ownership
-from cluster_reconciler.executors.providers.remote.machines.timer_script import timer_script
+from cluster_reconciler.executors.providers.remote.machines.timer_script import self_destruct_script
 from cluster_reconciler.executors.providers.vast import VastProvider, instances, label, start
-from cluster_reconciler.executors.providers.vast.api import account_key
-from cluster_reconciler.executors.providers.vast.provider import login_key
-from cluster_reconciler.executors.providers.vast.requirements import URL, spellings
+from cluster_reconciler.executors.providers.vast.api import resolve_api_key
+from cluster_reconciler.executors.providers.vast.provider import ensure_ssh_key_pair
+from cluster_reconciler.executors.providers.vast.requirements import URL, gpu_name_spellings
 from cluster_reconciler.messages import AttemptIdentity, Disposition, RunNodeGroupSpec, ShapeError
 from tests.kits.cli.shape_file_kit import read, told
 from tests.kits.clouds import fake_vast
@@ -30,6 +30,8 @@ from tests.kits.clouds.vast_api_kit import (
     vast,
 )
 from tests.kits.waiting import until
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["fake", "own_user", "vast"]
 
@@ -64,14 +66,14 @@ def test_each_requirement_filters_vast_offers_and_the_price_includes_the_disk(fa
     [("4090", "RTX 4090"), ("rtx3080ti", "RTX 3080 Ti"), ("A100", "A100 SXM4"), ("t4", "Tesla T4")],
 )
 def test_informal_gpu_model_names_map_to_vast_names(given, name):
-    assert name in spellings(given)
+    assert name in gpu_name_spellings(given)
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
         ({"max_price": "0.1"}, "max_price = 0.1 excludes 60 of 60 offers; change it"),
-        ({"max_price": "0.1"}, "the other wishes can be met from $0.305/h"),
+        ({"max_price": "0.1"}, "the other requirements can be met from $0.305/h"),
         ({"max_price": "0.33", "min_cuda": "13"}, "min_cuda = 13 excludes 60 of 60"),
         ({"max_price": "0.1", "gpu": "8"}, "change it, and also the number of GPUs (8)"),
         ({"gpu": "RTX 409"}, "check its spelling, or choose one of RTX 4090"),
@@ -237,10 +239,10 @@ def test_a_missing_ssh_key_prevents_listing_vast_offers_but_not_destroying_a_mac
 
 @pytest.mark.process
 def test_a_corrupt_generated_vast_login_key_is_regenerated(tmp_path):
-    file, public = login_key(None)
+    file, public = ensure_ssh_key_pair(None)
     Path(file).write_text("")
 
-    assert login_key(None)[1] not in {public, ""}
+    assert ensure_ssh_key_pair(None)[1] not in {public, ""}
 
 
 def test_a_vast_rate_limit_raises_throttled_with_the_retry_delay(fake):
@@ -299,7 +301,7 @@ def test_vast_listing_reads_all_pages_without_exceeding_the_rate_limit(fake):
 def test_the_ssh_key_is_attached_once_and_only_to_the_runs_vast_machines(fake, vast):
     ours, other = running(fake, vast), running(fake, vast)
 
-    vast.let_in(str(ours.id))
+    vast.schedule_key_attach(str(ours.id))
     fake.loses = {"attach": 1}
     vast.list({})
     until(lambda: ours.keys, "it has the key")
@@ -315,7 +317,7 @@ def test_the_ssh_key_is_attached_once_and_only_to_the_runs_vast_machines(fake, v
 
 def machine_of(seen, status, message=None, **others):
     row = {"id": 1, "actual_status": status, "status_msg": message, "storage_total_cost": 0.01}
-    return seen.machines([{**row, **others}])[0]
+    return seen.to_machines([{**row, **others}])[0]
 
 
 @pytest.mark.parametrize(
@@ -334,7 +336,7 @@ def machine_of(seen, status, message=None, **others):
 def test_vast_instance_status_maps_to_a_failure_cause_and_current_price(
     status, others, cause, price_now
 ):
-    machine = machine_of(instances.Instances("key", 600, 60), status, **others)
+    machine = machine_of(instances.InstanceConverter("key", 600, 60), status, **others)
 
     assert cause in machine.cause
     assert (machine.alive, machine.price_now, machine.is_queued) == (not cause, price_now, False)
@@ -357,7 +359,7 @@ def test_vast_instance_status_maps_to_a_failure_cause_and_current_price(
 def test_a_booting_vast_machine_counts_as_dead_only_if_its_status_message_reports_a_host_error(
     message, is_fault
 ):
-    machine = machine_of(instances.Instances("key", 600, 60), "loading", message)
+    machine = machine_of(instances.InstanceConverter("key", 600, 60), "loading", message)
 
     assert (machine.alive, machine.can_resume) == (not is_fault, False)
     assert machine.waits_at_most == (None if is_fault else pytest.approx(600, abs=30))
@@ -377,7 +379,7 @@ def test_a_booting_vast_machine_counts_as_dead_only_if_its_status_message_report
 def test_a_vast_machine_is_marked_as_resumable_only_if_it_is_stopped_and_rented_on_demand(
     status, others, can_resume
 ):
-    machine = machine_of(instances.Instances("key", 600, 60), status, **others)
+    machine = machine_of(instances.InstanceConverter("key", 600, 60), status, **others)
 
     assert (machine.can_resume, machine.is_offline) == (can_resume, status == "offline")
 
@@ -392,7 +394,9 @@ def test_a_vast_machine_is_marked_as_resumable_only_if_it_is_stopped_and_rented_
     ],
 )
 def test_a_malformed_vast_instance_field_is_treated_as_missing(odd):
-    machine = machine_of(instances.Instances("key", 600, 60), "running", public_ipaddr="a", **odd)
+    machine = machine_of(
+        instances.InstanceConverter("key", 600, 60), "running", public_ipaddr="a", **odd
+    )
 
     assert (machine.alive, machine.rented_at, machine.address, machine.price) == (True, *[None] * 3)
 
@@ -401,7 +405,7 @@ def test_a_malformed_vast_instance_field_is_treated_as_missing(odd):
 def test_vast_image_loading_times_out_sooner_without_progress_than_with_progress(
     monkeypatch, progresses, minutes
 ):
-    seen, states = instances.Instances("key", 600, 60), []
+    seen, states = instances.InstanceConverter("key", 600, 60), []
 
     for minute in range(70):
         monkeypatch.setattr(instances, "monotonic", lambda minute=minute: minute * 60.0)
@@ -416,12 +420,12 @@ def test_vast_image_loading_times_out_sooner_without_progress_than_with_progress
 
 
 def test_the_longest_valid_node_name_fits_in_a_vast_label():
-    node = max(("w" * n for n in range(300) if not label.excess("w" * n, {})), key=len)
+    node = max(("w" * n for n in range(300) if not label.excess_length("w" * n, {})), key=len)
     ownership, identity = Ownership("vast"), AttemptIdentity(2**63 - 1, node, 10**9)
     more = {"cluster-reconciler-digest": "2-" + "f" * 24, "cluster-reconciler-name": "f" * 12}
     name, tags = ownership.name(identity), {**ownership.tags(identity), **more}
 
-    text = label.label_of(name, tags)
+    text = label.encode_label(name, tags)
 
     assert len(node) >= 64
     assert len(text) <= label.LENGTH_MAX
@@ -431,29 +435,35 @@ def test_the_longest_valid_node_name_fits_in_a_vast_label():
 
 def test_vast_start_script_stays_within_its_size_limit_with_a_long_rsa_key():
     times = {"date": 2**53, "most": 10**9, "least": 300, "login": 300}
-    script = timer_script(start.self_destruct(URL), self_stop=start.self_stop(URL), **times)
+    script = self_destruct_script(
+        start.self_destruct_command(URL), self_stop=start.self_stop_command(URL), **times
+    )
 
-    assert len(start.onstart(script, "ssh-rsa " + "A" * 716)) <= start.ONSTART_MAX
+    assert len(start.boot_script(script, "ssh-rsa " + "A" * 716)) <= start.ONSTART_MAX
 
 
 def test_vast_api_key_is_read_from_the_vastai_config(tmp_path, monkeypatch):
     monkeypatch.delenv("VAST_API_KEY")
-    assert "set VAST_API_KEY" in str(error_of(account_key, None))
+    assert "set VAST_API_KEY" in str(error_of(resolve_api_key, None))
     (tmp_path / "config/vastai").mkdir(parents=True)
     (tmp_path / "config/vastai/vast_api_key").write_text("of-the-program\n")
 
-    assert account_key(None) == "of-the-program"
+    assert resolve_api_key(None) == "of-the-program"
 
 
 @pytest.mark.process
 def test_a_private_vast_login_key_is_generated_once(tmp_path):
-    assert login_key(None) == login_key(None) == login_key(login_key(None)[0])
+    assert (
+        ensure_ssh_key_pair(None)
+        == ensure_ssh_key_pair(None)
+        == ensure_ssh_key_pair(ensure_ssh_key_pair(None)[0])
+    )
     assert (tmp_path / "state/cluster-reconciler/vast-key").stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.process
 def test_a_missing_vast_login_key_file_points_to_the_ssh_key_setting(tmp_path):
-    assert "set ssh_key" in str(error_of(login_key, tmp_path / "missing"))
+    assert "set ssh_key" in str(error_of(ensure_ssh_key_pair, tmp_path / "missing"))
 
 
 # -- doctor and validate --------------------------------------------------------------------------

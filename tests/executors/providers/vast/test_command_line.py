@@ -144,7 +144,7 @@ def test_a_vast_job_resumes_from_its_checkpoint_after_credit_is_added(project):
     project.fake.credit = 0
     project.fake.stop(first.id)
     project.until(lambda: "cannot be started now" in project.said(), "it says why it waits")
-    assert "has no credit; add some" in project.run("status")[1]
+    assert "has no credit; add credit" in project.run("status")[1]
     assert not first.ended
     project.fake.credit = 10
 
@@ -370,7 +370,7 @@ def test_a_vast_host_on_which_tasks_keep_failing_is_avoided_even_though_it_is_th
         hosts = [rental.offer["machine_id"] for rental in project.fake.rentals.values()]
         assert 1 <= hosts.count(500) <= 3
         assert "host 500 gets no more jobs of worker" in project.run("status")[1]
-        assert "does not avoid 501" in project.run("hosts", "resume", "501")[1]
+        assert "has not blocked 501" in project.run("hosts", "resume", "501")[1]
         assert project.run("hosts", "resume", "500") == (0, "500 is in use\n")
         assert "host 500" not in project.run("status")[1]
     finally:
@@ -391,7 +391,7 @@ def test_a_vast_machine_is_replaced_if_its_price_rose_above_a_limit_between_offe
 
     assert code == 0, said
     assert f"to $0.506 per hour since its offer, which is more than {limit}" in said, said
-    assert "so it is given back; if that repeats, raise the limit or try later" in said, said
+    assert "so the machine is released; if that repeats, raise the limit or try later" in said, said
     assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.server
 def subject(tmp_path, monkeypatch):
     for name, value in environment(tmp_path).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(listing, "AGE_S", 0.05)
+    monkeypatch.setattr(listing, "CACHE_S", 0.05)
     monkeypatch.setattr(listing, "GAP_S", 0.05)
     monkeypatch.setattr(node, "RECONNECT_S", 0.2)  # For machines that listings still have.
     shape = DesiredNodeShape("pytorch/pytorch", options={"join_after": "0.2", "gpu": "4090"})

@@ -6,14 +6,16 @@ from cluster_reconciler import DesiredNodeShape, Group, ProviderError, ShapeFile
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.common.resources import ResourceOptions
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.gpus.key import is_model
-from cluster_reconciler.executors.providers.vast.api import Api
+from cluster_reconciler.executors.providers.gpus.key import matches_gpu_model
+from cluster_reconciler.executors.providers.vast.api import VastApi
 from cluster_reconciler.executors.providers.vast.machines import VastMachines
 from cluster_reconciler.messages.shape import first_node
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
 from tests.kits.cli.shape_file_kit import read
 from tests.kits.clouds.fake_vast import KEY, FakeVast, offer
 from tests.kits.clouds.vast_api_kit import file
+
+pytestmark = pytest.mark.slow
 
 RELEASED = """
 run_id = 7
@@ -53,7 +55,7 @@ def fake(tmp_path, monkeypatch):
 
 def machines_of(fake, rate_factor=1e9):
     times = {"rate_factor": rate_factor, "load_timeout": 600, "settle_time": 60}
-    return VastMachines(Api(fake.url, KEY), ("key-file", "ssh-ed25519 AAAA"), **times)
+    return VastMachines(VastApi(fake.url, KEY), ("key-file", "ssh-ed25519 AAAA"), **times)
 
 
 @pytest.mark.parametrize(
@@ -141,15 +143,19 @@ def test_a_list_of_alternative_gpu_models_is_rejected_for_a_batch_scheduler():
 
 
 def test_a_request_for_24gb_accepts_larger_gpus_but_a_request_for_a100_40gb_does_not():
-    assert [is_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [False, True, True]
-    assert not is_model("A100 40GB", "A100", 81920)
+    assert [matches_gpu_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [
+        False,
+        True,
+        True,
+    ]
+    assert not matches_gpu_model("A100 40GB", "A100", 81920)
 
 
 @pytest.mark.parametrize("keys", [{"max_traffic_price": 1}, {"exclude_hosts": [7]}])
 def test_changing_max_traffic_price_or_exclude_hosts_restarts_no_node(keys):
     old, new = first_node(group()), first_node(group(**keys))
 
-    assert change_between(old, new) is SpecChange.IN_PLACE
+    assert classify_spec_change(old, new) is SpecChange.IN_PLACE
     assert digest_of(old) == digest_of(new)
 
 

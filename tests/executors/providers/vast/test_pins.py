@@ -54,6 +54,7 @@ def fitting(vast, loading):
     return " ".join([*CARDS][int(found.id) - 1000] for found in offers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "keys", "cards"),
     [
@@ -92,6 +93,7 @@ def locked(*versions):
     return {"pyproject.toml": "[project]\nname = 'a'", "uv.lock": lock}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "cards"),
     [

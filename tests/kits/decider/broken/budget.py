@@ -8,8 +8,12 @@ from cluster_reconciler import decider as d
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.account import Bill, NextPrice
-from cluster_reconciler.decider.budget import time_left
-from cluster_reconciler.decider.invariants.limits import check_account, check_bill, check_per_hour
+from cluster_reconciler.decider.budget import time_until_budget_spent
+from cluster_reconciler.decider.invariants.limits import (
+    check_account,
+    check_bill,
+    check_hourly_budget,
+)
 from cluster_reconciler.decider.transitions import fresh_node
 from cluster_reconciler.messages import Budget
 from tests.kits.decider.lives_kit import World
@@ -36,7 +40,7 @@ class Rented(World):
         self.run(0.1)
 
     def seconds_left(self):
-        left = time_left(self.cluster.state, self.cluster.desired, self.now)
+        left = time_until_budget_spent(self.cluster.state, self.cluster.desired, self.now)
         return left and round(left.total_seconds())
 
 
@@ -47,7 +51,7 @@ def new_node(**fields):
 def rents_beyond_per_hour():
     state = d.ClusterState(0, 2, {"g-0": new_node(quote=NextPrice(2.0, T0 + HOUR))})
     limited = d.expand_shape(replace(shape(group("g", 1)), budget=Budget(per_hour=1)))
-    check_per_hour(state, limited, T0, d.reconcile(state, shape(group("g", 1)), T0))
+    check_hourly_budget(state, limited, T0, d.reconcile(state, shape(group("g", 1)), T0))
 
 
 BILLED = new_node(bill=Bill(1.0, 1.0, T0))

@@ -14,7 +14,10 @@ from cluster_reconciler.decider import (
     expand_shape,
 )
 from cluster_reconciler.decider.invariants import state as invariants
-from cluster_reconciler.decider.invariants.state import check_correlation, check_owner
+from cluster_reconciler.decider.invariants.state import (
+    check_driver_is_only_writer,
+    check_observation_is_current,
+)
 from cluster_reconciler.messages import (
     CreateLease,
     DestroyLease,
@@ -128,7 +131,7 @@ def adds_a_limit(_, desired, *__):
 
 def told(node, observation, attempt=1):
     """The check of an observation of that attempt, before it is taken in."""
-    return lambda: check_correlation(G0, node, attempt, observation)
+    return lambda: check_observation_is_current(G0, node, attempt, observation)
 
 
 def called_converged(node, wanted=ONE, *, converged=True):
@@ -161,9 +164,9 @@ OTHERS = [
         "g-0: found no action, expected an effect",
         faulty("reconcile", lambda *_: EMPTY, check_plan, ALIKE, ONE, T0, EMPTY),
     ),
-    (BY_ANOTHER, lambda: check_owner(ALIKE, {})),
-    (BY_ANOTHER, lambda: check_owner(state_of(), ALIKE.nodes)),
-    (BY_ANOTHER, lambda: check_owner(ALIKE, {G0: new()})),
+    (BY_ANOTHER, lambda: check_driver_is_only_writer(ALIKE, {})),
+    (BY_ANOTHER, lambda: check_driver_is_only_writer(state_of(), ALIKE.nodes)),
+    (BY_ANOTHER, lambda: check_driver_is_only_writer(ALIKE, {G0: new()})),
     ("g-0: news of attempt 2 folded into attempt 1", told(ready(), w.GONE, 2)),
     (
         "g-0: answered was op(1,7), pending is op(1,1)",

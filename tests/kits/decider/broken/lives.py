@@ -17,15 +17,15 @@ from cluster_reconciler.decider import (
     ReconcilePlan,
 )
 from cluster_reconciler.decider.invariants.lives import (
-    _check_next_life,
+    _check_command_restart,
     check_life,
     check_life_change,
     check_lives,
-    check_put_back,
+    check_resume_source,
 )
 from cluster_reconciler.decider.invariants.plan import check_actions
 from cluster_reconciler.decider.invariants.pools import check_assignments
-from cluster_reconciler.decider.steps import destroy, dispatch, start
+from cluster_reconciler.decider.steps import destroy, dispatch, start_command
 from cluster_reconciler.messages import CreateLease, EndCause, Fetched, NodeIntent, PlannedEffect
 from cluster_reconciler.messages.pools import Place
 from tests.kits.decider.lives_kit import World, gang, job, service
@@ -70,7 +70,7 @@ def plan(actions, *groups, nodes=None, check=check_lives):
 
 
 def starts(life):
-    effect = start(node(), None, T0).action.effect
+    effect = start_command(node(), None, T0).action.effect
     session = replace(effect.command.session, life=life(effect.command.session.life))
     return [Dispatch(PlannedEffect("g-0", op(1, 9), replace(effect.command, session=session)))]
 
@@ -102,7 +102,7 @@ def saving(together=False, **life):
 def begins(**life):
     def run():
         member = saving(together=True, **life)
-        _check_next_life(member, member.life, NextLife("g-0", 1, 1, 2), [member])
+        _check_command_restart(member, member.life, NextLife("g-0", 1, 1, 2), [member])
 
     return run
 
@@ -138,8 +138,8 @@ BROKEN_LIVES = [
     ("progress of an earlier try", step(
         lambda: node(**STOPPED), lambda: node(number=2, has_progress=True)
     )),
-    ("not copy", lambda: check_put_back("g-0", node(saved_to="copy").life, node().life)),
-    ("gets torn checkpoints", lambda: check_put_back(
+    ("not copy", lambda: check_resume_source("g-0", node(saved_to="copy").life, node().life)),
+    ("gets torn checkpoints", lambda: check_resume_source(
         "g-0", node(is_torn=True, fetched_to="cut").life, node(resumes="cut").life
     )),
     ("with the old outputs of earlier jobs", begins(is_overtaken=True)),

@@ -4,7 +4,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import Insert, ReconcilePlan, Restart
 from cluster_reconciler.decider.invariants.pools import check_assignments
-from cluster_reconciler.decider.invariants.provider_lists import check_move, check_placements
+from cluster_reconciler.decider.invariants.provider_lists import (
+    check_placements,
+    check_provider_switch,
+)
 from cluster_reconciler.decider.state import Availability, EntryState
 from cluster_reconciler.decider.steps import dispatch
 from cluster_reconciler.messages import CreateLease
@@ -32,7 +35,7 @@ def start(provider, task="g-2", **claimed):
 def fail_over_to(provider):
     world = Several(sweep(1, "desk", entry("lab", 1, wait=60, failover=True), retries=1), desk=1)
     world.work(broken={"desk"}, rounds=3)
-    spec = world.wanted.on(world.wanted.nodes["g-0"], provider)
+    spec = world.wanted.spec_on_provider(world.wanted.nodes["g-0"], provider)
     plan = ReconcilePlan((Restart("g-0", 1, 2, spec),), 1, None)
     check_placements(world.cluster.state, world.wanted, world.now, plan)
 
@@ -40,7 +43,7 @@ def fail_over_to(provider):
 def move(may_run=False, **changes):
     task = busy().node("g-0")
     old = replace(task, life=replace(task.life, may_run=may_run))
-    check_move("g-0", old, replace(old, life=replace(old.life, leaves=True, **changes)))
+    check_provider_switch("g-0", old, replace(old, life=replace(old.life, leaves=True, **changes)))
 
 
 def with_pools(action):

@@ -10,7 +10,7 @@ from cluster_reconciler.decider import (
     check_change,
     check_step,
 )
-from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.allowances import join_deadline
 from cluster_reconciler.decider.state import Absence
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.broken.nodes import CREATE, LOOK_UP
@@ -101,7 +101,7 @@ RECORDED = [
         w.unsure_start(),
         but(
             dispatched(w.unsure_start(), at(9)),
-            progress=join_progress(w.unsure_start(), at(9), w.POLICY),
+            progress=join_deadline(w.unsure_start(), at(9), w.POLICY),
         ),
     ),
     ("a start without a join deadline", w.reachable(), but(w.starting(), progress=None)),

@@ -14,7 +14,7 @@ from cluster_reconciler.decider import Insert, JobResult, Restart
 from cluster_reconciler.decider.plan import Conclude, NextLife
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
 
 NAMED_AS_LOST = "its outputs were not fetched"
 _GOES_ON = (SpecChange.NONE, SpecChange.IN_PLACE)
@@ -68,7 +68,7 @@ class Laws:
         }
         for node, old in self._specs.items():
             new = specs.get(node)
-            stays = new is not None and change_between(old, new) in _GOES_ON
+            stays = new is not None and classify_spec_change(old, new) in _GOES_ON
             if stays and _is_gang(new.boot):
                 stays = groups[new.group_id].count == self._groups[new.group_id].count
             self._wishes[node] += not stays

@@ -3,7 +3,7 @@ is drained, and nothing may be left."""
 
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.messages import Drain, OrderNodes
-from cluster_reconciler.messages.addresses import group_of, references_in
+from cluster_reconciler.messages.addresses import address_references_in, group_of
 from tests.proofs.simulation.jobs.schedule import is_job
 from tests.proofs.simulation.liveness import Found, stop_faults
 from tests.proofs.simulation.world import LATE
@@ -54,7 +54,7 @@ def _shown(world):
 def _left(world):
     if world.live or world.cluster.state.nodes:
         return f"left are {sorted({one.node for one in world.live} | {*world.cluster.state.nodes})}"
-    return f"the executors remember {n} attempts" if (n := world.executors.attempts) else ""
+    return f"the executors remember {n} attempts" if (n := world.executors.attempt_count) else ""
 
 
 def _unfinished(world):
@@ -68,7 +68,7 @@ def _unfinished(world):
     running = {life.identity for life in world.provider.lives.running}
     hopeless, serving = set(), set()
     for group in groups:
-        named = {group_of(node) for _, node in references_in(group.boot.env)}
+        named = {group_of(node) for _, node in address_references_in(group.boot.env)}
         is_skipped = bool(hopeless & {*group.after, *named})
         machines = world.wanted.members[group.pool.group_id] if group.pool else ()
         if machines and all(name in nodes and nodes[name].result == "failed" for name in machines):

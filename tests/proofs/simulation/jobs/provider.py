@@ -58,8 +58,8 @@ class WatchedLives(MemoryLives):
         if self._latest.get(life.identity) is life:
             self.end(life.identity, cause, f"ended: {cause} {code}", code)
 
-    def _finish(self, identity, cause, reason, code):
-        has_ended = super()._finish(identity, cause, reason, code)
+    def _record_end(self, identity, cause, reason, code):
+        has_ended = super()._record_end(identity, cause, reason, code)
         if has_ended:
             self._simulated.laws.ended(self._latest[identity])
         return has_ended
@@ -102,14 +102,14 @@ class JobsProvider(SimulatedProvider):
             raise ProviderError("another task has its files there", msg.Disposition.ATTEMPT_ENDING)
         right(task, place)
 
-    def _make(self, identity, spec):
-        created = super()._make(identity, spec)
+    def _create_machine(self, identity, spec):
+        created = super()._create_machine(identity, spec)
         self._laws.created(identity, spec)
         if self._is_shared:
             created.lease.provider_metadata[IS_FREE] = "true"
         return created
 
-    def _play(self, kind, identity, argument, effect):
+    def _simulate_call(self, kind, identity, argument, effect):
         def watched():
             if kind is CallKind.DESTROY_LEASE and identity in self.world.live:
                 if flaw := self._flaws.get(identity):
@@ -124,7 +124,7 @@ class JobsProvider(SimulatedProvider):
                     self._laws.fetched(one)
             return answer
 
-        return super()._play(kind, identity, argument, watched)
+        return super()._simulate_call(kind, identity, argument, watched)
 
 
 class JobsScript(FaultyScript):

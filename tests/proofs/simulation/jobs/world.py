@@ -12,7 +12,7 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.executors.providers.memory_world import CallKind
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lives import ANY_LIFE
 from tests.proofs.simulation.acts import ACTS, to_a_node
 from tests.proofs.simulation.jobs.laws import Laws
@@ -63,7 +63,7 @@ class JobsWorld(StoredWorld):
 
     def judge_stop(self, node_id, node):
         """A stop has failed if the driver says so, whether the call or its reply was at fault."""
-        identity, life = identity_in(RUN, node_id, node.attempt), node.life
+        identity, life = attempt_identity(RUN, node_id, node.attempt), node.life
         if node.cancel_failures:
             self.laws.stop_failed(identity)
         if life is not None and life.number == ANY_LIFE and life.end is not None:
@@ -118,7 +118,7 @@ class JobsWorld(StoredWorld):
         if file in ("stale", "lost"):
             self.laws.forgotten(stored)
             self.excused |= self.laws.lost_places
-        first = first_state.first_state(stored, listings, shape, refused=stored is None)
+        first = first_state.build_takeover_state(stored, listings, shape, refused=stored is None)
         self.check_trace()
         self._start_process(first.shape, first)
         self.begin_trace(first.inherited)

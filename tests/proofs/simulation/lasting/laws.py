@@ -74,7 +74,9 @@ class Laws:
         """Note the list, and what the quote of a start or an edit shows."""
         cluster = self.world.cluster
         self._rows |= {row.kind: row for row in self.world.rows}
-        shown = needs.needs_of(cluster.desired, PAID, needs.known_in_state(cluster.state))
+        shown = needs.machine_needs_of(
+            cluster.desired, PAID, needs.existing_nodes_in_state(cluster.state)
+        )
         self._quote = {need.key[1]: need.machines + len(need.kept) for need in shown}
 
     def disturbed(self, kind):
@@ -85,7 +87,7 @@ class Laws:
         if not has_file:
             self._uncounted += self.world.cost
             # Such a start knows no results, so its quote is for all tasks again.
-            for need in needs.needs_of(self.world.cluster.desired, PAID, {}):
+            for need in needs.machine_needs_of(self.world.cluster.desired, PAID, {}):
                 provider = need.key[1]
                 self._quote[provider] = max(self._quote.get(provider, 0), need.machines)
             # An attempt's number may be used again, unless a listing shows it.
@@ -110,12 +112,16 @@ class Laws:
         row = self._rows[kind]
         request = self.requests[identity] = Request(identity, row, self.world.command, self.now)
         self.require(row in self.world.rows, f"{request} asks a removed entry")
-        self.require(self.waited() + INSTANT >= row.wait, f"{request} is asked before its wait")
+        has_waited = self.waited_for(request) + INSTANT >= row.wait
+        self.require(has_waited, f"{request} is asked before its wait")
         self.seen["entry: opens after its wait"] += row.wait > 0
         self.first_asked(request)
 
     def waited(self):
         return 0.0 if self.waits_since is None else self.now - self.waits_since
+
+    def waited_for(self, request):
+        return self.waited()
 
     def first_asked(self, request):
         pass

@@ -9,7 +9,7 @@ from cluster_reconciler.executors.providers.memory_world import CallKind
 from cluster_reconciler.messages import Room
 from tests.kits.decider.listed_pools import Batch
 from tests.kits.decider.renting import Renting
-from tests.proofs.simulation.lasting.schedule import PAID, POLL_S, PRICE, QUEUE
+from tests.proofs.simulation.lasting.schedule import PAID, POLL_S, QUEUE
 
 
 class Watched:
@@ -17,6 +17,7 @@ class Watched:
 
     last_look = Room.UNKNOWN
     makes_duds = False
+    flaw = None
 
     def watch(self, site, simulated):
         self.site = site
@@ -38,7 +39,7 @@ class Watched:
         self.lives.start = watched_start
         return self
 
-    def _make(self, identity, spec):
+    def _create_machine(self, identity, spec):
         self._laws.asked(self.kind, identity)
         if self.kind != QUEUE and self.world.size >= self.slots:
             if self.site.sells_out:
@@ -46,7 +47,7 @@ class Watched:
             raise NoRoom("all slots are taken", retry_after=POLL_S)
         if self.makes_duds:
             self.duds.add(identity)
-        created = super()._make(identity, spec)
+        created = super()._create_machine(identity, spec)
         self._laws.made(self.kind, identity)
         if self._simulated.loses_reply(identity):
             raise TimeoutError("no answer")
@@ -55,10 +56,10 @@ class Watched:
     def _is_reachable(self, lease):
         return lease.identity not in self.duds and super()._is_reachable(lease)
 
-    def _play_recorded(self, call, effect):
+    def _run_with_faults(self, call, effect):
         if call.kind in (CallKind.STOP_COMMAND, CallKind.DESTROY_LEASE):
             self._laws.stops(self.kind, call.identity)
-        answer = super()._play_recorded(call, effect)
+        answer = super()._run_with_faults(call, effect)
         if call.kind is CallKind.DESTROY_LEASE:
             self._laws.destroyed(call.identity)
         return answer
@@ -72,7 +73,9 @@ class Hosts(Watched, MemoryProvider):
 
 
 class Cloud(Renting, Hosts):
-    prices = (PRICE,)
+    @property
+    def prices(self):
+        return (self.site.price,)
 
     def prepare_lease(self, identity, spec, price_max):
         self._laws.asked(self.kind, identity)

@@ -1,6 +1,7 @@
 """Draws from a seed some providers, one group that lists them, and what happens meanwhile."""
 
 from datetime import datetime, timedelta
+from enum import StrEnum, auto
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from tests.proofs.simulation.kills import KILL
 from tests.proofs.simulation.schedule import Move
 
 PRICE = 3.6
-"""The dollars per hour of each rented machine."""
+"""The dollars per hour of the most expensive rented machine."""
 POLL_S = 40
 PAID = "spot", "demand"
 QUEUE = "batch"
@@ -23,10 +24,20 @@ SERVICE_MOVES = (
     *("room", "vanish", "outage", "false loss", "crash", "list", KILL) * 2,
     *("scale", "remove", "command", "command", "crash", "unusable"),
 )
+ADVERSE_MOVES = (*SERVICE_MOVES, *("break", "repair", "outage") * 2)
 POOL_MOVES = (
     *("room", "vanish", "list", KILL, KILL) * 2,
     *("outage", "scale", "command", "restart the pool", "break setup", "break command", "resume"),
 )
+
+
+class Flaw(StrEnum):
+    """What happens to each command that starts on a broken provider."""
+
+    CRASHES = auto()
+    LOSES_MACHINE = auto()
+    NEVER_JOINS = auto()
+    """Unless the host program judges membership, the command crashes instead."""
 
 
 class Site(Struct, frozen=True):
@@ -37,6 +48,7 @@ class Site(Struct, frozen=True):
     is_blind: bool
     sells_out: bool
     """Whether a create fails when there is no room.  Otherwise it is put off."""
+    price: float
 
 
 class Row(Struct, frozen=True):
@@ -90,8 +102,11 @@ def draw_service(seed):
         "max_unavailable": chance.pick("max unavailable", (None, 1, 1, 2)),
         "repair_share": chance.pick("repair share", (0.25, 0.25, 0.5, 1.0)),
     }
-    draw = _Draw(chance, ("lab", QUEUE, *PAID), is_service=True)
-    fields = draw.fields(SERVICE_MOVES, totals=(None, None, None, 1.0, 3.0))
+    if chance.hit("is adverse", 500):
+        fields = _AdverseDraw(chance).fields(ADVERSE_MOVES, totals=(*[None] * 7, 3.0))
+    else:
+        draw = _Draw(chance, ("lab", QUEUE, *PAID), is_service=True)
+        fields = draw.fields(SERVICE_MOVES, totals=(None, None, None, 1.0, 3.0))
     if chance.hit("unusable", 60):
         first = (Move(f"u{kind}", 0, "unusable", (kind,)) for kind in PAID)
         fields["moves"] = (*first, *fields["moves"])
@@ -115,6 +130,8 @@ def draw_reusing(seed):
 
 
 class _Draw:
+    hourly_budgets = 2 * PRICE, 9 * PRICE, 9 * PRICE
+
     def __init__(self, chance, kinds, *, is_service):
         self._chance = chance
         self._is_service = is_service
@@ -125,7 +142,7 @@ class _Draw:
     def fields(self, moves, totals):
         chance = self._chance
         total = chance.pick("total", totals)
-        per_hour = chance.pick("per hour", (2 * PRICE, 9 * PRICE, 9 * PRICE))
+        per_hour = chance.pick("per hour", self.hourly_budgets)
         return {
             "providers": tuple(map(self._site, self._kinds)),
             "rows": self._rows("first", self._kinds),
@@ -143,7 +160,8 @@ class _Draw:
         slots = chance.pick(f"{kind}/slots", (0, 1, 4, 4, 4) if kind in PAID else (0, 1, 1, 2, 4))
         boot = chance.pick(f"{kind}/boot", (0, 30, 70)) if kind in PAID else 0
         is_blind = chance.hit(f"{kind}/blind", 250)
-        return Site(kind, slots, boot, is_blind, chance.hit(f"{kind}/sells out", 250))
+        sells_out = chance.hit(f"{kind}/sells out", 250)
+        return Site(kind, slots, boot, is_blind, sells_out, PRICE if kind in PAID else 0.0)
 
     def _rows(self, key, kinds):
         chance = self._chance
@@ -183,6 +201,7 @@ class _Draw:
         nth = chance.below(f"{name}/nth", 60)
         return {
             "room": (site, pick("room", 0, 1, 4, 4)),
+            "break": (site, pick("flaw", *Flaw)),
             "vanish": (nth,),
             "remove": (nth,),
             "false loss": (nth, pick("nodes", 1, 4, 4)),
@@ -193,3 +212,35 @@ class _Draw:
             "restart the pool": (),
             KILL: (pick("rounds", 0, 1, 2, 3, 5), pick("down", 0, 2, 100), pick("file", 1, 1, 0)),
         }.get(kind, (site,))
+
+
+class _AdverseDraw(_Draw):
+    """Draws a service with unequal prices, tight budgets, broken providers and `failover`."""
+
+    def __init__(self, chance):
+        kinds = chance.pick("kinds", (PAID, ("lab", *PAID), ("lab", QUEUE, *PAID)))
+        super().__init__(chance, kinds, is_service=True)
+        self._begins_broken = chance.hit("begins broken", 500)
+        ample = [9 * PRICE] * (9 if self._begins_broken else 1)
+        self.hourly_budgets = PRICE, 1.5 * PRICE, 2 * PRICE, *ample
+
+    def _count(self, name):
+        return self._chance.pick(name, (1, 2, 3, 4, 4, 4))
+
+    def _site(self, kind):
+        site = super()._site(kind)
+        if kind == "spot":
+            return replace(site, price=self._chance.pick("spot price", (PRICE / 4, PRICE / 2)))
+        return site
+
+    def _row(self, key, kind):
+        row = replace(super()._row(key, kind), failover=self._chance.hit(f"{key}/failover", 600))
+        return replace(row, parallel=4) if self._chance.hit(f"{key}/takes all", 700) else row
+
+    def _moves(self, kinds):
+        if "spot" in self._kinds and self._chance.hit("begins sold out", 600):
+            yield Move("sold-out", 0, "outage", ("spot",))
+        if self._begins_broken:
+            flaw = self._chance.pick("first flaw", (*Flaw,))
+            yield Move("broken", 0, "break", (self._kinds[0], flaw))
+        yield from super()._moves(kinds)

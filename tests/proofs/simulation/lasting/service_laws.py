@@ -1,25 +1,29 @@
 """Judges why a listed service's nodes leave their machines, and where they come back."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 from cluster_reconciler.messages import Room
 from tests.proofs.simulation.lasting.laws import INSTANT, Laws
-from tests.proofs.simulation.lasting.schedule import PAID
+from tests.proofs.simulation.lasting.schedule import PAID, QUEUE
 
 REPAIR_PATIENCE_S = 120
 PAUSE_S = 3600
 STRIKES = 3
+LASTING_S = 600
 SEEN = (
     "entry: opens after its wait",
     "entry: pauses after unusable rentals",
     "law: a crashed node comes back no later in the list",
     "law: a lost node does not wait again",
     "law: a lost node waits for its turn",
+    "law: nodes end up on a cheaper provider",
+    "law: nodes leave a broken provider",
     "law: the later entries have emptied",
     "node: is replaced in a rolling update",
     "node: leaves a removed entry",
     "node: leaves after its stay",
     "node: leaves beyond a lowered parallel",
+    "node: leaves to pay for a cheaper machine",
     "run: is taken over",
     "run: loses its state file",
     "run: spends its budget",
@@ -50,6 +54,10 @@ class ServiceLaws(Laws):
         """Whether reports of losses went with the state file, and have yet to be repeated."""
         self._arrivals = {}
         """When each request's `stay` began.  It goes on if a crashed node returns to its entry."""
+        self.failures = Counter()
+        """The crashes and losses by provider.  A provider with `STRIKES` is not reliable."""
+        self._false_starts = defaultdict(list)
+        """When each node's starts have failed, since the node was last ready for ten minutes."""
 
     @property
     def is_whole(self):
@@ -136,7 +144,27 @@ class ServiceLaws(Laws):
         served = max((self._rows[kind].wait for kind in self._served), default=0)
         return super().waited() + served
 
+    def waited_for(self, request):
+        if self._may_fail_over(request.identity.node):
+            return max(self.waited(), self.now - self._false_starts[request.identity.node][0])
+        return self.waited()
+
+    def _keeps_failing(self, name):
+        return len(self._false_starts[name]) >= STRIKES
+
+    def _may_fail_over(self, name):
+        return self._keeps_failing(name) and any(row.failover for row in self.world.rows)
+
+    def _count_failure(self, request):
+        self.failures[request.row.kind] += 1
+        self._goes_down(request)
+        self._false_starts[request.identity.node].append(self.now)
+        if self._may_fail_over(request.identity.node):
+            self._before_crashes = None
+
     def _goes_down(self, request):
+        if request.is_ready and self.now - request.began_at > LASTING_S + INSTANT:
+            self._false_starts[request.identity.node].clear()
         request.is_ready = False
         request.began_at = None
         self._served.add(request.row.kind)
@@ -178,7 +206,8 @@ class ServiceLaws(Laws):
         if request := self.requests.get(identity):
             self._repairs.pop(identity.node, None)
             request.is_repair |= request.is_ready and identity not in self._unconfirmed
-            self._goes_down(request)
+            self._before_crashes = None
+            self._count_failure(request)
 
     def crashed(self, identity):
         world = self.world
@@ -189,7 +218,7 @@ class ServiceLaws(Laws):
             self._before_crashes = Counter(one.row.kind for one in self.working())
         self._repairs.pop(identity.node, None)
         self._crashed[identity.node] = self.requests[identity]
-        self._goes_down(self.requests[identity])
+        self._count_failure(self.requests[identity])
 
     # -- why nodes leave --------------------------------------------------------------------------
 
@@ -207,12 +236,17 @@ class ServiceLaws(Laws):
             self._check_update(request)
         elif request.is_ready:
             self._check_stay(request)
+        elif request.began_at is not None or self.world.was_unusable(request):  # It has timed out.
+            self._before_crashes = None
+            self._count_failure(request)
         if request.made_at is not None:
             self._goes_down(request)
 
     def _check_repair(self, request):
         self._repairs[request.identity.node] = self.now
-        young = [at for at in self._repairs.values() if self.now - at < REPAIR_PATIENCE_S]
+        # Round to the clock's microseconds, because a difference of floats may fall just short.
+        ages = (round(self.now - at, 6) for at in self._repairs.values())
+        young = [age for age in ages if age < REPAIR_PATIENCE_S]
         share = max(1, int(self.world.count * self.world.life.keys["repair_share"]))
         self.require(len(young) <= share, f"{request} is repaired beyond repair_share")
 
@@ -231,7 +265,7 @@ class ServiceLaws(Laws):
         rows = self.world.rows
         row = self._rows[request.row.kind]
         self.require(row.stay, f"{request} is stopped without a reason")
-        self.require(self.is_whole, f"{request} leaves while another node is down")
+        self._check_other_nodes(request, rows[: rows.index(row)])
         later = [one.kind for one in rows[rows.index(row) :]]
         held = (one for one in self.working() if one.row.kind in later)
         arrival = max(self._arrivals[one.identity] for one in held)
@@ -240,6 +274,20 @@ class ServiceLaws(Laws):
         earlier = [self.world.at[one.kind] for one in rows[: rows.index(row)]]
         has_hope = any(one.last_look is not Room.FULL for one in earlier)
         self.require(has_hope, f"{request} leaves although the earlier entries are full")
+
+    def _check_other_nodes(self, request, earlier):
+        """Allow a return beside one node that keeps failing, and nodes that it will pay for."""
+        world = self.world
+        down = world.wanted.nodes.keys() - {one.identity.node for one in self.working()}
+        down -= {*[name for name in sorted(down) if self._keeps_failing(name)][:1]}
+        if not down:
+            return
+        cheaper = (row for row in earlier if world.price(row) < world.price(request.row))
+        frees_money = not all(map(world.can_afford, cheaper))
+        starting = {one.identity.node for one in self.holding() if one.row.kind != QUEUE}
+        is_allowed = frees_money and not down & starting
+        self.require(is_allowed, f"{request} leaves while another node is down")
+        self.seen["node: leaves to pay for a cheaper machine"] += 1
 
     def destroyed(self, identity):
         request = self.requests.get(identity)
@@ -251,6 +299,10 @@ class ServiceLaws(Laws):
         kind = request.row.kind
         is_strike = self.world.was_unusable(request) and self._is_current(request)
         if is_strike and not self._must_end(request):
+            # Only rentals in a row cause a pause, so end the node's shorter rows elsewhere.
+            for (node, other), count in self._strikes.items():
+                if node == identity.node and other != kind and count < STRIKES:
+                    self._strikes[node, other] = 0
             self._strikes[identity.node, kind] += 1
             if self._strikes[identity.node, kind] >= STRIKES:
                 self._paused_until[kind] = self.now + PAUSE_S - 60

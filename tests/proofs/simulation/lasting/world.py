@@ -16,7 +16,7 @@ from tests.proofs.simulation.lasting.provider import provider_at
 from tests.proofs.simulation.lasting.schedule import PAID, POLL_S
 from tests.proofs.simulation.liveness import Found
 
-MESSAGES_MAX = 5_000
+MESSAGES_MAX = 15_000
 
 
 class LastingWorld(World):
@@ -157,7 +157,7 @@ class LastingWorld(World):
         self.laws.disturbed(move.kind)
         if rounds and self.due_at:
             self.cluster.sleep(min(self.due_at - self.now, timedelta(seconds=POLL_S)))
-            self._do_what_is_planned()
+            self._run_due_callbacks()
         for _ in range(rounds):
             self.round()
         if self.is_over:
@@ -165,7 +165,7 @@ class LastingWorld(World):
         stored = self.stored()
         self.laws.killed(down, has_file)
         self.is_down = True
-        self._pass_time(down, self.cluster.sleep)
+        self._advance_clock(down, self.cluster.sleep)
         self.is_down = False
         if not has_file:  # A listing shows machines, and not the tasks on them.
             leases = (lease for provider in self.providers for lease in provider.world.leases)

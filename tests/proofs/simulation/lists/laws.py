@@ -7,7 +7,10 @@
 from collections import Counter, defaultdict
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.service.costs.needs import known_in_state, known_in_store
+from cluster_reconciler.actors.service.costs.needs import (
+    existing_nodes_in_state,
+    existing_nodes_in_store,
+)
 from cluster_reconciler.executors.providers.memory_world import CallKind
 from tests.proofs.simulation.lists.facts import Stay, Task, tasks_of
 from tests.proofs.simulation.lists.failover import Failover
@@ -95,7 +98,7 @@ class ListLaws:
         driver = self._world.driver
         is_accepted = driver.desired.shape.generation == shape.generation
         self.require(is_accepted or driver.draining, "an edit of the list is refused")
-        self._note_shape(known_in_state(driver.state))
+        self._note_shape(existing_nodes_in_state(driver.state))
         self.queues.edited()
 
     def killed(self, seconds, *, is_edited):
@@ -109,7 +112,7 @@ class ListLaws:
 
     def taken_over(self, stored):
         self.seen["run: is taken over"] += 1
-        self._note_shape(known_in_store(stored, None, reruns=False))
+        self._note_shape(existing_nodes_in_store(stored, None, reruns=False))
 
     def _note_shape(self, known):
         driver = self._world.driver

@@ -34,7 +34,7 @@ class Money:
     def quote(self, shape, known, first_attempt):
         """Note what the quote of a start, an edit or a takeover shows to the user."""
         paid = [one.kind for one in self.providers]
-        shown = needs.needs_of(shape, paid, known)
+        shown = needs.machine_needs_of(shape, paid, known)
         machines = {need.key: need.machines + len(need.kept) for need in shown}
         self._quotes.append((first_attempt, machines))
 

@@ -73,24 +73,24 @@ class FreeProvider(SimulatedProvider):
             raise ProviderError("sold out")
         return msg.CreateDeferred(POLL, is_full=self.site.refusal is Refusal.SAYS_FULL)
 
-    def _make(self, identity, spec):
+    def _create_machine(self, identity, spec):
         if self.site.flaw is Flaw.CREATES_FAIL:
             raise ProviderError("no such image")
         if self.site.flaw is Flaw.CREATES_HANG and self._simulated.can_pause():
             self._simulated.pause(HANG_S)
         if self.site.flaw in (Flaw.CREATES_HANG, Flaw.CREATES_UNKNOWN):
             raise TimeoutError("no answer")
-        created = super()._make(identity, spec)
+        created = super()._create_machine(identity, spec)
         self._laws.leased(identity)
         return created
 
-    def _play_recorded(self, call, effect):
+    def _run_with_faults(self, call, effect):
         if call.kind is CallKind.DESTROY_LEASE:
             self._laws.cancels(call.identity)
         try:
             if self.is_off:
                 raise ProviderError("it is switched off", is_away=True)
-            answer = super()._play_recorded(call, partial(self._answer, call, effect))
+            answer = super()._run_with_faults(call, partial(self._answer, call, effect))
         except BaseException:
             self._laws.call_failed(call)
             raise
@@ -136,7 +136,7 @@ class QueueProvider(FreeProvider):
         self._place()
         return lease.identity in self._placed
 
-    def _created(self, lease):
+    def _build_lease_created(self, lease):
         lease.facts.provider_metadata[IS_FREE] = "true"
         return msg.LeaseCreated(lease.facts)
 

@@ -6,9 +6,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.runtime.monitors.spend import paid_among
-from cluster_reconciler.actors.runtime.takeover.first_contact import FirstContact
-from cluster_reconciler.actors.runtime.takeover.from_store import _without_unsent_orders
+from cluster_reconciler.actors.runtime.monitors.spend import paid_provider_names
+from cluster_reconciler.actors.runtime.takeover.first_contact import ProviderReachabilityGate
+from cluster_reconciler.actors.runtime.takeover.from_store import _without_unsent_requests
 from cluster_reconciler.actors.store import first_state
 from tests.proofs.simulation.acts import ACTS
 from tests.proofs.simulation.jobs.oracle import JobsOracle
@@ -117,11 +117,11 @@ class ListWorld(JobsWorld):
     # -- kills ------------------------------------------------------------------------------------
 
     def _follow(self, first):
-        self.driver.policies.budget.paid.update(paid_among(self.providers))
+        self.driver.policies.budget.paid.update(paid_provider_names(self.providers))
         super()._follow(first)
 
     def _write(self):
-        self._files = [self._record.stored()]
+        self._files = [self._record.file_content()]
         self._written = self._record.version
 
     def _listing(self, provider, how):
@@ -134,7 +134,7 @@ class ListWorld(JobsWorld):
         if self._written != self._record.version:
             self._write()
         self.cluster.sleep(min(self.due_at - self.now, POLL))
-        self._do_what_is_planned()
+        self._run_due_callbacks()
         self._step_on(move.name, False, steps)
         if self.driver.draining:  # The budget has ended the run.
             return
@@ -143,8 +143,10 @@ class ListWorld(JobsWorld):
         self.laws.killed(down, is_edited=edited is not None)
         stored, listings = self._take_down(move.name, "as late as allowed", "true", down)
         used = [provider.kind for provider in self.providers if provider.is_used]
-        stored = _without_unsent_orders(stored, FirstContact(self.providers, shape.run_id, used))
-        first = first_state.first_state(stored, listings, shape)
+        stored = _without_unsent_requests(
+            stored, ProviderReachabilityGate(self.providers, shape.run_id, used)
+        )
+        first = first_state.build_takeover_state(stored, listings, shape)
         self.check_trace()
         self._start_process(first.shape, first)
         self.begin_trace(first.inherited)

@@ -3,8 +3,13 @@
 from contextlib import contextmanager
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.service.leaving_answer import cases_of
-from cluster_reconciler.decider.leaving import MachineEnd, Prospect, Safe, Terms
+from cluster_reconciler.actors.service.leaving_answer import group_by_unattended_outcome
+from cluster_reconciler.decider.leaving import (
+    SafeToLeave,
+    UnattendedBehaviour,
+    UnattendedFate,
+    UnattendedMachineFate,
+)
 from cluster_reconciler.executors.providers.remote.machines.timers import RESULT_S
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from tests.proofs.simulation.nights.provider import LEFT_ALONE, LOST_AFTER_S, ORPHAN_S
@@ -21,7 +26,7 @@ def checked_answer(world):
     }
     asked = [
         (identity, nodes[name], case.outlook, _command(world, identity))
-        for case in cases_of(world.cluster.status().nodes, terms, nodes)
+        for case in group_by_unattended_outcome(world.cluster.status().nodes, terms, nodes)
         for name in case.names
         if name in nodes and (identity := world.identity(name)) in world.live
         # What the user has just ordered away has no promise.
@@ -37,8 +42,10 @@ def checked_answer(world):
 def _terms(world, group):
     job = lifecycle_of(group)
     if world.life.finishes and job.is_job:
-        return Terms(True, None, MachineEnd.STOPS, bool(job.outputs))
-    return Terms(job.is_job, UNATTENDED, MachineEnd.VANISHES, bool(job.outputs))
+        return UnattendedBehaviour(True, None, UnattendedMachineFate.STOPS, bool(job.outputs))
+    return UnattendedBehaviour(
+        job.is_job, UNATTENDED, UnattendedMachineFate.VANISHES, bool(job.outputs)
+    )
 
 
 def _command(world, identity):
@@ -50,22 +57,22 @@ def _faults(world, identity, node, outlook, before, began):
     # A machine that is gone has no record of its command.
     life, machine = _command(world, identity) or before, world.provider.machines[identity]
     away, is_there = (world.now - began).total_seconds(), identity in world.live
-    if outlook.fate is Prospect.WAITS:
+    if outlook.fate is UnattendedFate.WAITS:
         if life is not before and node.pending is None:
             yield "has started"
-        if outlook.safe is Safe.NOW:
+        if outlook.safe is SafeToLeave.NOW:
             yield "waits, although leaving was safe"
         return
-    if outlook.fate is Prospect.KEEPS_MACHINE:
+    if outlook.fate is UnattendedFate.KEEPS_MACHINE:
         return
     if life is None:
         yield from ["has never begun"] * (node.life.end is None)
         return
     # An end that was drawn when the command began may be ORPHANED too, whether or not anybody left.
     is_cut = life.end and life.end.reason == LEFT_ALONE and life.ended_at > began
-    if outlook.fate is Prospect.FINISHES and is_cut and node.life.end is None:
+    if outlook.fate is UnattendedFate.FINISHES and is_cut and node.life.end is None:
         yield "was stopped"
-    if outlook.fate is Prospect.STOPPED and is_there and life.end is None and away > ORPHAN_S:
+    if outlook.fate is UnattendedFate.STOPPED and is_there and life.end is None and away > ORPHAN_S:
         yield "still runs"
     has_outputs = life.session.boot.lifecycle.outputs
     if machine.has_timed_out and has_outputs and not outlook.loses_outputs:

@@ -58,12 +58,12 @@ class NightLives(WatchedLives):
             world.disks.began(life)
         return runs
 
-    def repeat_end(self, identity):
+    def report_end_again(self, identity):
         if self._simulated.provider.is_heard(identity):
-            super().repeat_end(identity)
+            super().report_end_again(identity)
 
-    def _finish(self, identity, cause, reason, code):
-        has_ended = super()._finish(identity, cause, reason, code)
+    def _record_end(self, identity, cause, reason, code):
+        has_ended = super()._record_end(identity, cause, reason, code)
         if has_ended:
             self._simulated.disks.ended(self._latest[identity])
             self._simulated.provider.set_timer(identity)
@@ -145,7 +145,7 @@ class NightProvider(JobsProvider):
         machine, world = self.machines[identity], self._simulated
         if world.is_away or (identity in self.world.live and machine.answers):
             self.set_timer(identity)
-            self.lives.repeat_end(identity)
+            self.lives.report_end_again(identity)
             world.disks.copy_soon(identity)
         elif identity not in self.world.live or machine.is_stopped or machine.is_given_up:
             world.news(identity, msg.NodeLost("its machine has ended"))
@@ -165,9 +165,9 @@ class NightProvider(JobsProvider):
 
     # -- calls ------------------------------------------------------------------------------------
 
-    def _make(self, identity, spec):
+    def _create_machine(self, identity, spec):
         is_new = identity not in self.world.live
-        created, lifecycle = super()._make(identity, spec), spec.boot.lifecycle
+        created, lifecycle = super()._create_machine(identity, spec), spec.boot.lifecycle
         keeps_disk = self._simulated.life.finishes and lifecycle is not None and lifecycle.is_job
         if keeps_disk:
             created.lease.provider_metadata[KEEPS_DISK] = "0.01"
@@ -184,10 +184,10 @@ class NightProvider(JobsProvider):
     def state_of(self, identity):
         return LeaseState.DEAD if self.machines[identity].is_stopped else LeaseState.LIVE
 
-    def _play_recorded(self, call, effect):
+    def _run_with_faults(self, call, effect):
         if call.kind is CallKind.STOP_COMMAND:
             self._first_stops.setdefault(call.identity, self._now())
-        return super()._play_recorded(call, partial(self._answer, call, effect))
+        return super()._run_with_faults(call, partial(self._answer, call, effect))
 
     def _answer(self, call, effect):
         if call.kind is CallKind.LIST_LEASES:

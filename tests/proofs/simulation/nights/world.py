@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.executors.providers.memory_world import CallKind
-from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.ids import attempt_identity
 from tests.proofs.simulation.acts import to_a_node
 from tests.proofs.simulation.jobs.oracle import JobsOracle
 from tests.proofs.simulation.jobs.provider import CALL_FAULTS
@@ -24,11 +24,11 @@ CUTS = ("is preempted", "is preempted", "is outbid", "is killed")
 
 def _freeze(world, seconds, steps):
     world.take_turns(steps)
-    world.pass_away(lambda: world._pass_time(seconds, world.cluster.sleep))
+    world.pass_away(lambda: world._advance_clock(seconds, world.cluster.sleep))
     for identity in sorted(world.provider.machines):
         if identity in world.was_live | world.live:
             world.provider.look_at(identity)
-    world._happen()
+    world._run_due_work()
 
 
 def _end(world, seconds, steps, listing):
@@ -86,9 +86,11 @@ class NightWorld(JobsWorld):
         """It follows `executors/providers/remote/machines/expiry.py`."""
         lives, has_saved = self.provider.lives, self.disks.has_saved(life)
         cause = msg.EndCause.STOPPED if has_saved else msg.EndCause.TIME_LIMIT
-        if life.end is None and lives._finish(life.identity, cause, "its wall time is near", None):
+        if life.end is None and lives._record_end(
+            life.identity, cause, "its wall time is near", None
+        ):
             life.end = replace(life.end, is_last=True, expects_progress=has_saved)
-            lives.repeat_end(life.identity)
+            lives.report_end_again(life.identity)
 
     def _deliver(self, name, what, message, spoil=None):
         """A provider tells the driver of a loss itself, so the news cannot get lost."""
@@ -131,8 +133,8 @@ class NightOracle(JobsOracle):
     def _handled(self, message):
         laws, driver = self._world.laws, self._world.cluster._driver
         if type(getattr(message, "observation", None)) is msg.OutputsAbandoned:
-            laws.abandoned(identity_in(RUN, message.node, message.attempt))
+            laws.abandoned(attempt_identity(RUN, message.node, message.attempt))
         for name in driver.touched & driver.state.nodes.keys():
             if (node := driver.state.nodes[name]).life is not None:
-                laws.shown(identity_in(RUN, name, node.attempt), node.life)
+                laws.shown(attempt_identity(RUN, name, node.attempt), node.life)
         super()._handled(message)

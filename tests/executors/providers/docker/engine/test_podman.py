@@ -31,8 +31,8 @@ def running_engine():
 def test_gpus_are_requested_as_cdi_devices_on_podman_5_4(gpus, others, names):
     engine = SimpleNamespace(version=lambda: EngineVersion(True, "5.4.0-dev", "linux", "amd64"))
 
-    request = host_config.for_engine(
-        {"HostConfig": host_config.describe_devices(gpus, others)}, engine
+    request = host_config.adapt_to_engine(
+        {"HostConfig": host_config.device_fields(gpus, others)}, engine
     )
 
     assert request == {"HostConfig": {"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": names}]}}
@@ -57,7 +57,9 @@ def test_gpus_and_cdi_devices_on_an_old_podman_fail_with_the_version_in_the_erro
 @pytest.mark.server
 @with_podman
 def test_podman_refuses_a_mount_until_its_source_exists(make, engine, tmp_path):
-    with pytest.raises(ProviderError, match=f"does not exist: {tmp_path}/data; make it on the"):
+    with pytest.raises(
+        ProviderError, match=f"does not exist: {tmp_path}/data; create that path on the"
+    ):
         Node(make(mounts=[f"{tmp_path}/data:/data"]))
     assert not (tmp_path / "data").exists() and engine.containers() == []
 

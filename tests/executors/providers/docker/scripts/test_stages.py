@@ -24,7 +24,7 @@ def test_a_starting_job_never_looks_idle_between_two_stages(tmp_path):
     }
     (tmp_path / "stage").write_text("given\n")
     reader = f'echo() {{ {LOOK}; command echo "$@"; }}'
-    job = node.write_job(spec).replace(FOLDER, ".")
+    job = node.write_startup_script(spec).replace(FOLDER, ".")
 
     # when it starts
     script = f"exec 3>&2; cr_say() {{ :; }}; {reader}; {job}; . ./job"

@@ -23,7 +23,7 @@ def run(tmp_path):
 
     def run(line, odd):
         spec = {"env": {"DIR": "lr=1", **odd}, "shell": ["dash"]}
-        job = f"{environment.prepare(spec)}\nexec {environment.run(spec, line)}"
+        job = f"{environment.export_variables_script(spec)}\nexec {environment.run_command_script(spec, line)}"
         done = subprocess.run(
             ["dash", "-c", job], cwd=tmp_path, capture_output=True, text=True, check=False
         )

@@ -48,7 +48,7 @@ def test_a_container_is_ready_while_its_server_is_healthy(make, engine, program)
 def test_http_readiness_check_timeout_in_a_container_reports_the_last_connection_error(
     make, command, fault, monkeypatch
 ):
-    clock, check, results = SteppedClock(), session.Session._check, []
+    clock, check, results = SteppedClock(), session.ContainerSession._run_ready_check, []
 
     def check_and_time_out(*arguments):
         """Let the timeout pass during the check that follows the expected error."""
@@ -58,7 +58,7 @@ def test_http_readiness_check_timeout_in_a_container_reports_the_last_connection
         return results[-1]
 
     monkeypatch.setattr(session, "monotonic", clock.monotonic)
-    monkeypatch.setattr(session.Session, "_check", check_and_time_out)
+    monkeypatch.setattr(session.ContainerSession, "_run_ready_check", check_and_time_out)
     ready = ReadyCheck(http=URL, timeout=NEVER, check_time=seconds(0.4))
 
     node = Node(make(network="none"), command, ready=ready).start()

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.node.agent import send
 from cluster_reconciler.executors.node.trees.stream import Receiver
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import base_folder
-from cluster_reconciler.executors.providers.common.base_folder import Base
+from cluster_reconciler.executors.providers.common.base_folder import BaseFolder
 from cluster_reconciler.executors.providers.common.outputs import Transfer
 from cluster_reconciler.executors.providers.remote.agent import download
 from tests.kits.file_trees import read, write
@@ -32,8 +32,8 @@ class Machine:
         self.work, self.sent, self.hashed = top / "work", [], []
         self.has_link, self.logins = False, 0
         self.work.mkdir()
-        files.note_start(str(top), ["*"])
-        receive, digests = Receiver.receive, send.digests
+        files.mark_outputs_unfetched(str(top), ["*"])
+        receive, digests = Receiver.receive, send.encode_digests
 
         def receiving(receiver, blocks):
             self.sent += [receiver._entries[index].size for index in receiver.wanted]
@@ -44,7 +44,11 @@ class Machine:
             return digests(tree, indexes)
 
         def over_the_link(_link, request):
-            answer = send.small_outputs(str(top), str(self.work), request) if self.has_link else {}
+            answer = (
+                send.pack_outputs_if_small(str(top), str(self.work), request)
+                if self.has_link
+                else {}
+            )
             return base64.b64decode(answer.get("stream", ""))
 
         @contextmanager
@@ -58,24 +62,27 @@ class Machine:
                 sending.result()
 
         monkeypatch.setattr(Receiver, "receive", receiving)
-        monkeypatch.setattr(send, "digests", hashing)
-        monkeypatch.setattr(download, "open_bulk", open_bulk)
-        monkeypatch.setattr(download, "_small_outputs", over_the_link)
+        monkeypatch.setattr(send, "encode_digests", hashing)
+        monkeypatch.setattr(download, "open_bulk_connection", open_bulk)
+        monkeypatch.setattr(download, "_fetch_small_outputs", over_the_link)
 
     def fetch(self, folder, base=None, run="a"):
         self.sent, self.hashed = [], []
         link = SimpleNamespace(name="h", silence=10, settings=SimpleNamespace(shares_hosts=True))
         with stamped(run):
             transfer = Transfer(str(folder), base)
-        transfer.run(download.Download(link, "", ["*"]).bring)
+        transfer.run(download.OutputsDownload(link, "", ["*"]).download_with_retries)
         assert read(folder) == read(self.work)
         return transfer
 
 
 def end_of(incoming, outgoing):
-    return SimpleNamespace(
-        write=outgoing.put, pieces=lambda: iter(lambda: incoming.get(timeout=DEADLINE_S), None)
-    )
+    """Return a fake for either end: the provider's `BulkConnection` or the agent's `BulkPeer`."""
+
+    def read_pieces():
+        return iter(lambda: incoming.get(timeout=DEADLINE_S), None)
+
+    return SimpleNamespace(write=outgoing.put, read_chunks=read_pieces, read_pieces=read_pieces)
 
 
 @pytest.fixture
@@ -119,12 +126,12 @@ def test_retrying_an_interrupted_fetch_of_small_outputs_transfers_only_the_missi
         fill(receiver, _descriptor, index, *rest)
 
     write(machine.work, {"a": "1", "b": "22"})
-    machine.has_link, fill = True, Receiver._fill
-    monkeypatch.setattr(Receiver, "_fill", first_file_only)
+    machine.has_link, fill = True, Receiver._write_file
+    monkeypatch.setattr(Receiver, "_write_file", first_file_only)
     with pytest.raises(ProviderError, match="it broke"):
         machine.fetch(tmp_path / "out/n-0")
 
-    monkeypatch.setattr(Receiver, "_fill", fill)
+    monkeypatch.setattr(Receiver, "_write_file", fill)
     machine.fetch(tmp_path / "out/n-0")
 
     assert (machine.sent, machine.logins) == ([2], 1)
@@ -140,14 +147,14 @@ def test_no_second_download_of_small_output_files_is_requested_while_the_first_i
 
     async def fetches():
         link.loop = asyncio.get_running_loop()
-        found = [await asyncio.to_thread(download._small_outputs, link, {}) for _ in range(2)]
+        found = [await asyncio.to_thread(download._fetch_small_outputs, link, {}) for _ in range(2)]
         await asyncio.to_thread(until, lambda: asked)
         assert (found, len(asked)) == ([b"", b""], 1)
         arrives.set()
-        monkeypatch.setattr(download, "SMALL_S", DEADLINE_S)
-        assert await asyncio.to_thread(download._small_outputs, link, {}) == b"late"
+        monkeypatch.setattr(download, "SMALL_FETCH_TIMEOUT_S", DEADLINE_S)
+        assert await asyncio.to_thread(download._fetch_small_outputs, link, {}) == b"late"
 
-    monkeypatch.setattr(download, "SMALL_S", 0.01)
+    monkeypatch.setattr(download, "SMALL_FETCH_TIMEOUT_S", 0.01)
     asked, arrives = [], asyncio.Event()
     link = SimpleNamespace(up=threading.Event(), small_fetch=threading.Lock(), ask=ask)
     link.up.set()
@@ -190,7 +197,7 @@ def test_incremental_fetch_does_not_follow_symlinks_in_the_previous_copy(machine
     for name in "db":
         (base / name).symlink_to(machine.work / name)
 
-    machine.fetch(tmp_path / "out/n-0", Base(str(base)))
+    machine.fetch(tmp_path / "out/n-0", BaseFolder(str(base)))
 
     assert (machine.sent, machine.hashed) == ([2, 1], [])
 
@@ -198,7 +205,7 @@ def test_incremental_fetch_does_not_follow_symlinks_in_the_previous_copy(machine
 def test_a_repeated_fetch_hard_links_unchanged_files_without_sending_or_hashing_them(
     machine, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(send, "COARSE_NS", -(10**9))  # No file is recent.
+    monkeypatch.setattr(send, "TIMESTAMP_RESOLUTION_NS", -(10**9))  # No file is recent.
     write(machine.work, {"same": "1", "there": "22", "here": "333"})
     base = machine.fetch(tmp_path / "out/1").as_base(links=True)
     forge(machine.work / "there", "ab")
@@ -210,7 +217,7 @@ def test_a_repeated_fetch_hard_links_unchanged_files_without_sending_or_hashing_
     assert (tmp_path / "out/2/same").samefile(tmp_path / "out/1/same")
 
     shutil.rmtree(tmp_path / "out/1")
-    monkeypatch.setattr(base_folder, "content_of", None)
+    monkeypatch.setattr(base_folder, "read_file_pieces", None)
     machine.fetch(tmp_path / "out/3", second.as_base(links=True))
 
     assert (machine.sent, machine.hashed) == ([], [])
@@ -219,7 +226,7 @@ def test_a_repeated_fetch_hard_links_unchanged_files_without_sending_or_hashing_
 def test_a_second_fetch_compares_a_file_by_hash_if_its_timestamp_was_too_recent_to_trust(
     machine, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(send, "COARSE_NS", 3600 * 10**9)
+    monkeypatch.setattr(send, "TIMESTAMP_RESOLUTION_NS", 3600 * 10**9)
     write(machine.work, {"model": "1"})
     base = machine.fetch(tmp_path / "out/1").as_base(links=True)
 

@@ -13,8 +13,8 @@ def test_the_warning_waits_until_the_silence_lasts(monkeypatch, silent_for, warn
     monkeypatch.setattr(nodes, "monotonic", lambda: silent_for)
     node = Mock(_may_run=True, _is_shared=False, session=None)
     node.link = Mock(down_since=0, silence=10, fault="the job has ended")
-    node.timeout = Mock(outlasts_period=True, show_silence=Mock(return_value=3600))
+    node.timeout = Mock(may_outlive_orphan_timeout=True, report_outage=Mock(return_value=3600))
 
-    seconds = asyncio.run(nodes.RemoteNode.show_silence(node))
+    seconds = asyncio.run(nodes.RemoteNode.report_outage(node))
 
-    assert (node._warn_of_silence.call_count, seconds) == (warnings, next_look)
+    assert (node._set_outage_warning.call_count, seconds) == (warnings, next_look)

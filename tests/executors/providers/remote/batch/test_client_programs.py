@@ -11,10 +11,10 @@ from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers.remote.transport import login_host, ssh
 from cluster_reconciler.executors.providers.remote.transport.programs import (
     AT_ONCE,
-    Finished,
     NoProgramAnswer,
     NotRun,
-    Programs,
+    ProgramResult,
+    ProgramRunner,
 )
 from cluster_reconciler.messages import Disposition
 from tests.kits.process.process_kit import command_line
@@ -32,7 +32,7 @@ def lab(tmp_path_factory):
 
 
 def on(lab, **settings):
-    return closing(Programs(SshAddress("h0"), ssh_config=str(lab.config), **settings))
+    return closing(ProgramRunner(SshAddress("h0"), ssh_config=str(lab.config), **settings))
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,9 @@ def programs(request, monkeypatch):
     monkeypatch.setenv("BAD_ONE", "1")
     monkeypatch.setenv("GOOD", "2")
     return (
-        Programs(unset="BAD_.*") if request.param == "here" else request.getfixturevalue("remote")
+        ProgramRunner(unset="BAD_.*")
+        if request.param == "here"
+        else request.getfixturevalue("remote")
     )
 
 
@@ -56,14 +58,14 @@ def test_scheduler_commands_get_their_arguments_verbatim_and_a_filtered_environm
 
     done = programs.run(["sh", "-c", script, text], input="é" * 1_000_000)
 
-    assert done == Finished(3, "é" * 1_000_000, f"{text} 2")
+    assert done == ProgramResult(3, "é" * 1_000_000, f"{text} 2")
 
 
 @pytest.mark.server
 def test_output_that_a_child_prints_after_a_scheduler_command_exits_is_still_captured(programs):
     done = programs.run(["sh", "-c", "(while kill -0 $$; do :; done 2>&-; echo last) & echo first"])
 
-    assert done == Finished(0, "first\nlast\n", "")
+    assert done == ProgramResult(0, "first\nlast\n", "")
 
 
 @pytest.mark.server
@@ -92,7 +94,7 @@ def test_a_scheduler_command_that_times_out_is_killed_and_its_outcome_is_reporte
 
 @pytest.mark.process
 def test_scheduler_commands_run_in_their_own_process_session_so_ctrl_c_cannot_reach_them():
-    done = Programs().run([sys.executable, "-IS", "-c", "import os; print(os.getsid(0))"])
+    done = ProgramRunner().run([sys.executable, "-IS", "-c", "import os; print(os.getsid(0))"])
 
     assert int(done.stdout) != os.getsid(0)
 
@@ -146,7 +148,7 @@ def test_a_failed_ssh_login_says_which_step_failed_and_is_not_retried_for_every_
     stranger = SshAddress("127.0.0.1", lab.hosts[0].port)
     (config := lab.folder / "empty").write_text(f"UserKnownHostsFile {lab.folder}/none\n")
 
-    with closing(Programs(stranger, ssh_config=str(config))) as programs:
+    with closing(ProgramRunner(stranger, ssh_config=str(config))) as programs:
         for _ in range(5):
             with pytest.raises(NotRun, match=r"^host key: login host .* is not in known_hosts"):
                 programs.run(["true"])
@@ -166,7 +168,7 @@ def test_the_error_for_missing_python_on_a_login_host_suggests_setting_its_path(
 @pytest.mark.server
 def test_closing_the_connection_leaves_no_process_on_the_login_host(lab):
     host = lab.host()
-    with closing(Programs(SshAddress(host.name), ssh_config=str(lab.config))) as programs:
+    with closing(ProgramRunner(SshAddress(host.name), ssh_config=str(lab.config))) as programs:
         programs.run(["true"])
 
     until(lambda: not host.processes(), "the relay ends")

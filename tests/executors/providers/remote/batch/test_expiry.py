@@ -8,11 +8,19 @@ import pytest
 
 from cluster_reconciler import EventKind, JobsFailed, MachinesProvider, ProviderError
 from cluster_reconciler.executors.machines import CommandAddress
-from cluster_reconciler.executors.node.keeper.wall_time import THAW_S, WallTime, plan_stop, stop_in
+from cluster_reconciler.executors.node.keeper.wall_time import (
+    AFTER_RESUME_S,
+    MachineEndWatcher,
+    schedule_wall_time_stop,
+    seconds_until_stop,
+)
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.providers.remote.agent.upload import Uploader
 from cluster_reconciler.executors.providers.remote.machines import shared_disk
-from cluster_reconciler.executors.providers.remote.machines.wall_times import Allocation, spread
+from cluster_reconciler.executors.providers.remote.machines.wall_times import (
+    WallTimeWindow,
+    staggered_stop_times,
+)
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.expiry_kit import Site
 from tests.kits.waiting import DEADLINE_S, until
@@ -45,29 +53,29 @@ def told(cluster, part):
 def test_a_job_is_stopped_early_enough_before_its_wall_time_to_exit_and_have_its_outputs_fetched(
     limit, stop_time, early
 ):
-    assert Allocation(0, limit, stop_time).last_stop == limit - early
+    assert WallTimeWindow(0, limit, stop_time).latest_stop_time == limit - early
 
 
 def test_a_job_resumed_after_being_suspended_past_its_wall_time_is_stopped_only_after_a_short_delay(
     tmp_path,
 ):
-    wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
-    plan_stop(str(tmp_path), -1)
+    wall_time, thawed = MachineEndWatcher(str(tmp_path)), time.monotonic() + HOUR
+    schedule_wall_time_stop(str(tmp_path), -1)
 
     wall_time.tick(thawed)
     was_near = wall_time.is_near
-    wall_time.tick(thawed + THAW_S)
+    wall_time.tick(thawed + AFTER_RESUME_S)
 
     assert (was_near, wall_time.is_near) == (False, True)
 
 
 def test_services_with_the_same_wall_time_are_scheduled_to_stop_at_staggered_times():
     nodes = [type("Node", (), {"name": f"w-{n}"})() for n in range(5)]
-    terms = dict.fromkeys(nodes[:4], Allocation(0, 1000, 10))
+    terms = dict.fromkeys(nodes[:4], WallTimeWindow(0, 1000, 10))
 
-    before = spread(terms, 4)
+    before = staggered_stop_times(terms, 4)
     del terms[nodes[3]]
-    after = spread({**terms, nodes[4]: Allocation(800, 1800, 10)}, 4)
+    after = staggered_stop_times({**terms, nodes[4]: WallTimeWindow(800, 1800, 10)}, 4)
 
     assert [before[node] for node in nodes[:4]] == [940, 890, 840, 790]
     assert [after[node] for node in nodes[:3]] == [940, 890, 840]
@@ -142,12 +150,12 @@ def test_extending_or_removing_the_wall_time_updates_the_jobs_scheduled_stop(sit
     with site.running(WAITS):
         site.await_starts(1)
         [place] = map(str, site.places.iterdir())
-        assert stop_in(place) < HOUR
+        assert seconds_until_stop(place) < HOUR
 
         site.batch.change("m0", time_left=2 * HOUR)
-        until(lambda: stop_in(place) > HOUR, "the stop is later")
+        until(lambda: seconds_until_stop(place) > HOUR, "the stop is later")
         site.batch.change("m0", time_left=None)
-        until(lambda: stop_in(place) is None, "no stop is planned")
+        until(lambda: seconds_until_stop(place) is None, "no stop is planned")
 
 
 @pytest.mark.process
@@ -210,7 +218,7 @@ def test_a_job_that_reaches_its_wall_time_while_no_reconciler_runs_does_not_use_
     with site.running(TRAINS) as cluster:
         site.await_starts(1)
         cluster.close(drain=False)
-    plan_stop(str(next(site.places.iterdir())), 0)
+    schedule_wall_time_stop(str(next(site.places.iterdir())), 0)
     until(site.has_ended, "its keeper has stopped it")
     site.batch.kill("m0", "it has reached its wall time")
 
@@ -296,7 +304,7 @@ def test_an_interrupted_checkpoint_upload_does_not_overwrite_the_saved_checkpoin
         (work / "state").write_text("sa")
         raise ProviderError("the copy is cut off")
 
-    monkeypatch.setattr(Uploader, "bring", cut_off)
+    monkeypatch.setattr(Uploader, "upload_tree", cut_off)
     with site.running(TRAINS, retries=1) as cluster:
         site.await_starts(1)
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("own_state")
 
 @pytest.fixture
 def jobs(tmp_path, monkeypatch):
-    monkeypatch.setattr(shared_disk, "GIVE_BACK_S", 0.05)
+    monkeypatch.setattr(shared_disk, "IDLE_RELEASE_S", 0.05)
     made = Away(tmp_path, CommandAddress((), name="login"), 72 * HOUR)
     yield made
     made.batch.end()
@@ -46,7 +46,7 @@ def test_a_slurm_job_or_pod_that_is_never_used_ends_within_minutes(
 
 @pytest.mark.parametrize("text", ["", "its command's end: {", "its command's end: [1]\n"])
 def test_no_command_result_is_read_from_a_pods_truncated_or_malformed_termination_message(text):
-    assert (words.end_in(text), words.for_people(text)) == (None, "")
+    assert (words.parse_termination_message(text), words.without_status_line(text)) == (None, "")
 
 
 @pytest.mark.process
@@ -100,7 +100,7 @@ def test_a_finished_jobs_machine_is_not_released_if_its_folder_is_not_on_a_share
     async def ask(_disk, what, **_fields):
         return {"mark_shared": {"is_marked": False}, "survey": {"places": {}}}[what]
 
-    monkeypatch.setattr(shared_disk.DiskLink, "ask", ask)
+    monkeypatch.setattr(shared_disk.SharedDiskLink, "ask", ask)
     jobs.leave(WAITS, outputs=None)
 
     jobs.go()
@@ -190,7 +190,9 @@ def test_a_new_reconciler_reports_a_succeeded_jobs_outputs_as_lost_if_its_pod_ha
     until(pods.has_ended, "the command has succeeded")
 
     assert pods.pass_time_until_end("m0") == words.UNATTENDED
-    is_told = pytest.raises(JobsFailed, match=r"has succeeded, but they are lost.*`unattended`")
+    is_told = pytest.raises(
+        JobsFailed, match=r"has succeeded, but the outputs are lost.*`unattended`"
+    )
     with pods.running(command, fetch_timeout=0.1) as cluster, is_told:
         cluster.wait_finished(DEADLINE_S)
     assert pods.starts() == ["x"]

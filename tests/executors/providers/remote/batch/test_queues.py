@@ -42,7 +42,7 @@ def hasty(monkeypatch):
         monkeypatch.setattr(queue_poller, name, 0.03)
     monkeypatch.setattr(listing, "GAP_S", 0.01)
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.1)
-    monkeypatch.setattr(queue_poller, "WORTH_S", 0)
+    monkeypatch.setattr(queue_poller, "REPORT_AFTER_S", 0)
     monkeypatch.setattr(orders, "ASK_MIN_S", 0.02)
 
 
@@ -81,7 +81,7 @@ def test_queued_nodes_are_not_resubmitted_after_a_scheduler_outage_and_a_reconci
 
     scheduler.is_away = True
     with running(scheduler, workers(3), retry=RETRY, store=store) as cluster:
-        until(lambda: waits(cluster) == {source.AWAY.what}, "it shows")
+        until(lambda: waits(cluster) == {source.SERVER_WAIT.what}, "it shows")
         clock.outlast(cluster, RETRY.endpoint_timeout)
         scheduler.is_away = False
         until(lambda: waits(cluster) == IN_QUEUE, "the server is back")
@@ -106,17 +106,20 @@ def test_a_queued_machine_that_can_never_start_is_reported_as_an_error_and_is_no
     tmp_path, hasty, monkeypatch
 ):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
-    scheduler, stuck = Scheduler(tmp_path, is_full=True), provisioning_errors.ProvisioningErrors()
+    scheduler, stuck = (
+        Scheduler(tmp_path, is_full=True),
+        provisioning_errors.ProvisioningErrorMonitor(),
+    )
     with running(scheduler, workers(3)) as cluster:
         until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
 
         for job in scheduler.jobs:
             scheduler.change(job, never_starts=True, waiting="PartitionTimeLimit; lower `time`")
         until(lambda: wait_kinds(cluster) == {WaitKind.NEVER_STARTS}, "it shows")
-        stuck.hear(
+        stuck.record_event(
             next(e for e in cluster.events(past=True) if e.kind is EventKind.BLOCKED), cluster
         )
-        stuck.look(cluster, print)
+        stuck.check_blocked_nodes(cluster, print)
 
         assert stuck.refusal.endswith("its machine cannot start: PartitionTimeLimit; lower `time`")
         assert len(failures(cluster)) == 1
@@ -124,6 +127,31 @@ def test_a_queued_machine_that_can_never_start_is_reported_as_an_error_and_is_no
             scheduler.change(job, never_starts=False, waiting="Resources")
         until(lambda: waits(cluster) == IN_QUEUE, "it is in the queue again")
         assert (scheduler.calls["create"], scheduler.calls["destroy"]) == (3, 0)
+
+
+def test_a_machine_that_can_never_start_ends_the_run_although_its_reason_was_briefly_missing(
+    tmp_path, hasty, monkeypatch
+):
+    # given a machine that was reported, only once, as unable to start
+    monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
+    monkeypatch.setattr(provisioning_errors, "CHECK_INTERVAL_S", 0)
+    scheduler = Scheduler(tmp_path, is_full=True)
+    monitor = provisioning_errors.ProvisioningErrorMonitor()
+    with running(scheduler, workers(1)) as cluster:
+        until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
+        scheduler.change(*scheduler.jobs, never_starts=True, waiting="no Python")
+        blocked = next(e for e in cluster.events(past=True) if e.kind is EventKind.BLOCKED)
+        monitor.record_event(blocked, cluster)
+
+        # when one check sees a status without that reason, and the next check sees it again
+        status = cluster.status()
+        gap = replace(status, nodes=(replace(status.nodes[0], wait_kind=WaitKind.POLL),))
+        monitor.check_blocked_nodes(Mock(is_draining=False, status=lambda **_: gap), print)
+        assert monitor.refusal is None
+        monitor.check_blocked_nodes(cluster, print)
+
+        # then
+        assert monitor.refusal.endswith("its machine cannot start: no Python")
 
 
 def test_scaling_down_cancels_a_queued_node_without_waiting_for_the_next_poll(
@@ -216,17 +244,19 @@ def test_a_stop_repeats_a_listing_out_of_turn_until_one_succeeds(tmp_path, monke
         provider.list_leases(1)
         machine = provider.create_lease(attempt(0), spec()).lease.lease_id
         provider._source.records[attempt(0)].has_stored_start = True
-        locate = partial(provider._source._locate, provider._source.records[attempt(0)])
+        locate = partial(
+            provider._source._refresh_self_started_job, provider._source.records[attempt(0)]
+        )
         scheduler.is_away = True
-        monkeypatch.setattr(listing, "AGAIN_S", NEVER_S)
+        monkeypatch.setattr(listing, "RETRY_AFTER_ERROR_S", NEVER_S)
         for _ in range(3):
-            with pytest.raises(ProviderError, match="not listed yet"):
+            with pytest.raises(ProviderError, match="does not list the node's machine yet"):
                 locate()
         assert scheduler.calls["list"] == 2
 
         # when
         scheduler.is_away = False
-        monkeypatch.setattr(listing, "AGAIN_S", 0)
+        monkeypatch.setattr(listing, "RETRY_AFTER_ERROR_S", 0)
         for _ in range(3):
             locate()
 
@@ -243,7 +273,7 @@ def test_a_stop_that_cannot_reach_its_job_lists_once_out_of_turn(tmp_path, monke
         source, record = provider._source, provider._source.records[attempt(0)]
         until(lambda: source.lookup_endpoint(attempt(0), machine).endpoint, "it is connected")
         scheduler.end(machine, "it was cancelled")
-        until(lambda: not record.answers, "its link is down")
+        until(lambda: not record.is_connected, "its link is down")
         monkeypatch.setattr(source.leases, "stop", Mock(side_effect=link.Unreachable("no job")))
 
         # when
@@ -277,7 +307,7 @@ def test_the_outcome_of_a_crashed_job_submission_is_unknown_until_the_next_sched
         with pytest.raises(ProviderError):
             provider.create_lease(attempt(0), spec())
 
-        with pytest.raises(Throttled, match="whether its order was accepted"):
+        with pytest.raises(Throttled, match="whether its request was accepted"):
             provider.find_lease(attempt(0))
 
 
@@ -343,7 +373,7 @@ def test_a_node_fails_with_the_reason_when_someone_else_cancels_its_queued_sched
 def test_exit_code_zero_during_preemption_does_not_count_as_success(
     tmp_path, hears_first, monkeypatch
 ):
-    monkeypatch.setattr(queue_poller, "CAUSE_S", NEVER_S)
+    monkeypatch.setattr(queue_poller, "CAUSE_WAIT_S", NEVER_S)
     scheduler, pids = Scheduler(tmp_path), tmp_path / "pids"
     command = f"trap 'exit 0' TERM; echo $PPID $$ > {pids}; sleep 1000 & wait"
     with running(scheduler, workers(1, command, lifecycle=Lifecycle(restart="never"))) as cluster:
@@ -368,14 +398,14 @@ def test_exit_code_zero_during_preemption_does_not_count_as_success(
 def test_a_killed_job_fails_with_the_cause_that_was_listed_while_its_machine_was_offline(
     tmp_path, hasty, monkeypatch, times_out
 ):
-    monkeypatch.setattr(queue_poller, "CAUSE_S", NEVER_S)
+    monkeypatch.setattr(queue_poller, "CAUSE_WAIT_S", NEVER_S)
     scheduler, keeper = Scheduler(tmp_path), tmp_path / "keeper"
     provider = MachinesProvider(scheduler, lost_after=NEVER_S)
     command = f"echo $PPID > {keeper}; exec sleep 1000"
     shape = workers(1, command, lifecycle=Lifecycle(restart="never"))
     with Cluster.start(shape, providers=[provider], retry=RETRY) as cluster:
         until(lambda: keeper.exists() and keeper.read_text(), "it runs")
-        (connection,) = provider._links.connected()
+        (connection,) = provider._links.connected_links()
         os.kill(int(keeper.read_text()), signal.SIGTERM)
         until(lambda: "the cause" in str(waits(cluster)), "the end is heard")
         scheduler.cut("j0")
@@ -384,13 +414,13 @@ def test_a_killed_job_fails_with_the_cause_that_was_listed_while_its_machine_was
         await_listings(scheduler, 2)
 
         if times_out == "while offline":
-            monkeypatch.setattr(queue_poller, "CAUSE_S", 0)
+            monkeypatch.setattr(queue_poller, "CAUSE_WAIT_S", 0)
             await_listings(scheduler, 3)
         with scheduler.lock:  # No further listing can bring the cause.
             scheduler.start("j0")
             if times_out == "once reconnected":
                 until(connection.up.is_set, "it answers again")
-                monkeypatch.setattr(queue_poller, "CAUSE_S", 0)
+                monkeypatch.setattr(queue_poller, "CAUSE_WAIT_S", 0)
 
             assert "its machine j0 has stopped: it ran out of memory" in failure(cluster)
 

@@ -9,7 +9,7 @@ from cluster_reconciler import EventKind
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.batch.first_process import UNATTENDED
 from cluster_reconciler.executors.node.keeper.presence import MACHINE_ENDS
-from cluster_reconciler.executors.node.machine import marked
+from cluster_reconciler.executors.node.machine import pids_by_marked_folder
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.messages import Lifecycle
 from tests.kits.process.process_kit import SLEEP, command_line
@@ -37,11 +37,11 @@ def running(held, command=SLEEP, **settings):
 
 def test_a_node_survives_an_outage_of_the_server_that_relays_its_connection(held):
     cluster = running(held)
-    (way,) = held.provider._links.connected()
+    (way,) = held.provider._links.connected_links()
 
     held.go_away()
-    said = "pod m0: connection: it cannot be made (error: the server is away); it is tried again"
-    until(lambda: way.trouble() == said, "a try fails")
+    said = "pod m0: connection: it cannot be made (error: the server is away); the connection is tried again"
+    until(lambda: way.failure_message() == said, "a try fails")
     held.come_back()
 
     first(cluster, EventKind.PROGRESS, "pod m0 answers again")
@@ -53,7 +53,9 @@ def test_a_node_survives_an_outage_of_the_server_that_relays_its_connection(held
 def commands_of(folder):
     name = str(folder / "m0")
     return [
-        pid for pid in marked([name], "HELD").get(name, ()) if command_line(pid) == "sleep 1000"
+        pid
+        for pid in pids_by_marked_folder([name], "HELD").get(name, ())
+        if command_line(pid) == "sleep 1000"
     ]
 
 
@@ -111,7 +113,9 @@ def test_an_abandoned_pod_stays_up_longer_if_its_job_declares_outputs(held):
 
     die_with_a_node(held.folder, f'Lifecycle("never", outputs=("a",), outputs_to="{name}")')
 
-    until(lambda: marked([name], "HELD")[name] == [machine.pid], "the keeper has ended")
+    until(
+        lambda: pids_by_marked_folder([name], "HELD")[name] == [machine.pid], "the keeper has ended"
+    )
     with pytest.raises(subprocess.TimeoutExpired):
         machine.wait(0.2)
 

@@ -12,7 +12,7 @@ from cluster_reconciler import MachinesProvider, ProviderError
 from cluster_reconciler.actors.runtime import drain_time
 from cluster_reconciler.actors.service.changes import provisioning_errors
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.machines import OfferGone, Throttled, Traits
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines import listing, orders
@@ -69,16 +69,18 @@ def test_rental_requests_are_spaced_to_match_the_clouds_rate_limit_so_that_all_a
 
 def test_startup_is_aborted_only_when_none_of_the_rented_machines_can_start(monkeypatch):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
-    monkeypatch.setattr(provisioning_errors, "LOOK_S", 0)
-    monkeypatch.setattr(listing, "AGE_S", 0.05)
-    cloud, errors = Seller(), provisioning_errors.ProvisioningErrors()
+    monkeypatch.setattr(provisioning_errors, "CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(listing, "CACHE_S", 0.05)
+    cloud, errors = Seller(), provisioning_errors.ProvisioningErrorMonitor()
     cloud.boots = True
 
     def refusal_after(machine, stuck):
         cloud.change(machine, never_starts=True, waiting="no such image")
         until(lambda: str(cluster.status().nodes).count("a change, since") == stuck, "it shows")
-        errors.hear(next(e for e in cluster.events(past=True) if e.kind == "blocked"), cluster)
-        errors.look(cluster, print)
+        errors.record_event(
+            next(e for e in cluster.events(past=True) if e.kind == "blocked"), cluster
+        )
+        errors.check_blocked_nodes(cluster, print)
         return errors.refusal
 
     with running(cloud, workers(2)) as cluster:
@@ -141,7 +143,7 @@ def test_cluster_shutdown_does_not_time_out_as_long_as_machines_keep_being_destr
 def test_deleted_nodes_give_up_their_turns_in_the_rate_limited_rental_queue(
     paused_clock, deleted, wasted
 ):
-    queue = orders.Throttle(SimpleNamespace(seconds=4.5, free_at=0))
+    queue = orders.CreationThrottle(SimpleNamespace(seconds=4.5, free_at=0))
     due, given, questions = dict.fromkeys(range(20), monotonic()), [], 0
 
     while due:
@@ -150,7 +152,7 @@ def test_deleted_nodes_give_up_their_turns_in_the_rate_limited_rental_queue(
         if len(given) >= 2 and number in deleted:
             continue
         questions += 1
-        if (later := queue.ask(attempt(number))) is None:
+        if (later := queue.request_turn(attempt(number))) is None:
             given.append(monotonic())
         else:
             due[number] = monotonic() + later[0] + 0.001
@@ -212,7 +214,7 @@ def test_a_sold_out_or_throttled_rental_is_retried_without_a_node_failure(refusa
         return Seller.rent(cloud, order)
 
     cloud.rent = refusing
-    with running(proxy_of(cloud, "ssh", []), workers(1)) as cluster:
+    with running(wrap_plug_in(cloud, "ssh", []), workers(1)) as cluster:
         until(lambda: cloud.machines, "it is rented")
         assert failures(cluster) == []
 
@@ -273,7 +275,7 @@ def test_a_host_whose_machine_failed_is_not_rented_next_unless_the_cause_was_a_n
     cloud.boots, cloud.stock[0] = True, Offer("o0", 0.1, host="h0", is_spot=is_spot)
     with providing(cloud) as provider:
         lease = rent(provider, 0)
-        record = provider._source.records.of(attempt(0))
+        record = provider._source.records.get_or_blank(attempt(0))
         record.has_had_login, record.is_new = was_used, is_new or not dies
         cloud.change("m0", alive=not dies)
         provider.list_leases(1)
@@ -299,7 +301,7 @@ def test_an_offer_without_a_price_is_refused_when_the_run_has_a_budget(paused_cl
     cloud, told = Seller(), Told(limited=True)
     cloud.stock = [Offer("o", None)]
     with providing(cloud, told) as provider:
-        with pytest.raises(ProviderError, match="`budget` cannot be kept") as raised:
+        with pytest.raises(ProviderError, match="`budget` cannot be enforced") as raised:
             provider.prepare_lease(attempt(0), spec(), 1)
         assert raised.value.error.needs_user
 
@@ -350,7 +352,7 @@ def test_an_old_plug_in_still_works_if_its_attribute_names_clash_with_later_addi
     class Released(Cloud):
         traits, pace, offers = {"sells": True}, 3, property(lambda self: 1 / 0)
 
-    provider = MachinesProvider(proxy_of(Released(), "ssh", []))
+    provider = MachinesProvider(wrap_plug_in(Released(), "ssh", []))
 
     assert (Capabilities.of(provider).prices, provider.list_offers(spec().shape)) == ("unknown", [])
     assert rent(provider, 0).lease_id == "m0"
@@ -365,8 +367,8 @@ def test_secrets_are_redacted_from_the_diagnostics_and_errors_of_a_provider_plug
         raise ProviderError("sesame is wrong", needs_user=True)
 
     cloud.offers = offers
-    with providing(proxy_of(cloud, "ssh", ["sesame"])) as inner:
-        provider = proxy_of(inner, "other", [])
+    with providing(wrap_plug_in(cloud, "ssh", ["sesame"])) as inner:
+        provider = wrap_plug_in(inner, "other", [])
         assert (isinstance(provider, Rents), Capabilities.of(provider).prices) == (True, "known")
         assert provider.diagnose([])[0].text == "*** is wrong"
         with pytest.raises(ProviderError, match=r"\*\*\* is wrong") as raised:
@@ -423,7 +425,7 @@ def test_a_plug_in_is_told_which_hosts_to_avoid_only_if_it_has_a_create_avoiding
     able.create_avoiding = lambda *given: asked.append(given[3]) or able.create(*given[:3])
 
     for cloud in plain, able:
-        with providing(proxy_of(cloud, "ssh", ())) as provider:
+        with providing(wrap_plug_in(cloud, "ssh", ())) as provider:
             provider.watch_avoided_hosts(lambda _node: frozenset({"b", "a"}))
             rent(provider, 0)
 

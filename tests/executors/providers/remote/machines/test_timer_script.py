@@ -10,7 +10,7 @@ from cluster_reconciler.executors.node.keeper import timer
 from cluster_reconciler.executors.node.keeper.timer import NAME, ORDERS, OWED
 from cluster_reconciler.executors.providers.remote.machines.timer_script import (
     DEADLINE,
-    timer_script,
+    self_destruct_script,
 )
 from tests.kits.clouds.rack import Rack
 from tests.kits.waiting import until
@@ -21,7 +21,7 @@ HOUR = 3600
 
 
 def script(self_destruct="poweroff", *, date=10**6, most=HOUR, least=60):
-    return timer_script(self_destruct, date=int(time.time()) + date, most=most, least=least)
+    return self_destruct_script(self_destruct, date=int(time.time()) + date, most=most, least=least)
 
 
 def line(*numbers):
@@ -54,7 +54,7 @@ def rack(tmp_path):
 def test_timer_script_accepts_a_long_self_destruct_command_and_rejects_an_oversized_command():
     assert len(script("x" * 1300).encode()) <= 2500, "as `Order.script` promises"
 
-    with pytest.raises(ProviderError, match=r"make it \d+ bytes shorter"):
+    with pytest.raises(ProviderError, match=r"shorten it by \d+ bytes"):
         script("x" * 2000)
 
 
@@ -63,14 +63,14 @@ def test_a_machines_shutdown_timer_cannot_be_extended_past_its_hard_deadline(tmp
     orders.touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
     monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
-    timer.renew(10, 50, 2)
+    timer.renew_self_destruct_timer(10, 50, 2)
     seen = []
 
     for seconds in (5, 20, 500):
-        timer.extend(seconds)
+        timer.postpone_self_destruct(seconds)
         seen.append(orders.read_text().strip())
     orders.write_text(torn := "1010 9050 2 2:1050:1010")
-    timer.extend(500)
+    timer.postpone_self_destruct(500)
 
     assert seen == [line(1010, 1050, 2), line(1020, 1050, 2), line(1050, 1050, 2)]
     assert orders.read_text() == torn
@@ -86,9 +86,9 @@ def test_a_finished_jobs_machine_shuts_down_early_only_if_its_outputs_survive_th
     monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
 
     def end_after(seconds):
-        timer.renew(HOUR, None, 2)
-        timer.hold_result(seconds)
-        timer.extend(HOUR)
+        timer.renew_self_destruct_timer(HOUR, None, 2)
+        timer.protect_unfetched_results(seconds)
+        timer.postpone_self_destruct(HOUR)
         return int(orders.read_text().split()[0]) - 1000
 
     assert end_after(300) == HOUR
@@ -102,9 +102,9 @@ def test_postponing_a_machines_shutdown_can_be_made_conditional_on_having_a_hard
     (orders := tmp_path / "orders").touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
     monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
-    timer.renew(10, None, 2)
+    timer.renew_self_destruct_timer(10, None, 2)
 
-    timer.extend(500, needs_limit=True)
+    timer.postpone_self_destruct(500, needs_limit=True)
 
     assert orders.read_text().split()[0] == "1010"
 
@@ -115,7 +115,7 @@ def test_the_shutdown_timer_powers_off_a_machine_with_unfetched_results_instead_
     rack, is_owed
 ):
     ends = {"self_stop": "echo stop >~/end; poweroff", "login": 60, "most": HOUR, "least": 0}
-    box = rack.boot(timer_script("echo destroy >~/end; poweroff", date=2**40, **ends))
+    box = rack.boot(self_destruct_script("echo destroy >~/end; poweroff", date=2**40, **ends))
 
     for _ in range(2):
         left(box)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider, ProviderError
 from cluster_reconciler.executors.node.keeper.timer import NO_LIMIT, ORDERS
 from cluster_reconciler.executors.providers.remote.agent import link
-from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.executors.providers.remote.machines import logins, timers
 from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.renting import Alone
@@ -136,11 +136,11 @@ def test_a_newly_rented_machine_is_set_to_shut_down_before_the_budget_runs_out(
     paused_clock, budgets, most, least
 ):
     settings = link.LinkSettings("python3", None, None, 120, HOUR, ())
-    with closing(Links(settings)) as links:
+    with closing(LinkPool(settings)) as links:
         timers = SelfDestructTimers(links, Cloud.traits)
         timers.spending = SimpleNamespace(seconds_left=iter(budgets).__next__)
 
-        scripts = [timers.script_for(shape().expand()["w-0"]) for _ in budgets]
+        scripts = [timers.boot_script(shape().expand()["w-0"]) for _ in budgets]
 
     given = re.search(r"(\d+) (\d+) 'poweroff'", scripts[-1]).groups()
     assert tuple(map(int, given)) == pytest.approx((most, least), abs=1)
@@ -266,7 +266,7 @@ def test_a_job_on_an_unreachable_machine_reruns_only_after_that_machine_is_destr
     clock.advance_until(lambda: "be renewed" in str(cluster.status().warnings), step=link.PING_S)
     clock.advance(2 * HOUR)
 
-    assert "w-0" in first(cluster, EventKind.WARNING, "its timer cannot be renewed")
+    assert "w-0" in first(cluster, EventKind.WARNING, "its self-destruct timer cannot be renewed")
     until(lambda: len(cloud.boxes) == 2, "it is replaced long before its time limit")
     assert cloud.destroyed == cloud.boxes[:1]
 
@@ -292,17 +292,17 @@ def test_a_run_with_a_budget_plans_to_stop_earlier_to_leave_time_for_fetching_la
 def test_a_machine_is_powered_off_between_attempts_to_download_its_outputs(
     cloud, start, tmp_path, monkeypatch
 ):
-    clock, must_stop = SteppedClock(), logins.Resumptions.must_stop
+    clock, must_stop = SteppedClock(), logins.StoppedMachineRestarter.decide_power_off
 
     def after_a_delay(self, record, **keys):
         """Let time pass only between the fetches that fail."""
-        if blocker.is_file() and not self.is_paused(record):
+        if blocker.is_file() and not self.should_stay_powered_off(record):
             clock.advance(logins.GAP_MAX_S)
         return must_stop(self, record, **keys)
 
     clock.pause()
     monkeypatch.setattr(logins, "monotonic", clock.monotonic)
-    monkeypatch.setattr(logins.Resumptions, "must_stop", after_a_delay)
+    monkeypatch.setattr(logins.StoppedMachineRestarter, "decide_power_off", after_a_delay)
     cloud.keep_disks()
     blocker = tmp_path / "out"
     keys = {"restart": "on-failure", "outputs": ["model"], "outputs_to": f"{blocker}/a"}
@@ -340,5 +340,5 @@ def test_a_machine_without_a_running_shutdown_timer_gives_a_warning(monkeypatch,
 
     cluster = start(shape(), unattended=HOUR)
 
-    warning = first(cluster, EventKind.WARNING, "no timer runs")
+    warning = first(cluster, EventKind.WARNING, "no self-destruct timer runs")
     assert ("w-0" in warning, cloud.boxes[0].ip in warning, restarts(cluster)) == (True, True, 0)

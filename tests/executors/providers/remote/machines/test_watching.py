@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, EventKind, MachinesProvider, ProviderError
-from cluster_reconciler.actors.runtime.monitors.leases import MissingLeases
+from cluster_reconciler.actors.runtime.monitors.leases import MissingMachineDetector
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.machines import CommandAddress
-from cluster_reconciler.executors.node.machine import marked
+from cluster_reconciler.executors.node.machine import pids_by_marked_folder
 from cluster_reconciler.executors.node.trees.stream import Receiver
 from cluster_reconciler.executors.providers.remote.agent import download, node
 from cluster_reconciler.executors.providers.remote.machines import addresses, listing, logins
@@ -51,7 +51,7 @@ def no_keeper_left(tmp_path, monkeypatch):
     """Kill the processes of the test's machines, which a fake cloud's `destroy` leaves running."""
 
     def are_gone():
-        pids = marked([mark], "TEST_MACHINES").get(mark, ())
+        pids = pids_by_marked_folder([mark], "TEST_MACHINES").get(mark, ())
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -65,9 +65,9 @@ def no_keeper_left(tmp_path, monkeypatch):
 
 @pytest.fixture
 def hasty(monkeypatch):
-    for module, name in (listing, "AGE_S"), (listing, "GAP_S"), (addresses, "GAP_S"):
+    for module, name in (listing, "CACHE_S"), (listing, "GAP_S"), (addresses, "GAP_S"):
         monkeypatch.setattr(module, name, 0.02)
-    monkeypatch.setattr(cloud_source, "LOOK_S", 0.05)
+    monkeypatch.setattr(cloud_source, "POLL_S", 0.05)
 
 
 class Cuttable(Cloud):
@@ -103,7 +103,7 @@ def booting(provider, count):
     return {attempt(n): provider.create_lease(attempt(n), spec()).lease for n in range(count)}
 
 
-def look(provider, leases):
+def look_up_endpoints(provider, leases):
     return [provider.lookup_endpoint(*one) for one in leases.items()]
 
 
@@ -120,7 +120,7 @@ def test_repeated_lookups_of_booting_machines_make_a_bounded_number_of_api_calls
         leases = booting(provider, 20)
 
         for _ in range(15):
-            assert look(provider, leases) == [EndpointLookup()] * 20
+            assert look_up_endpoints(provider, leases) == [EndpointLookup()] * 20
 
     assert cloud.calls["list"] == 1
     assert cloud.calls["address"] <= (23 if kind is Cloud else 0)
@@ -134,10 +134,10 @@ def test_the_addresses_of_20_machines_that_finish_booting_together_are_all_fetch
     cloud.boots = True
     with providing(cloud) as provider:
         leases = booting(provider, 20)
-        look(provider, leases)
+        look_up_endpoints(provider, leases)
         cloud.boots = False
 
-        look(provider, leases)
+        look_up_endpoints(provider, leases)
 
         assert cloud.calls["address"] == 40
 
@@ -161,7 +161,10 @@ def test_looking_up_a_machine_waits_for_a_fresh_machine_list_instead_of_one_requ
         booting(other, 1)
         with ThreadPoolExecutor() as threads:
             finding = threads.submit(provider.find_lease, attempt(0))
-            until(lambda: provider._leases.listing.calls(1).next, "it waits for another listing")
+            until(
+                lambda: provider._leases.listing.request_state(1).next,
+                "it waits for another listing",
+            )
             goes_on.set()
 
         assert finding.result().lease.lease_id == "m0"
@@ -171,13 +174,13 @@ def test_looking_up_a_machine_waits_for_a_fresh_machine_list_instead_of_one_requ
 def test_a_hanging_call_to_list_machines_blocks_neither_an_address_lookup_nor_destroying_a_machine(
     kind, monkeypatch
 ):
-    monkeypatch.setattr(listing, "SOON_S", 0.05)
+    monkeypatch.setattr(listing, "BRIEF_WAIT_S", 0.05)
     cloud, ends = kind(), threading.Event()
     cloud.boots, cloud.settle_time = True, 60
     cloud.list = lambda tags: ends.wait(DEADLINE_S) and []
     with providing(cloud) as provider:
         leases = booting(provider, 1)
-        assert look(provider, leases) == [EndpointLookup()]
+        assert look_up_endpoints(provider, leases) == [EndpointLookup()]
 
         provider.destroy_lease(attempt(0), leases[attempt(0)].handle)
 
@@ -335,7 +338,7 @@ def test_a_job_that_ends_while_its_machine_is_offline_succeeds_when_the_machine_
         await_listings(cloud, 2)
         assert "m0" in cloud.machines
         status = cluster.status()
-        assert status.nodes[0].waits_for == "an answer of its machine, although it is offline"
+        assert status.nodes[0].waits_for == "a response from its machine, although it is offline"
         assert status.nodes[0].until - status.at > timedelta(minutes=50)
         assert any("`down --abandon-outputs`" in text for text in status.warnings)
 
@@ -425,24 +428,27 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
 def test_an_empty_cloud_listing_does_not_mark_all_booting_machines_as_gone(
     paused_clock, monkeypatch
 ):
-    monkeypatch.setattr(listing, "AGE_S", 0)
+    monkeypatch.setattr(listing, "CACHE_S", 0)
     monkeypatch.setattr(listing, "GAP_S", 0)
     cloud, told = Seller(), Told()
     cloud.boots = True
     with providing(cloud, told) as provider:
         leases = booting(provider, 4)
         cloud.is_blind = True
-        assert look(provider, leases) == [LeaseAbsent()] + [LeaseAbsent(conclusive=False)] * 3
+        assert (
+            look_up_endpoints(provider, leases)
+            == [LeaseAbsent()] + [LeaseAbsent(conclusive=False)] * 3
+        )
         assert "lists none of this run's machines" in told.warnings["doubt of ssh"]
 
         # Its replacement is not listed either, and is kept like the others.
         provider.destroy_lease(attempt(0), leases.pop(attempt(0)).handle)
         leases[attempt(9)] = provider.create_lease(attempt(9), spec()).lease
-        assert look(provider, leases) == [LeaseAbsent(conclusive=False)] * 4
+        assert look_up_endpoints(provider, leases) == [LeaseAbsent(conclusive=False)] * 4
 
         # Now it is listed, and the others are really gone.
         cloud.machines, cloud.is_blind = {"m4": cloud.machines["m4"]}, False
-        assert look(provider, leases) == [LeaseAbsent()] * 3 + [EndpointLookup()]
+        assert look_up_endpoints(provider, leases) == [LeaseAbsent()] * 3 + [EndpointLookup()]
         assert told.warnings["doubt of ssh"] is None
 
 
@@ -473,10 +479,10 @@ def test_a_new_reconciler_waits_only_once_for_missing_machines_to_reappear_and_t
 
 
 def test_a_suddenly_empty_machine_list_causes_nodes_to_be_replaced_only_one_at_a_time():
-    missing, nodes = MissingLeases(timedelta(0)), [attempt(n) for n in range(20)]
+    missing, nodes = MissingMachineDetector(timedelta(0)), [attempt(n) for n in range(20)]
 
     def told(second, known, listed=()):
-        return missing.judge(at(second), known, listed, lambda _identity: False).missing
+        return missing.find_missing(at(second), known, listed, lambda _identity: False).missing
 
     assert [told(0, nodes), told(30, nodes)] == [(), (nodes[0],)]
     known = [*nodes[1:], attempt(20)]
@@ -575,7 +581,7 @@ def test_tasks_sharing_a_machine_each_fetch_the_outputs_named_by_their_matrix_va
 def test_a_job_without_declared_outputs_still_has_its_files_fetched_unless_that_takes_too_long(
     monkeypatch, seconds, found
 ):
-    monkeypatch.setattr(download, "UNDECLARED_S", seconds)
+    monkeypatch.setattr(download, "RESCUE_TIMEOUT_S", seconds)
     command = "test $CLUSTER_RECONCILER_INDEX = 1 || echo weights > model"
 
     with running(Cloud(), workers(2, command, lifecycle=Lifecycle(restart="never"))) as cluster:

@@ -88,7 +88,7 @@ def test_a_failed_login_is_retried_immediately_when_the_run_is_given_a_new_ssh_a
     monkeypatch.setattr(link, "FIRST_PAUSE_S", 600)
     monkeypatch.setattr(link, "PAUSE_MAX_S", 600)
     (folder := tmp_path / "run").mkdir()
-    ssh_agents.accept_offers(folder, lambda: "`status`")
+    ssh_agents.accept_shared_agents(folder, lambda: "`status`")
     new_key(tmp_path / "other")
     with agent_with(key) as old, agent_with(tmp_path / "other") as wrong, agent_with(key) as new:
         monkeypatch.setenv("SSH_AUTH_SOCK", old.path)
@@ -114,6 +114,6 @@ def test_a_run_keeps_its_working_ssh_agent_when_a_later_cli_call_has_a_dead_or_m
         killed.process.wait()
         for path in (good.path, killed.path, "", "/nowhere"):
             monkeypatch.setenv("SSH_AUTH_SOCK", path)
-            ssh_agents.offer(tmp_path)
+            ssh_agents.share_agent(tmp_path)
 
         assert os.readlink(tmp_path / "ssh-agent") == good.path

@@ -67,7 +67,7 @@ def test_ssh_provider_suggests_installing_openssh_or_asyncssh_when_both_are_miss
         (plain(known="* {other}"), "differs from the one in known_hosts"),
         (plain(known="* {key}@revoked * {key}"), "revoked"),
         (plain("HostKeyAlgorithms rsa-sha2-512"), "check HostKeyAlgorithms"),
-        (plain("ProxyCommand false"), "its ProxyCommand fails"),
+        (plain("ProxyCommand false"), "the host's ProxyCommand fails"),
         (plain("RevokedHostKeys {at}/other.pub"), NEEDS_SSH),
         (plain("RequiredRSASize 3072"), NEEDS_SSH),
         (plain("CheckHostIP yes"), NEEDS_SSH),
@@ -98,7 +98,7 @@ def test_asyncssh_fallback_logs_in_with_a_generated_key_and_pins_the_first_host_
     lab, no_ssh, tmp_path
 ):
     host = lab.host()
-    key_pairs.create(key := tmp_path / "made")
+    key_pairs.ensure_private_key(key := tmp_path / "made")
     (lab.folder / "key.pub").write_text(key_pairs.public_key(key))
     address = SshAddress(host.address, host.port, key_file=str(key), trust_first_key=True)
     dialer = Dialer(address, None, lambda: None)

@@ -9,7 +9,10 @@ from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport import ssh_target
-from cluster_reconciler.executors.providers.remote.transport.host_names import host_text, parse_host
+from cluster_reconciler.executors.providers.remote.transport.host_names import (
+    format_ssh_address,
+    parse_host,
+)
 from cluster_reconciler.executors.providers.ssh import host_pool
 from tests.kits.ports import free_port
 from tests.kits.ssh.agents import agent_with
@@ -36,7 +39,7 @@ def refusal(start, **settings):
     ],
 )
 def test_ssh_host_strings_round_trip_through_parse_and_format(text, address):
-    assert (parse_host(text), host_text(address)) == (address, text)
+    assert (parse_host(text), format_ssh_address(address)) == (address, text)
 
 
 @pytest.mark.server
@@ -213,7 +216,7 @@ def test_the_warning_for_a_failed_proxy_command_includes_its_error_output(lab, s
 
     warning = first(start(workers(1), ["h0"]), EventKind.WARNING)
 
-    assert "its ProxyCommand fails" in warning and said in warning
+    assert "the host's ProxyCommand fails" in warning and said in warning
 
 
 @pytest.mark.server

@@ -12,7 +12,7 @@ import pytest
 
 from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
-from cluster_reconciler.executors.node.machine import descendants, read
+from cluster_reconciler.executors.node.machine import descendants, read_proc
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport import ssh_program, ssh_target
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
@@ -60,7 +60,7 @@ def test_a_second_factor_prompt_is_reported_without_an_answer_or_another_login_a
     host = lab.pam_host(f"pam_exec.so expose_authtok /bin/touch {lab.folder}/answered")
     dialer = Dialer(SshAddress("h0"), str(lab.config), lambda: None)
 
-    assert all("it asks for a second factor" in said_by(dialer) for _ in range(3))
+    assert all("the host asks for a second factor" in said_by(dialer) for _ in range(3))
 
     assert not (lab.folder / "answered").exists()
     assert host.log.read_text().count("Postponed keyboard-interactive") == 1
@@ -153,7 +153,9 @@ def test_a_proxyjump_cycle_is_rejected(lab, start):
     lab.host()
     lab.configure("ProxyJump other\nHost other\nHostName 127.0.0.1\nProxyJump h0")
 
-    with pytest.raises(StartFailed, match="ProxyJump leads in a circle"):
+    with pytest.raises(
+        StartFailed, match="ProxyJump settings in the SSH configuration form a loop"
+    ):
         start(workers(1))
 
 
@@ -162,7 +164,7 @@ def test_reading_ssh_config_times_out_when_a_match_exec_hangs(lab, monkeypatch):
     lab.host()
     lab.configure('Match exec "sleep 1000"')
 
-    assert "its SSH settings are not read within 0.3 s" in refusal(
+    assert "the host's SSH settings could not be read within 0.3 s" in refusal(
         SshAddress("h0"), str(lab.config)
     )
 
@@ -183,8 +185,8 @@ def test_no_ssh_outlives_a_killed_reconciler(lab):
                 with suppress(ProcessLookupError):  # A short helper of the start may have ended.
                     os.kill(pid, signal.SIGSTOP)
             children = descendants(up.pid)
-            assert [read(pid, "comm") for pid in children].count(b"ssh\n") == 3
+            assert [read_proc(pid, "comm") for pid in children].count(b"ssh\n") == 3
         finally:
             up.kill()
 
-    until(lambda: not any(read(pid, "cmdline") for pid in children), "they end")
+    until(lambda: not any(read_proc(pid, "cmdline") for pid in children), "they end")

@@ -1,0 +1,90 @@
+"""Reads `.gitignore` files.  That needs neither git nor a repository."""
+
+import fnmatch
+import os
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from msgspec import Struct
+
+_PART = re.compile(r"(?<![^/])\*\*(?:/|$)|\*|\\.|\[[!^]?.[^\]]*\]|.")
+_WILDCARDS = {"**/": "(?:.*/)?", "**": ".+", "*": "[^/]*", "?": "[^/]"}
+
+
+class Rule(Struct, frozen=True):
+    """One line of a `.gitignore`."""
+
+    path: re.Pattern[str]
+    only_folders: bool
+    ignores: bool
+
+
+def is_ignored(entry: os.DirEntry[str], rules: list[Rule]) -> bool:
+    """Return whether the rules ignore this file or folder.  The last matching rule decides."""
+    is_dir = entry.is_dir(follow_symlinks=False)
+    for rule in reversed(rules):
+        if (is_dir or not rule.only_folders) and rule.path.fullmatch(entry.path):
+            return rule.ignores
+    return False
+
+
+def pattern_matcher(folder: str, patterns: Iterable[str]) -> Callable[[str], bool]:
+    """Return a function that tests a path, and its parent folders, against gitignore `patterns`.
+
+    The paths are relative to `folder`.  No pattern may begin with "!".
+    """
+    rules = [_parse_rule("", _strip_trailing_spaces(pattern)) for pattern in patterns]
+
+    def is_folder(path: str) -> bool:
+        return os.path.isdir(f"{folder}/{path}") and not os.path.islink(f"{folder}/{path}")
+
+    def matches(path: str) -> bool:
+        part = path
+        while rules and part:
+            matched = (rule for rule in rules if rule.path.fullmatch(part))
+            if any(not rule.only_folders or part != path or is_folder(path) for rule in matched):
+                return True
+            part = part.rpartition("/")[0]
+        return False
+
+    return matches
+
+
+def inherited_rules(folder: str) -> list[Rule]:
+    """Return the ignore rules that the folder inherits from its repository, or raise OSError."""
+    chain = [Path(folder), *Path(folder).parents]
+    for height, top in enumerate(chain):
+        if os.path.exists(top / ".git"):
+            above = [rule for parent in chain[height:0:-1] for rule in read_rules(str(parent))]
+            return read_rules(str(top), ".git/info/exclude") + above
+    return []
+
+
+def read_rules(folder: str, name: str = ".gitignore") -> list[Rule]:
+    """Parse the folder's ignore file, which may be missing.  Raise OSError if it is unreadable."""
+    file = Path(folder, name)
+    text = file.read_text("utf-8-sig", "surrogateescape") if file.is_file() else ""
+    lines = map(_strip_trailing_spaces, text.split("\n"))
+    return [_parse_rule(folder, line) for line in lines if line and not line.startswith("#")]
+
+
+def _strip_trailing_spaces(line: str) -> str:
+    return re.sub(r"(?<!\\) +$", "", line)
+
+
+def _parse_rule(folder: str, line: str) -> Rule:
+    glob = line.removeprefix("!").removesuffix("/")
+    glob = glob.removeprefix("/") if "/" in glob else f"**/{glob}"
+    path = re.escape(os.path.join(folder, "")) + "".join(
+        map(_glob_part_to_regex, _PART.findall(glob))
+    )
+    return Rule(re.compile(path, re.DOTALL), line.endswith("/"), not line.startswith("!"))
+
+
+def _glob_part_to_regex(part: str) -> str:
+    if part.startswith("["):
+        choice = fnmatch.translate(re.sub(r"^\[\^", "[!", part))
+        # Cut off the end anchor that `fnmatch.translate` appends.
+        return "(?!/)" + choice[:-2]
+    return _WILDCARDS.get(part) or re.escape(part[-1])

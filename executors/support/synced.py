@@ -1,0 +1,75 @@
+"""Writes files durably, so that they survive a crash of the machine."""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+SINGLY_MAX = 32
+"""The most files to sync one by one.  For more, syncing their whole file system is faster."""
+
+
+def write_synced(path: Path | str, flags: int, data: bytes) -> None:
+    """Write `data` to a file that only its owner may read, and fsync it, or raise OSError."""
+    descriptor = os.open(path, os.O_WRONLY | flags, 0o600)
+    try:
+        while data:
+            data = data[os.write(descriptor, data) :]
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_atomically(path: Path | str, data: bytes) -> None:
+    """Create a file and its folder, or raise OSError.  Nobody sees the file partly written, even
+    after a crash or if several processes write it at once.
+    """
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    new = f"{path}.{os.urandom(6).hex()}.new"
+    try:
+        with open(new, "xb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(new, path)
+    finally:
+        with suppress(OSError):
+            os.unlink(new)
+
+
+def sync_folder(path: Path | str, *, is_optional: bool = False) -> None:
+    """Flush the folder's directory entries to disk, or raise OSError.  With `is_optional` a failed
+    flush is ignored, because some file systems do not support it.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError:
+        if not is_optional:
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def sync_files(paths: Sequence[str]) -> None:
+    """Flush these files to disk, or raise OSError.  They must all be on one file system."""
+    for path in paths:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            if len(paths) > SINGLY_MAX and _sync_file_system(descriptor):
+                return
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _sync_file_system(descriptor: int) -> bool:
+    """Sync the file system that holds this file.  Return False if the system lacks `syncfs`."""
+    # Import `ctypes` only when needed, because it is slow to load.
+    import ctypes  # noqa: PLC0415
+
+    syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
+    if syncfs is not None and syncfs(descriptor):
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return syncfs is not None
