@@ -119,9 +119,9 @@ def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
         nodes[spec.logical_node_id] = node
     backlogs = {}
     for name, since in inherited.waits_since.items():
-        vain = inherited.vain_requests.get(name, UnsuccessfulRequests())
+        unsuccessful = inherited.vain_requests.get(name, UnsuccessfulRequests())
         backlogs[name] = Backlog(
-            min(since, now), rests=vain.rests, visits=vain.visits, taken_over_at=now
+            min(since, now), rests=unsuccessful.rests, visits=unsuccessful.visits, taken_over_at=now
         )
     gatherings = {
         name: gang_wait_after_takeover(gathering, desired.lives[name], now)

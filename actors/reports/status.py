@@ -729,7 +729,7 @@ def _current_wait(
             if is_suspected_gone(node):
                 return ShownWait(f"the next try of {_MISSING_MACHINE_CHECK}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT
-            text = "the next look for its address" if probing else "the next try"
+            text = "the next check for its address" if probing else "the next try"
             return ShownWait(text, until, WaitKind.POLL)
         case _:
             return NO_WAIT

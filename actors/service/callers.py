@@ -20,7 +20,7 @@ class OpenMatrixRenewal:
     """
 
     def __init__(self) -> None:
-        self._looked_at: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
 
     def groups_to_renew(self, shape: ClusterShape) -> Iterator[str]:
         """Yield the groups whose open matrix should have its idle timeout reset now, because the
@@ -32,8 +32,8 @@ class OpenMatrixRenewal:
             if not (group.open_matrix and group.boot.lifecycle):
                 continue
             every_s = min(RENEW_S, group.open_time.total_seconds() / 10)
-            if abs(now - self._looked_at.get(group.group_id, 0)) >= every_s:
-                self._looked_at[group.group_id] = now
+            if abs(now - self._checked_at.get(group.group_id, 0)) >= every_s:
+                self._checked_at[group.group_id] = now
                 files = group.boot.lifecycle.task_inputs.values()
                 if any(_is_folder_locked(os.path.dirname(file)) for file in files):
                     yield group.group_id

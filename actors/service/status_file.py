@@ -29,7 +29,7 @@ class _StoredStatus(Struct):
     outline: object
     moment: ClusterSnapshot
     listed: dict[str, NodeView]
-    room: int
+    changes_left: int
     """How many more lines and changed nodes may be added."""
     until: datetime
     """The driver's time at which the status must be written whole again."""
@@ -60,7 +60,7 @@ class StatusFile:
         stored, self._stored = self._stored, None
         if stored is None or stored.moment.desired is not moment.desired:
             return None
-        if stored.room <= 0 or moment.now >= stored.until:
+        if stored.changes_left <= 0 or moment.now >= stored.until:
             return None
         before, nodes = stored.moment.state.nodes, moment.state.nodes
         unchanged = {
@@ -78,9 +78,10 @@ class StatusFile:
         # That field lists every queued task, and is meaningful only while a reconciler runs.
         line = replace(RunStatus(**fields), nodes=changed, leaving=None)
         status_changes.append_changes(self._folder.path, stored.base, line)
-        listed, room = {node.node: node for node in status.nodes}, stored.room - len(changed) - 1
+        listed = {node.node: node for node in status.nodes}
+        changes_left = stored.changes_left - len(changed) - 1
         self._stored = _StoredStatus(
-            stored.base, stored.outline, moment, listed, room, stored.until
+            stored.base, stored.outline, moment, listed, changes_left, stored.until
         )
         return status
 
@@ -98,10 +99,10 @@ class StatusFile:
         self._folder.write("names", lines.encode())
         (self._folder.path / status_changes.FILE).unlink(missing_ok=True)
         if moment is not None:
-            room = CHANGES_PER_NODE * len(status.nodes)
+            changes_left = CHANGES_PER_NODE * len(status.nodes)
             until = moment.now + max(LAG_MIN, LAG_PER_NODE * len(status.nodes))
             self._stored = _StoredStatus(
-                status.at, _fields_forcing_full_write(status), moment, {}, room, until
+                status.at, _fields_forcing_full_write(status), moment, {}, changes_left, until
             )
 
 

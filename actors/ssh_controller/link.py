@@ -47,7 +47,7 @@ class LinkStream:
     def __init__(self, link: "ControllerLink", number: int) -> None:
         self._link, self._number = link, number
         self._arrived = SimpleQueue[bytes | None]()
-        self._room, self._unconfirmed, self._is_closed = WINDOW_BYTES, 0, False
+        self._send_window, self._unconfirmed, self._is_closed = WINDOW_BYTES, 0, False
         self._changed = threading.Condition()
 
     def __enter__(self) -> Self:
@@ -63,10 +63,10 @@ class LinkStream:
     def write(self, data: bytes) -> None:
         """Send one message, blocking while the other side has too much unread data."""
         with self._changed:
-            self._changed.wait_for(lambda: self._room > 0 or self._is_closed)
+            self._changed.wait_for(lambda: self._send_window > 0 or self._is_closed)
             if self._is_closed:
                 raise Broken
-            self._room -= len(data)
+            self._send_window -= len(data)
         if data:
             self._link.send(_DATA, self._number, data)
 
@@ -95,7 +95,7 @@ class LinkStream:
             self._arrived.put(None if kind == _CLOSE else data)
         if kind in {_READ, _CLOSE}:
             with self._changed:
-                self._room += int.from_bytes(data)
+                self._send_window += int.from_bytes(data)
                 self._is_closed |= kind == _CLOSE
                 self._changed.notify_all()
 

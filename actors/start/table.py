@@ -103,7 +103,7 @@ class StartStep(Enum):
     GO_ON_AS_PROGRAM = "go on as a program"
     SET_ASIDE = "archive its folder"
     FOLLOW_MOVE = "correct the paths in its state file"
-    MEND = "repair its state file, and keep its scaled counts"
+    REPAIR = "repair its state file, and keep its scaled counts"
     TAKE_OVER = "take over"
     BEGIN = "begin"
 
@@ -450,7 +450,7 @@ ROWS = (
     ),
     StartRule(
         _PROGRAM,
-        StartStep.MEND,
+        StartStep.REPAIR,
         "the records may prove successes that the state file has lost",
         modes=_RESUMING,
         all_of=(PreviousRunCondition.STORED,),

@@ -80,7 +80,7 @@ class StoredStateTracker:
         self._restarts = view.restarts()
         self._gatherings = view.waiting_gangs()
         self._waits_since: dict[NodeGroupId, datetime] = {}
-        self._vain_requests: dict[NodeGroupId, UnsuccessfulRequests] = {}
+        self._unsuccessful_requests: dict[NodeGroupId, UnsuccessfulRequests] = {}
         self._shape = view.desired.shape
         self._draining = view.draining
         self._without_provider = tuple(
@@ -169,14 +169,14 @@ class StoredStateTracker:
         if not (backlogs or self._waits_since):
             return
         since = {name: backlog.since for name, backlog in backlogs.items() if backlog.since}
-        vain = {
+        unsuccessful = {
             name: backoffs_and_moves_to_save(b)
             for name, b in backlogs.items()
             if b.rests or b.visits
         }
-        if (since, vain) != (self._waits_since, self._vain_requests):
+        if (since, unsuccessful) != (self._waits_since, self._unsuccessful_requests):
             self._waits_since = since
-            self._vain_requests = vain
+            self._unsuccessful_requests = unsuccessful
             self.version += 1
 
     def _track_gangs(self) -> None:
@@ -314,7 +314,7 @@ class StoredStateTracker:
             rented_up_to=self._account.rented_up_to,
             gatherings=gatherings,
             waits_since={n: self._to_wall_time(at) for n, at in self._waits_since.items()},
-            vain_requests=self._vain_requests,
+            vain_requests=self._unsuccessful_requests,
             lost_outputs=dict(self._lost_outputs),
         )
 

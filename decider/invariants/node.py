@@ -275,8 +275,8 @@ def _check_ready(node_id: LogicalNodeId, node: ManagedNode) -> None:
     assert record.swactor is not None, f"{node_id}: ready without a join"
     assert node.ready_at is not None, f"{node_id}: ready, but ready_at is not set"
     assert node.active_bootstrap is None, f"{node_id}: ready with a session"
-    next_look = node.retry.next_effect_at if node.missing is not None else None
-    assert node.retry == RetryState(next_effect_at=next_look), (
+    next_lookup_at = node.retry.next_effect_at if node.missing is not None else None
+    assert node.retry == RetryState(next_effect_at=next_lookup_at), (
         f"{node_id}: ready, but its retry state is not empty: {node.retry}"
     )
 

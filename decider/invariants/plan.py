@@ -280,8 +280,8 @@ def _is_next_call_while_deleting(
 def _possible_commands(node: ManagedNode) -> list[NodeManagerCommand]:
     """Return every provider command that can be built from the node's current state."""
     record, session = node.record, node.active_bootstrap
-    looks = node.intent is NodeIntent.DELETING
-    filled: list[NodeManagerCommand] = [CreateLease(record.desired, looks)]
+    adopt_only = node.intent is NodeIntent.DELETING
+    filled: list[NodeManagerCommand] = [CreateLease(record.desired, adopt_only)]
     if record.lease is not None:
         filled += [LookupEndpoint(record.lease), DestroyLease(record.lease.handle)]
         if record.connection is not None:
@@ -289,7 +289,7 @@ def _possible_commands(node: ManagedNode) -> list[NodeManagerCommand]:
             identity = (record.run_id, record.logical_node_id, record.lease.lease_id)
             boot = replace(boot, env=boot.env | dict(node.addresses))
             start = BootstrapSessionSpec(*identity, record.connection, boot, join, node.addresses)
-            filled.append(StartBootstrap(start, looks))
+            filled.append(StartBootstrap(start, adopt_only))
     if session is not None:
         filled.append(CancelBootstrap(session))
         if record.swactor is not None:

@@ -134,8 +134,8 @@ def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
         f"{effect.node}: {pending.id} is recorded, submitted {effect.operation}"
     )
     command = effect.command
-    looks = is_search_only(command)
-    recorded, submitted = (pending.kind, pending.adopt_only), (KIND_OF[type(command)], looks)
+    adopt_only = is_search_only(command)
+    recorded, submitted = (pending.kind, pending.adopt_only), (KIND_OF[type(command)], adopt_only)
     assert recorded == submitted, (
         f"{effect.node}: {effect.operation} is recorded as {recorded}, submitted as {submitted}"
     )

@@ -89,13 +89,13 @@ def law_a_machine_shows_within_the_settle_time(trial: Trial) -> None:
     """A new machine must be found within settle_time, or the reconciler creates a second one."""
     lease = trial.create()
     end = trial.subject.now() + trial.settle
-    for method, look in (
+    for method, probe in (
         ("find_lease", lambda: trial.call("find_lease", lease.identity)),
         ("list_leases", lambda: trial.listed_leases(lease.identity)),
         ("lookup_endpoint", lambda: not _is_machine_reported_absent(trial, lease)),
     ):
         missed = f"{method} misses a new machine after the settle_time of {trial.settle:g} s"
-        trial.poll_until(look, missed, end - trial.subject.now())
+        trial.poll_until(probe, missed, end - trial.subject.now())
 
 
 def law_not_found_within_the_settle_time_proves_nothing(trial: Trial) -> None:

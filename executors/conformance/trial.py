@@ -168,9 +168,9 @@ class Trial:
         return self.start_call(method, *arguments).wait_for_result()
 
     def poll_until(
-        self, look: Callable[[], T | None], otherwise: str, limit: float | None = None
+        self, probe: Callable[[], T | None], otherwise: str, limit: float | None = None
     ) -> T:
-        """Call `look` until it returns a true value, and return that value.
+        """Call `probe` until it returns a true value, and return that value.
 
         After `limit` seconds, try once more and then raise LawBroken with the message `otherwise`.
         """
@@ -178,7 +178,7 @@ class Trial:
         began = self.subject.now()
         while True:
             waited = self.subject.now() - began
-            if answer := look():
+            if answer := probe():
                 return answer
             if waited >= limit:
                 heard = f"; {self.nodes[-1]}" if self.nodes else ""

@@ -171,7 +171,7 @@ class _TarExtractor:
     ) -> None:
         self.files = self.size = 0
         self._destination, self._top, self._progress = destination, path_parts(top.name), progress
-        self._checker, self._room = ListingValidator(), DiskSpaceChecker()
+        self._checker, self._disk_space = ListingValidator(), DiskSpaceChecker()
         self._made: list[tuple[str, Entry]] = []
 
     def add(self, member: tarfile.TarInfo, stream: TarStream) -> None:
@@ -198,7 +198,7 @@ class _TarExtractor:
                 self._create_entry(entry, new, stream)
             self.files += 1
         elif not os.path.lexists(full):
-            self._room.reserve_space(full.rstrip("/"), 0)
+            self._disk_space.reserve_space(full.rstrip("/"), 0)
             os.mkdir(full, 0o700)
             self._made.append((full, entry._replace(mode=entry.mode | 0o700)))
         elif not is_folder(full):
@@ -231,7 +231,7 @@ class _TarExtractor:
 
     def _create_entry(self, entry: Entry, new: str, stream: TarStream) -> None:
         """Write an archived file or link to the path `new`, after checking the disk space."""
-        self._room.reserve_space(new, entry.size)
+        self._disk_space.reserve_space(new, entry.size)
         first = self._full_path(entry.link)
         if not entry.link:
             write_file(entry, stream.sparse_content(self._add_progress), new)

@@ -23,7 +23,7 @@ from unittest.mock import patch
 
 from loguru import logger
 
-from cluster_reconciler.actors.runtime.monitors import room
+from cluster_reconciler.actors.runtime.monitors import capacity
 from cluster_reconciler.messages import Budget
 from tests.kits.decider.listed_services import HOUR, Workers, entry, workers
 from tests.proofs.command_line import parser_of
@@ -156,7 +156,7 @@ def _describe(runs):
     return f"{bill}; up {up_share:.2%}, ideal {ideal_up_share:.2%}"
 
 
-@patch.object(room, "OWN_PAUSE", room.SHARED_PAUSE)
+@patch.object(capacity, "OWN_PAUSE", capacity.SHARED_PAUSE)
 def measure_fortnights(seeds, **options):
     """Print the bills and uptimes, and return whether their means meet both aims."""
     runs = []

@@ -48,7 +48,7 @@ class ProvisioningErrorMonitor:
         """The reason why the run must end, or None if it can continue."""
         self._errors: dict[str, _ProvisioningError] = {}
         self._reported: set[str] = set()
-        self._next_look = 0.0
+        self._check_at = 0.0
         self._judged_at = 0.0
 
     @property
@@ -95,9 +95,9 @@ class ProvisioningErrorMonitor:
         If the run cannot start because of them, store the reason in `refusal`.  If it continues
         without them, call `warn`.
         """
-        if not self._errors or monotonic() < self._next_look or cluster.is_draining:
+        if not self._errors or monotonic() < self._check_at or cluster.is_draining:
             return
-        self._next_look, before = monotonic() + CHECK_INTERVAL_S, self._errors.copy()
+        self._check_at, before = monotonic() + CHECK_INTERVAL_S, self._errors.copy()
         status = cluster.status(details=False)
         blocked = self._blocking_errors(status)
         # Forget a node's error once the node is no longer blocked.  Tasks that are still trying

@@ -69,7 +69,7 @@ class Notifier:
         """
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
-        self._looking = threading.Lock()
+        self._check_lock = threading.Lock()
         self._stored, self._written = _read_notifier_state(folder), b""
         self._deduplicator = self._stored.deduplicator
         waiting = self._stored.waiting
@@ -168,7 +168,7 @@ class Notifier:
         """Check the run now, and send notifications for any new alerts."""
         # Skip this check if the driver does not answer.  If the driver has died, the run's final
         # notification tells the user.
-        with self._looking, suppress(ClusterError):
+        with self._check_lock, suppress(ClusterError):
             if self._desired.file.notify:
                 self._send_new_alerts()
 

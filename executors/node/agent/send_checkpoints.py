@@ -96,7 +96,7 @@ class _OpenCheckpoints:
     def __init__(self, folder: str, outputs: Outputs) -> None:
         self._folder, self.tree = folder, Tree(outputs.entries, {})
         self._descriptors: dict[str, int] = {}
-        self._look_at = 0.0
+        self._check_at = 0.0
         open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
@@ -124,7 +124,7 @@ class _OpenCheckpoints:
         Checkpoints that the command has deleted occupy space as long as the transfer keeps them
         open.  The transfer is aborted if they occupy more space than is free.
         """
-        if (now := time.monotonic()) < self._look_at:
+        if (now := time.monotonic()) < self._check_at:
             return
         stats = map(os.fstat, self._descriptors.values())
         deleted_bytes = sum(512 * info.st_blocks for info in stats if not info.st_nlink)
@@ -133,7 +133,7 @@ class _OpenCheckpoints:
                 "the node's disk has too little space to save a new checkpoint while the previous "
                 "one is being downloaded; give the node a larger disk"
             )
-        self._look_at = now + max(DISK_CHECK_INTERVAL_S, 10 * (time.monotonic() - now))
+        self._check_at = now + max(DISK_CHECK_INTERVAL_S, 10 * (time.monotonic() - now))
 
     def make_temporary_copies(self, indexes: Iterable[int]) -> None:
         """Make temporary copies of the checkpoint files with these indexes, so that the command may

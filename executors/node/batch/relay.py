@@ -164,7 +164,7 @@ class _RelayedProgram:
             order["words"], 0, stdin=pipe, stdout=pipe, stderr=pipe, env=env, start_new_session=True
         )
         assert process.stdin and process.stdout and process.stderr, "they are pipes"  # noqa: PT018
-        self._loop, self._up, self._number, self._room = loop, up, number, 0
+        self._loop, self._up, self._number, self._send_window = loop, up, number, 0
         self._stdout, self._stderr = process.stdout, process.stderr
         self.input, self._is_paused = _NonBlockingWriter(loop, process.stdin), False
         loop.add_reader(self._stderr.fileno(), self._forward_output, self._stderr, PIECE_BYTES)
@@ -172,8 +172,8 @@ class _RelayedProgram:
 
     def grow_send_window(self, size: int) -> None:
         """Allow `size` more bytes of the program's stdout to be forwarded, for flow control."""
-        self._room += size
-        if self._room > 0 and not (self._is_paused or self._stdout.closed):
+        self._send_window += size
+        if self._send_window > 0 and not (self._is_paused or self._stdout.closed):
             self._loop.add_reader(self._stdout.fileno(), self._on_stdout_readable)
 
     def kill(self) -> None:
@@ -203,7 +203,7 @@ class _RelayedProgram:
     def _forward_stdout(self, size: int) -> None:
         """Send up to `size` bytes of stdout to the reconciler, and schedule the next read."""
         if not self._stdout.closed:
-            self._room -= (taken := self._forward_output(self._stdout, size))
+            self._send_window -= (taken := self._forward_output(self._stdout, size))
             self._loop.call_later(GATHER_S * (taken < TURN_BYTES), self._resume_reading)
 
     def _resume_reading(self) -> None:

@@ -61,19 +61,19 @@ class GangCoordinator:
 
     def __init__(self, folder: str, names: list[str], life: int) -> None:
         self.has_failed = self._has_announced = False
-        self._folder, self._life, self._look_at = folder, life, 0.0
+        self._folder, self._life, self._check_at = folder, life, 0.0
         self._late = [os.path.join(os.path.dirname(folder), name) for name in names]
 
     def tick(self, now: float) -> float:
         """Check periodically whether another of the nodes that run together has failed.  Return the
         seconds until the next check.
         """
-        if now >= self._look_at:
-            self.has_failed, self._look_at = (
+        if now >= self._check_at:
+            self.has_failed, self._check_at = (
                 _folder_contains(self._folder, HAS_FAILED),
                 now + POLL_S,
             )
-        return self._look_at - now
+        return self._check_at - now
 
     def may_start(self) -> bool:
         """Return whether the command may start, which is once all nodes that must start together

@@ -56,7 +56,7 @@ class MachineEndWatcher:
         self.is_near = self.has_notice = False
         self.kill_at = float("inf")
         self._folder = folder
-        self._look_at = self._beat_at = time.monotonic()
+        self._check_at = self._beat_at = time.monotonic()
 
     def tick(self, now: float) -> float:
         """Touch the node's heartbeat file, and check whether the command must stop because its
@@ -65,9 +65,9 @@ class MachineEndWatcher:
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             touch_heartbeat(self._folder)
-        if now > self._look_at + AFTER_RESUME_S:
-            self._look_at = now + AFTER_RESUME_S
-        elif now >= self._look_at:
+        if now > self._check_at + AFTER_RESUME_S:
+            self._check_at = now + AFTER_RESUME_S
+        elif now >= self._check_at:
             left = seconds_until_stop(self._folder)
             if left is not None and left <= 0 and not self.is_near and self._put_off():
                 left = seconds_until_stop(self._folder)
@@ -75,8 +75,8 @@ class MachineEndWatcher:
             if self.has_notice:
                 self.kill_at = min(self.kill_at, now + NOTICE_STOP_S)
             self.is_near = self.has_notice or (left is not None and left <= 0)
-            self._look_at = now + (POLL_S if left is None or left <= 0 else min(left, POLL_S))
-        return min(self._look_at, self._beat_at) - now
+            self._check_at = now + (POLL_S if left is None or left <= 0 else min(left, POLL_S))
+        return min(self._check_at, self._beat_at) - now
 
 
 def run_seconds_within_wall_time(length: float, stop_time: float) -> float:

@@ -79,7 +79,7 @@ class FileReuse:
 
     def __init__(self, base: BaseFolder, entries: Sequence[Entry], content: str) -> None:
         self._base, self._entries, self._content = base, entries, content
-        self._top, self._room = os.path.realpath(base.folder), DiskSpaceChecker()
+        self._top, self._disk_space = os.path.realpath(base.folder), DiskSpaceChecker()
         self._linked: set[int] = set()
 
     def reuse_files(self, sender: DownloadSender, count: Callable[[int], None]) -> None:
@@ -185,7 +185,7 @@ class FileReuse:
                     maxlen=0,
                 )
         else:
-            self._room.reserve_space(new, entry.size - entry.holes)
+            self._disk_space.reserve_space(new, entry.size - entry.holes)
             write_file(
                 entry,
                 read_and_hash_chunks(FileSource(path, () if theirs else version_from_stat(info))),

@@ -82,7 +82,7 @@ class StagingFolder:
         """The new path of each entry whose name clashed, as `Log` and `log` do on a Mac.  The later
         entry gets a suffix such as `~2`.
         """
-        self._folders, self._room = {""}, DiskSpaceChecker()
+        self._folders, self._disk_space = {""}, DiskSpaceChecker()
         self._files = 0
         self._to_sync: list[str] = []
         if os.path.lexists(self.tree):
@@ -216,7 +216,7 @@ class StagingFolder:
         """
         destination = plain = self.staged_path(entry.path)
         if pieces is not None or not entry.size:
-            self._room.reserve_space(self.tree, entry.size)
+            self._disk_space.reserve_space(self.tree, entry.size)
         for number in range(2, CLASHES_MAX):
             try:
                 self._write_entry(entry, pieces, f"{self.tree}/{destination}")

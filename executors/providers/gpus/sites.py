@@ -149,7 +149,7 @@ class GpuSurveyCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looks: dict[str, _GpuSurveyQuery] = {}
+        self._queries: dict[str, _GpuSurveyQuery] = {}
         self._earlier: dict[str, _GpuSurveyQuery] = {}
 
     def query(self, sites: Iterable[GpuHost], timeout: float) -> dict[str, GpuSurvey]:
@@ -160,37 +160,37 @@ class GpuSurveyCache:
         previous answer is used, provided that it is not too old.
         """
         with self._lock:
-            looks = {site.name: self._current_query(site) for site in sites}
+            queries = {site.name: self._current_query(site) for site in sites}
         surveys = {}
-        for name, look in looks.items():
-            look.thread.join(max(0.0, look.began + timeout - monotonic()))
-            earlier = self._earlier.get(name, look)
-            is_better = look.ended == math.inf and monotonic() < earlier.ended + USABLE_S
-            surveys[name] = earlier.result if is_better else look.result
+        for name, query in queries.items():
+            query.thread.join(max(0.0, query.began + timeout - monotonic()))
+            earlier = self._earlier.get(name, query)
+            is_better = query.ended == math.inf and monotonic() < earlier.ended + USABLE_S
+            surveys[name] = earlier.result if is_better else query.result
         return surveys
 
     def _current_query(self, site: GpuHost) -> _GpuSurveyQuery:
         """Return the machine's latest GPU query, starting a new one if that is missing or
         outdated.
         """
-        look = self._looks.get(site.name)
-        if look is None or look.needs_refresh():
-            if look is not None:
-                self._earlier[site.name] = look
-            look = self._looks[site.name] = _GpuSurveyQuery(site, look.good if look else None)
-        return look
+        query = self._queries.get(site.name)
+        if query is None or query.needs_refresh():
+            if query is not None:
+                self._earlier[site.name] = query
+            query = self._queries[site.name] = _GpuSurveyQuery(site, query.good if query else None)
+        return query
 
     def last_known_survey(self, site: GpuHost) -> GpuSurvey | None:
         """Return the latest non-empty list of the machine's GPUs, however old it is, or None if
         there is none.
         """
-        look = self._looks.get(site.name)
-        return look.good if look else None
+        query = self._queries.get(site.name)
+        return query.good if query else None
 
     def invalidate(self, site: GpuHost) -> None:
         """Mark the cached list of the machine's GPUs as outdated, so that it is fetched again.
 
         Call this after assigning, reserving or freeing any of those GPUs.
         """
-        if look := self._looks.get(site.name):
-            look.is_outdated = True
+        if query := self._queries.get(site.name):
+            query.is_outdated = True

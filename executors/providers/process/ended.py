@@ -40,7 +40,7 @@ class EndedLogArchive:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._next_look_at_ages = self._next_listing = 0.0
+        self._next_age_check = self._next_listing = 0.0
         self._names: defaultdict[str, set[str]] = defaultdict(set)
         """The names of each node's log folders.  Some may have been deleted since."""
         self._lock = threading.Lock()
@@ -59,8 +59,8 @@ class EndedLogArchive:
         The caller lists the directory's files in `names`, and this method removes the moved ones
         from that set.  Raises OSError.
         """
-        if time.monotonic() >= self._next_look_at_ages:
-            self._next_look_at_ages = time.monotonic() + AGE_CHECK_INTERVAL_S
+        if time.monotonic() >= self._next_age_check:
+            self._next_age_check = time.monotonic() + AGE_CHECK_INTERVAL_S
             with suppress(FileNotFoundError):
                 self._remove_expired_logs()
         logs = [

@@ -163,7 +163,7 @@ spent           PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_
 
 def first_decision(way, mode, facts):
     """Return the first step that is no routine.  That is the lock only if another process has it."""
-    routine = {StartStep.WARN, StartStep.RECORD, StartStep.MEND}
+    routine = {StartStep.WARN, StartStep.RECORD, StartStep.REPAIR}
     if PreviousRunCondition.UP not in facts:
         routine.add(StartStep.LOCK)
     row = next_start_rule(way, mode, facts)

@@ -78,10 +78,10 @@ class ContainerConnection:
     def serve_or_diagnose(
         self,
         serve: Callable[[ContainerShell], UnaskedEnd | None],
-        look: Callable[[str], UnaskedEnd | None],
+        diagnose: Callable[[str], UnaskedEnd | None],
     ) -> UnaskedEnd | None:
         """Connect to a shell in the container, and call `serve(shell)` to monitor the node.  If the
-        connection fails, call `look(error_message)` to find out what happened.
+        connection fails, call `diagnose(error_message)` to find out what happened.
 
         Return the callback's result: why the node has ended, or None if it may still be running.
         """
@@ -93,7 +93,7 @@ class ContainerConnection:
             if isinstance(error, TimeoutError):
                 self.waits(Wait("a response from its container", unreachable=True))
             try:
-                return look(str(error))
+                return diagnose(str(error))
             except ProviderError:
                 self.silent_since = None
                 url = self.engine.location.url

@@ -104,7 +104,7 @@ class WallTimeStopper:
         The current count would not do: it drops while a machine is being replaced, which would
         shift the schedule.
         """
-        self._looking: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
 
     def seconds_left(self, identity: AttemptIdentity) -> float | None:
         """Return the seconds until the machine reaches its time limit, or None if no limit is
@@ -170,13 +170,13 @@ class WallTimeStopper:
 
         The time limit may have changed by then.
         """
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
         now = monotonic()
         nodes = dict(self._nodes).items()
         ahead = [
             (node.stops_at - POLL_BEFORE_STOP_S - now, identity.run_id) for identity, node in nodes
         ]
-        if soonest := min((look for look in ahead if 0 < look[0] < math.inf), default=None):
+        if soonest := min((check for check in ahead if 0 < check[0] < math.inf), default=None):
             (seconds, run_id), loop = soonest, asyncio.get_running_loop()
-            self._looking = loop.call_later(seconds, self._listing.request_listing, run_id)
+            self._poll_timer = loop.call_later(seconds, self._listing.request_listing, run_id)

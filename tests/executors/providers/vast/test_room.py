@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ProviderError
-from cluster_reconciler.actors.runtime.monitors.room import SHARED_PAUSE
+from cluster_reconciler.actors.runtime.monitors.capacity import SHARED_PAUSE
 from cluster_reconciler.executors.providers.remote.machines import market
 from cluster_reconciler.executors.providers.vast import VastProvider
 from cluster_reconciler.executors.providers.vast import market as vast_market

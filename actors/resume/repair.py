@@ -132,17 +132,17 @@ def repair_state_file(folder: RunFolder, last: LoadedShape, inform: Inform) -> N
         return
 
     warning = state_loss_warning(remains.loss or f"{store.path} is older than the run's events")
-    mended = recovery.repaired_state_with_spend()
+    repaired = recovery.repaired_state_with_spend()
     # Save the repair even if only the spend was recovered.  Otherwise the next write could produce
     # a valid state file with too low a spend, which would never be repaired.
-    lacks_spend = remains.stored is not None and mended != recovery.keeping.stored
+    lacks_spend = remains.stored is not None and repaired != recovery.keeping.stored
     if recovery.has_recovered_jobs_or_rows or lacks_spend:
         # Ignore a failed write.  The cluster reports the damage and the disk error when it starts.
         with suppress(OSError):
             if remains.is_refused:
                 with suppress(FileNotFoundError):
                     store.move_to(store.backup_path())
-            store.write(with_jobs_cancelled(mended, recovery.cancelled))
+            store.write(with_jobs_cancelled(repaired, recovery.cancelled))
             inform(warning)
             if recovery.successes:
                 jobs = counted(len(recovery.successes), "more job")

@@ -1,4 +1,4 @@
-"""The monitor that looks for room, with a stand-in for the decider and then in a real cluster."""
+"""The monitor that polls for capacity, with a fake decider and then in a real cluster."""
 
 import threading
 from contextlib import ExitStack
@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.actors.runtime.monitors import room
+from cluster_reconciler.actors.runtime.monitors import capacity
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.system.timers import ManualTimers
 from cluster_reconciler.actors.testing.words import shape
@@ -47,7 +47,7 @@ class Rig:
         self.timers = ManualTimers(self.clock)
         self.desired = expand_shape(shape(sweep(2, "batch", "desk", "lab")))
         self.backlogs, self.told, self.hung, self.hanging = {}, [], [], ()
-        self.monitor = room.CapacityMonitor(
+        self.monitor = capacity.CapacityMonitor(
             lambda: self, providers, self.clock, self.timers, tell=self._take, run=self._run
         )
 
@@ -219,7 +219,7 @@ def test_a_queued_task_moves_for_room_beside_a_hanging_provider_which_delays_no_
         cluster = Cluster.start(shape(alone), providers=[batch, desk, lab], debug_invariants=True)
         stack.callback(cluster.close, drain=False)
         until(lambda: batch.world.size)
-        assert cluster.internals.assembly._room is None
+        assert cluster.internals.assembly._capacity_monitor is None
         cluster.update_desired(shape(sweep(1, "batch", "desk", "lab"), generation=2))
 
         # when the others hang or are full, then it stays

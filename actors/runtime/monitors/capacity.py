@@ -49,9 +49,9 @@ Runner = Callable[[Callable[[], None]], None]
 """A function that runs a capacity check, which may block."""
 
 
-def run_in_thread(look: Callable[[], None]) -> None:
+def run_in_thread(check: Callable[[], None]) -> None:
     """Run a capacity check on a daemon thread, so that a hanging check blocks nothing else."""
-    threading.Thread(target=look, name="room", daemon=True).start()
+    threading.Thread(target=check, name="room", daemon=True).start()
 
 
 class _PendingCheck(Struct, eq=False):
@@ -69,7 +69,7 @@ class _CapacityCheckSchedule(Struct):
     task: LogicalNodeId
     due_at: datetime
     """When the next check begins, or the current check times out."""
-    look: _PendingCheck | None = None
+    check: _PendingCheck | None = None
     was_seen: bool = False
     """Whether the decider has had an answer."""
     has_warned: bool = False
@@ -144,35 +144,35 @@ class CapacityMonitor:
 
     def _run_due_checks(self) -> None:
         """Start the capacity checks that are due.  A provider that is late counts as full."""
-        looks = []
+        checks = []
         with self._lock:
             now = self._clock.now()
             for watch in self._watches.values():
                 if watch.due_at > now:
                     continue
-                if watch.look is None or watch.look.is_late:
-                    watch.look = _PendingCheck(now)
+                if watch.check is None or watch.check.is_late:
+                    watch.check = _PendingCheck(now)
                     watch.due_at = later(now, ANSWER_TIME)
-                    looks.append(partial(self._check_capacity, watch, watch.look))
+                    checks.append(partial(self._check_capacity, watch, watch.check))
                 else:
-                    watch.look.is_late = True
-                    watch.due_at = later(watch.look.began_at, HANG_TIME)
+                    watch.check.is_late = True
+                    watch.due_at = later(watch.check.began_at, HANG_TIME)
                     self._report_capacity_if_changed(watch, Room.FULL)
             self._set_timer()
-        for look in looks:
-            self._run(look)
+        for check in checks:
+            self._run(check)
 
-    def _check_capacity(self, watch: _CapacityCheckSchedule, look: _PendingCheck) -> None:
+    def _check_capacity(self, watch: _CapacityCheckSchedule, check: _PendingCheck) -> None:
         """Ask one provider for its capacity, report any change, and schedule the next check.
 
-        `look` identifies this check.  Its answer is ignored if a newer check has begun.
+        `check` identifies this check.  Its answer is ignored if a newer check has begun.
         """
         room = self._capacity_of(watch)
         with self._lock:
             is_watched = self._watches.get((watch.group, watch.provider)) is watch
-            if not is_watched or watch.look is not look:
+            if not is_watched or watch.check is not check:
                 return
-            watch.look = None
+            watch.check = None
             watch.due_at = later(self._clock.now(), self._time_until_next_check(watch, room))
             self._report_capacity_if_changed(watch, room)
             self._set_timer()
