@@ -50,18 +50,24 @@ def move_prospect(
 ) -> MoveProspect:
     """Say whether a node whose host is being emptied can move to another provider in its list.
 
-    The answer is now (AVAILABLE), perhaps later (PENDING), or no (NONE).  The providers in `broken`
-    are not considered.
+    The answer is now (AVAILABLE), perhaps later (PENDING), or no (NONE).  The node must not end up
+    on a provider in `broken`.
     """
     backlog = state.backlogs.get(node.record.group_id, Backlog())
-    rooms = {
-        backlog.seen.get(provider) if availability is Availability.OPEN else None
-        for provider, availability in _alternative_providers(node, backlog, state, desired)
-        if provider not in broken
-    }
-    if Room.FREE in rooms and not _is_move_under_way(state, desired):
-        return MoveProspect.AVAILABLE
-    return MoveProspect.PENDING if rooms & {Room.FREE, None} else MoveProspect.NONE
+    is_pending = False
+    for provider, availability in _alternative_providers(node, backlog, state, desired):
+        is_open = availability is Availability.OPEN
+        capacity = backlog.seen.get(provider) if is_open else None
+        if provider not in broken:
+            if capacity is Room.FREE and not _is_move_under_way(state, desired):
+                return MoveProspect.AVAILABLE
+            is_pending = is_pending or capacity in {Room.FREE, None}
+        elif is_open and capacity is not Room.FULL:
+            # A node that has stopped asks the providers in the order of the list.  It would get a
+            # machine from this broken provider before it asked any later one.
+            is_pending = is_pending or capacity is None
+            break
+    return MoveProspect.PENDING if is_pending else MoveProspect.NONE
 
 
 def providers_to_poll_for_move(

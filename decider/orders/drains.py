@@ -180,7 +180,9 @@ def _services_to_move(
     asked = nodes_asked_to_move(state, desired.shape)
     nodes = _busy_nodes_on_hosts(hosts.removed | hosts.drained, state, desired)
     places = {name: _host_of(node) for name, node in nodes.items() if not _is_job(node)}
-    names = sorted(places, key=lambda name: (places[name] not in hosts.removed, name not in asked))
+    names = sorted(
+        places, key=lambda name: (places[name] not in hosts.removed, name not in asked, name)
+    )
     return {name: places[name] for name in names}
 
 

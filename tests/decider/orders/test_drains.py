@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.decider.orders import drains
@@ -107,6 +108,20 @@ def test_a_healthy_worker_does_not_move_to_a_provider_whose_workers_all_keep_cra
     assert (world.on("lab"), world.staying, world.rentals) == (["g-0"], ("g-0",), 1)
 
 
+@pytest.mark.parametrize(
+    ("spot_slots", "place", "staying"), [(5, "lab", ("g-0",)), (1, "demand", ())]
+)
+def test_a_worker_passes_a_broken_provider_only_if_that_is_full(spot_slots, place, staying):
+    world = DrainedLab(workers(2, entry("lab", 1), "spot", "demand"), spot=spot_slots)
+    crashes_after(20, world, "spot")
+    world.end_command("g-1", 1)
+    world.run(5 * MINUTE)
+
+    world.drain_for(2 * MINUTE)
+
+    assert (world.on(place), world.staying) == (["g-0"], staying)
+
+
 def test_two_services_do_not_both_leave_for_the_last_machine_while_its_order_is_slow():
     groups = (workers(1, "lab", entry("spot", 1), name=name) for name in "ab")
     world = DrainedLab(*groups, spot=1)
@@ -172,6 +187,16 @@ def test_only_services_that_fit_on_another_host_leave_a_drained_host():
         "s-1",
     ]
     assert drains.choose_evictions(hosts, *facts) == []
+
+
+def test_the_order_of_the_nodes_in_the_state_does_not_decide_which_moves_first():
+    world = World(service("s", 2))
+    hosts, (state, desired) = hosts_of(world.provider.kind, "drained"), facts_of(world)
+    state = replace(state, nodes=dict(reversed([*state.nodes.items()])))
+
+    nodes = drains.nodes_needing_host(hosts, state, desired)
+
+    assert [identity.node for identity in nodes] == ["s-0", "s-1"]
 
 
 def test_all_nodes_leave_a_removed_host_without_a_check_for_capacity():
