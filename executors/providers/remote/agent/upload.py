@@ -5,6 +5,7 @@ thread of its own.  Both send only what the machine lacks, and so resume after a
 """
 
 import asyncio
+import heapq
 import math
 import threading
 import time
@@ -29,6 +30,7 @@ from cluster_reconciler.executors.providers.remote.agent.upload_parts import Upl
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.sources.fingerprints import SETTLED_NS
+from cluster_reconciler.executors.support.synced import sync_files
 
 T = TypeVar("T")
 
@@ -46,6 +48,10 @@ a file keeps changing.
 """
 COARSE_TICK_NS = 2 * 10**9
 """The longest step of the timestamps on a file system that stores no fractions of a second."""
+WRITEBACK_S = 60
+"""The time within which Linux writes a change to disk by itself, with a margin."""
+FLUSHED_FILES_MAX = 32
+"""The most files that an upload flushes.  Flushing a whole new data set would take minutes."""
 SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
 """An upload counts as stalled after this many seconds without progress.  The node's status then
@@ -113,6 +119,7 @@ class Uploader:
                     seconds_until_mtimes_reliable, cargo.tree, time.time_ns()
                 )
                 await asyncio.sleep(unsettled)
+                await asyncio.to_thread(_flush_recent_writes, cargo.tree)
             try:
                 await self._upload_in_turn(cargo)
             except _Unreadable as unreadable:
@@ -176,6 +183,20 @@ def seconds_until_mtimes_reliable(tree: Tree, now_ns: int) -> float:
         if entry.size and abs(now_ns - entry.mtime_ns) < tick_ns:
             wait_ns = max(wait_ns, entry.mtime_ns + tick_ns - now_ns)
     return wait_ns / 10**9
+
+
+def _flush_recent_writes(tree: Tree) -> None:
+    """Write the most recently modified files to disk, so that their next change gets a timestamp.
+
+    Inputs are cached by their metadata.  But Linux sets no timestamp for a write through a memory
+    map, such as `numpy.memmap`, if that page still has changes that are not on disk.
+    """
+    since = time.time() - WRITEBACK_S
+    recent = (entry for entry in tree.entries if entry.key and entry.mtime > since)
+    for entry in heapq.nlargest(FLUSHED_FILES_MAX, recent, key=lambda entry: entry.mtime_ns):
+        # Some file systems cannot flush.  The upload itself reports a file that is unreadable.
+        with suppress(OSError):
+            sync_files([tree.sources[entry.key].path])
 
 
 class _UploadQueue:

@@ -1,5 +1,6 @@
 """With `keep_cache`, a host reuses the uploads of earlier runs, but never wrong data."""
 
+import mmap
 import os
 import random
 import subprocess
@@ -70,6 +71,19 @@ def test_the_next_up_sends_only_what_has_changed_and_gc_removes_the_cache(user, 
     assert cache.exists()
     user("gc --disk --yes")
     assert not cache.exists()
+
+
+def test_a_second_write_through_an_open_memory_map_reaches_the_next_job(user, lab):
+    host = lab.host()
+    data = write_job(user, lab, megabytes=1)
+    if subprocess.check_output(["stat", "-f", "-c", "%T", data], text=True).strip() == "tmpfs":
+        pytest.skip("tmpfs dates only the first write through a memory map")
+
+    with data.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        for version in b"first", b"other":
+            mapped[:5] = version
+
+            assert "job-0 succeeded" in run(user, host)
 
 
 def test_another_computer_with_the_same_owner_and_metadata_sends_its_own_data(
