@@ -30,6 +30,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
     ManagedNode,
+    awaits_replacement,
     is_asked_to_move,
     is_live,
 )
@@ -298,7 +299,7 @@ def _shape_after_request(
         restarts[node_id] = state.nodes[node_id].attempt
         if (life := state.nodes[node_id].life) is None:
             lives.pop(node_id, None)
-        elif node_id in replaced or _awaits_replacement(state.nodes[node_id], shape):
+        elif node_id in replaced or awaits_replacement(state.nodes[node_id], shape):
             lives[node_id] = REPLACED
         else:
             lives[node_id] = ALL_LIVES if node_id in order.unfit else life.number
@@ -319,12 +320,6 @@ def nodes_to_replace(names: tuple[str, ...], desired: ExpandedShape) -> set[Logi
                 "use `stop` and then `start`"
             )
     return nodes
-
-
-def _awaits_replacement(node: ManagedNode, shape: ClusterShape) -> bool:
-    """Return whether the user's request to restart the node on a new machine is still pending."""
-    is_marked = shape.restart_lives.get(node.record.logical_node_id) == REPLACED
-    return is_marked and is_asked_to_move(node, shape)
 
 
 def _machines_with_failed_setup(

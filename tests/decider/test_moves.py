@@ -39,6 +39,30 @@ def test_a_crashed_service_can_be_moved_to_another_machine_while_it_waits_to_res
     assert (attempts(world), world.states) == ([2], {"g-0": "running"})
 
 
+def test_new_inputs_that_crash_soon_after_the_start_reach_only_one_node():
+    world = World(service(count=2))
+    world.run(120)
+
+    world.cluster.tell(OrderNodes("restart", ("g",), new_machine=True))
+    world.run(4)
+    world.exit("g-0", code=1)
+    world.run(30)
+
+    assert world.node("g-1").attempt == 2
+
+
+def test_the_next_node_gets_new_inputs_once_the_first_has_been_ready_for_five_seconds():
+    world = World(service(count=2))
+    world.run(120)
+
+    world.cluster.tell(OrderNodes("restart", ("g",), new_machine=True))
+    world.run(4)
+    assert attempts(world) == [3, 2]
+
+    world.run(2)
+    assert attempts(world) == [3, 4]
+
+
 def test_nodes_move_to_new_machines_one_at_a_time_until_the_request_is_cancelled():
     world = World(group("g", 3))
     world.provider.script.create().fail(ProviderError("no room"), times=None)
