@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -123,9 +124,25 @@ def test_a_second_sweep_in_its_own_folder_evaluates_only_its_own_models(user, tr
 
     # and following the notice leaves the first sweep's results up to date
     assert 'add "/outputs/" to copy_exclude' in said
-    second.write_text(second.read_text().replace("copy =", 'copy_exclude = ["/outputs/"]\ncopy ='))
+    text, excluding = second.read_text(), 'copy_exclude = ["/outputs/"]\ncopy ='
+    second.write_text(text.replace("copy =", excluding, 1))
+    assert re.findall(r"groups\.(\w+)\.copy: notice", user("validate b.toml")) == ["eval"]
+    second.write_text(text.replace("copy =", excluding))
     assert "notice" not in user("validate a.toml b.toml")
     assert "would run 0 of" in user("plan --stale a.toml")
+
+
+def test_copied_results_get_a_notice_if_only_one_group_of_a_providers_copy_excludes_them(user):
+    Path("outputs/.results").mkdir(parents=True)
+    Path("outputs/.results/start.jsonl").touch()
+    job = 'provider = "here"\ncommand = "true"\noutputs = ["x"]\noutputs_to = "second"\n'
+    Path("c.toml").write_text(
+        '[providers.here]\nkind = "process"\ncopy = "."\n'
+        f'[groups.a]\n{job}[groups.b]\n{job}copy_exclude = ["/outputs/"]\n'
+    )
+    Path(".gitignore").write_text("")
+
+    assert "are copied as code" in " ".join(user("validate c.toml").split())
 
 
 @pytest.mark.parametrize("command", ["status a", "results a --sort loss --top 3"])
