@@ -221,6 +221,12 @@ def test_a_service_is_given_a_new_model_as_the_guide_shows(user, provider):
         assert "`restart --new-machine -r serve model`" in shown
     assert user("exec model-0 -- cat cache model.pt") == "old"
 
+    # when the model is missing on this computer, then no node loses its machine
+    Path("model.pt").rename("away.pt")
+    assert "model.pt is missing or unreadable" in user(restart, code=2)
+    assert user("exec model-0 -- cat cache model.pt") == "old"
+    Path("away.pt").rename("model.pt")
+
     # when the nodes get new machines, then one after the other serves the new model
     shown = user(restart)
     assert "lose their files" in shown and "outdated" not in shown + user("status")

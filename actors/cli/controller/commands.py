@@ -249,12 +249,13 @@ def _load_project_for_upload(file: str, run: RemoteRun, options: Options) -> "Pr
     `scale` changes the remote run.
 
     If the file is unusable, return None, and the subcommand goes ahead with the version last
-    applied.  `apply` and `restart --reconciler` are about the file, so they raise RequestRefused.
+    applied.  But `apply`, `restart --reconciler` and `restart --new-machine` are meant to use the
+    current files, so they raise RequestRefused.
     """
     try:
         return _load_project(file, run, run.default_provider, starts=False)
     except RequestRefused:
-        if options.verb == "apply" or options.reconciler:
+        if options.verb == "apply" or options.reconciler or options.new_machine:
             raise
         return None
 

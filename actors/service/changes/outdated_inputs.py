@@ -1,12 +1,15 @@
 """Tells the user which service nodes have an old copy of their `inputs`, and how to renew it."""
 
+import os
 from collections import defaultdict
 
 from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.orders.nodes import nodes_to_replace
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
@@ -41,6 +44,22 @@ def outdated_inputs(
             "except for `outputs`"
         )
     return tuple(map(printable, messages))
+
+
+def refuse_if_inputs_missing(cluster: RunningCluster, names: tuple[str, ...]) -> None:
+    """Raise RequestRefused if new machines for these nodes could not get their inputs.
+
+    A node's old machine is destroyed before the upload, so the service would otherwise go down.
+    """
+    desired = cluster.internals.view.desired
+    for node in sorted(nodes_to_replace(names, desired)):
+        lifecycle = desired.nodes[node].boot.lifecycle
+        for path in lifecycle.inputs.values() if lifecycle else ():
+            if not os.access(path, os.R_OK):
+                raise RequestRefused(
+                    f"no machine was replaced, because {printable(path)} is missing or unreadable, "
+                    f"and {node} needs that input; restore it, or edit `inputs` and use `apply`"
+                )
 
 
 def _keeps_machine(node: ManagedNode, desired: ExpandedShape) -> bool:

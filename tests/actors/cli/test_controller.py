@@ -168,6 +168,16 @@ def test_a_remote_controller_cannot_make_the_cli_read_an_arbitrary_local_shape_f
     assert commands._load_project_if_applied_here(str(file), run, Options(verb="restart")) is None
 
 
+def test_new_machines_are_refused_if_the_current_inputs_cannot_go_to_the_controller(file):
+    run = RemoteRun("lab1", file=str(file))
+    plain, replacing = Options(verb="restart"), Options(verb="restart", new_machine=True)
+    file.write_text(f'{FAR}\n[groups.api]\ncommand = "serve"\ninputs = {{ model = "gone.pt" }}\n')
+
+    assert commands._load_project_for_upload(str(file), run, plain) is None
+    with pytest.raises(RequestRefused, match=r"gone\.pt"):
+        commands._load_project_for_upload(str(file), run, replacing)
+
+
 def test_multiplexed_streams_flow_independently_until_their_shared_connection_breaks():
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
