@@ -20,7 +20,7 @@ class MemoryRentals(Struct, frozen=True):
     price: float
 
     def __post_init__(self) -> None:
-        if not isinstance(self.price, int | float):
+        if isinstance(self.price, bool) or not isinstance(self.price, int | float):
             raise TypeError(f"price_per_hour: expected a number, found {self.price!r}")
         if expected := amount_hint_if_invalid(self.price):
             raise ValueError(f"price_per_hour: expected {expected}, found {self.price}")

@@ -60,7 +60,7 @@ def test_a_real_cluster_counts_the_price_too():
         assert cluster.status().spend.per_hour == pytest.approx(1, abs=1e-4)
 
 
-@pytest.mark.parametrize("price", [-1, float("nan"), float("inf"), "1"])
+@pytest.mark.parametrize("price", [-1, float("nan"), float("inf"), "1", True])
 def test_an_invalid_price_is_refused(price):
     with pytest.raises((TypeError, ValueError), match="price_per_hour: expected"):
         MemoryProvider(price_per_hour=price)
