@@ -96,7 +96,7 @@ export function failoverOf({ failover, is_job: isJob }) {
       `has failed repeatedly on ${failedOn.join(", ")}`,
       awaits.length && `fails over to ${awaits.join(" or ")} once that provider's wait and capacity allow it`,
       cappedOn.length && `fails over to ${cappedOn.join(" or ")} only after another node has stayed ready there`,
-      suggestsResume && `\`hosts resume ${quoted(failedOn.at(-1))}\` forgets the failures there, which can delay a move back`,
+      suggestsResume && `\`hosts resume ${quoted(failedOn.at(-1))}\` forgets the failures there, so that they no longer delay a move back`,
       advice,
     ].filter(Boolean).join("; ");
   }

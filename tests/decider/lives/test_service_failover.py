@@ -353,7 +353,7 @@ def test_after_a_failover_a_short_stay_lasts_ten_minutes_and_status_says_why():
 
     world.run(9 * MINUTE)
     assert world.places == {"spot": 1}
-    assert shown(world).endswith("the failures there, which can delay a move back")
+    assert shown(world).endswith("the failures there, so that they no longer delay a move back")
 
     world.run(3 * MINUTE)
     assert world.places == {"lab": 1}
