@@ -545,9 +545,7 @@ def test_an_ec2_instance_missed_by_the_tag_search_stays_in_the_listing(cloud, ec
 
 
 def test_an_ec2_instance_in_an_unrecognized_state_is_assumed_to_be_alive_and_billed(cloud, ec2):
-    states = (
-        ec2._api._client("ec2").meta.service_model.shape_after_applying("InstanceStateName").enum
-    )
+    states = ec2._api._client("ec2").meta.service_model.shape_for("InstanceStateName").enum
     assert {*states} == {"pending", "running", *KEPT, *ENDED}
     one = cloud.instances[running(cloud, ec2)]
     answer = "<R><instancesSet><item><currentState><name>{}</name></currentState></item></instancesSet></R>"
