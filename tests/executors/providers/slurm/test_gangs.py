@@ -283,7 +283,12 @@ def test_up_command_fails_and_queues_nothing_if_a_gang_scheduled_job_names_an_in
 def test_the_error_for_missing_python_in_a_slurm_gang_suggests_setting_its_path(project):
     project.write(gang(), 'python = "/opt/none/python3"')
     project.start("up")
-    assert "/opt/none/python3: not found; set `python`" in project.until_failure()
+
+    # Either member may notice first.  The other then reports only that its peer has left.
+    nodes = project.until(lambda nodes: all(node["last_failure"] for node in nodes))
+
+    failures = "\n".join(node["last_failure"] for node in nodes)
+    assert "/opt/none/python3: not found; set `python`" in failures
 
 
 @pytest.mark.parametrize("delay", [0, *proofs(15)])
