@@ -75,7 +75,10 @@ class DriverView:
 
     @property
     def backlogs(self) -> Mapping[NodeGroupId, Backlog]:
-        """For each job with several providers, return which of them may take its queued tasks."""
+        """Return the queue state of each group that lists several providers.
+
+        A `Backlog` says which of the providers are available, and where the waiting nodes go next.
+        """
         # No copy is needed, because the driver replaces this dict instead of changing it.
         return MappingProxyType(self._driver.state.backlogs)
 

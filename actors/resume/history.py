@@ -139,7 +139,11 @@ def has_restorable_success(starts: Sequence[RecordedStart]) -> bool:
 def _with_latest_jobs_and_tasks(
     starts: Iterable[RecordedStart],
 ) -> Iterator[tuple[RecordedStart, dict[TaskKey, JobRecord], set[TaskKey]]]:
-    """For each recorded `up`, yield (that `up`, its last job for each task, its declared tasks)."""
+    """Yield each recorded call of `up` together with its jobs and tasks.
+
+    The second item maps each task to the last job that the call recorded for it.  The third has all
+    tasks that the call was asked to run, including those that never began.
+    """
     # Cache `job.task` by object identity.  A reused job appears as the same object in many
     # `starts`, so its task is computed only once.
     tasks: dict[int, TaskKey] = {}

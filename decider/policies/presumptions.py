@@ -23,7 +23,11 @@ class RerunCheckPolicy:
         """
 
     def check_finished_reruns(self, situation: Situation) -> Revision:
-        """For each repeated step that has ended, rerun the later steps if its outputs differ."""
+        """Decide whether pipeline steps must run again because an earlier step was repeated.
+
+        Once the repeated step has ended, its new outputs are compared with its old ones.  The later
+        steps keep their results only if the outputs are the same.
+        """
         if self._presumed is None:
             self._presumed = reruns_expected_to_match(situation.state.nodes)
         if not self._presumed:

@@ -282,9 +282,10 @@ class ReusedContainerWatch:
             self._served, self._talked_at = None, monotonic()
 
     def _diagnose_disconnect(self, fault: str) -> UnaskedEnd | None:
-        """After losing the container's shell, report the command's result if it has ended.
+        """Find out why the connection to the shell that monitors the container has broken.
 
-        Otherwise, return why the node is lost once the container has been silent for too long.
+        If the node's command has ended, report its result.  Otherwise, return why the node is lost
+        once the container has been silent for too long.  Return None in all other cases.
         """
         contact = self.contact
         if (life := self._active_life_session()) is None:
