@@ -76,6 +76,7 @@ class ClusterInternals:
         self.recorder = assembly.recorder
         self.service_inputs = assembly.service_inputs
         self.copies = assembly.copies
+        self.background = assembly.background
         self.calls = calls
         self.draining = draining
         self.order_with_code = order_with_code
