@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from time import monotonic
-from typing import Self
+from typing import Generic, Self, TypeVar
 
 from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.log import logger
@@ -37,6 +37,7 @@ Round = Callable[[], float | None]
 """One round of a loop.  It returns the seconds until the next round, or None to end the thread."""
 Wait = Callable[[Callable[[float], bool], float], bool]
 """Waits for some seconds with a function like `Event.wait`.  A fake clock can shorten the wait."""
+Item = TypeVar("Item")
 
 
 class BackgroundRunner:
@@ -51,7 +52,8 @@ class BackgroundRunner:
         watchdog: Watchdog = WATCHDOG,
     ) -> None:
         """`limit_s` is the deadline of work that states no other."""
-        self.warn, self.limit_s = warn, limit_s
+        self.warn, self._limit_s = warn, limit_s
+        self._root = self
         self._wait, self._watchdog = wait, watchdog
         self._lock = threading.RLock()
         """The lock of the runner, its loops and its deadlines.  No work runs under it."""
@@ -61,11 +63,20 @@ class BackgroundRunner:
         """The current faults, by the work's name and then by the loop or block that has them."""
         self._is_closed = False
 
+    @property
+    def limit_s(self) -> float:
+        """Return the usual deadline.  A change applies to running work and to separate runners."""
+        return self._root._limit_s
+
+    @limit_s.setter
+    def limit_s(self, seconds: float) -> None:
+        self._root._limit_s = seconds
+
     def separate(self, warn: Warn | None = None) -> "BackgroundRunner":
         """Return a runner with the same settings, for work that ends at another time."""
-        return BackgroundRunner(
-            warn or self.warn, self.limit_s, wait=self._wait, watchdog=self._watchdog
-        )
+        runner = BackgroundRunner(warn or self.warn, wait=self._wait, watchdog=self._watchdog)
+        runner._root = self._root
+        return runner
 
     def repeat(
         self,
@@ -86,14 +97,14 @@ class BackgroundRunner:
                 and does that work in a `timed` block.
             overlaps: whether a new round may begin beside one that has missed its deadline.
         """
-        loop = Loop(self, name, step, thread, limit_s or self.limit_s, overlaps=overlaps)
+        loop = Loop(self, name, step, thread, limit_s, overlaps=overlaps)
         if after is not None:
             loop.start(after)
         return loop
 
     def timed(self, name: str, limit_s: float | None = None, advice: str = RESTART) -> "Deadline":
         """Return a context manager that shows a warning while its block outlasts the deadline."""
-        return Deadline(self, name, limit_s or self.limit_s, advice)
+        return Deadline(self, name, limit_s, advice)
 
     @contextmanager
     def guarded(self, name: str, advice: str = RESTART) -> Iterator[None]:
@@ -136,8 +147,11 @@ class BackgroundRunner:
                 deadline._tick()
             for loop in [*self._loops]:
                 loop._start_thread_if_needed()
-            if not (self._deadlines or self._loops):
-                self._watchdog.discard(self._tick)
+            self._unwatch_if_idle()
+
+    def _unwatch_if_idle(self) -> None:
+        if not (self._deadlines or self._loops):
+            self._watchdog.discard(self._tick)
 
     def _set_fault(self, name: str, owner: object, text: str | None) -> None:
         """Set or clear one fault.  The faults of one name share a warning.
@@ -158,9 +172,11 @@ class BackgroundRunner:
 
 
 class Deadline:
-    """Shows a warning while its `with` block makes no progress for too long."""
+    """Shows a warning while its `with` block makes no progress for too long.  It is reusable."""
 
-    def __init__(self, runner: BackgroundRunner, name: str, limit_s: float, advice: str) -> None:
+    def __init__(
+        self, runner: BackgroundRunner, name: str, limit_s: float | None, advice: str
+    ) -> None:
         self._runner, self._name, self._limit_s, self._advice = runner, name, limit_s, advice
         self._ticks = 0
         self.is_missed = False
@@ -176,19 +192,23 @@ class Deadline:
             self._runner._deadlines.discard(self)
             self.renew()
 
-    def renew(self) -> None:
-        """Start the deadline again, because the work has made progress.  Any thread may call it."""
+    def renew(self, extra_s: float = 0.0) -> None:
+        """Start the deadline again, because the work has made progress.  Any thread may call it.
+
+        `extra_s` extends the deadline this once, before a step that is known to be slow.
+        """
         with self._runner._lock:
-            self._ticks = 0
+            self._ticks = -math.ceil(extra_s / TICK_S)
             if self.is_missed:
                 self.is_missed = False
                 self._runner._set_fault(self._name, self, None)
 
     def _tick(self) -> None:
+        limit_s = self._limit_s or self._runner.limit_s
         # Count this tick only afterwards, because the first tick may come at once.
-        if not self.is_missed and self._ticks * TICK_S >= self._limit_s:
+        if not self.is_missed and self._ticks * TICK_S >= limit_s:
             self.is_missed = True
-            limit = format_duration(timedelta(seconds=self._limit_s))
+            limit = format_duration(timedelta(seconds=limit_s))
             text = f"{self._name} has been stuck for more than {limit}; {self._advice}"
             self._runner._set_fault(self._name, self, text)
         self._ticks += 1
@@ -203,7 +223,7 @@ class Loop:
         name: str,
         step: Round,
         thread_name: str,
-        limit_s: float,
+        limit_s: float | None,
         *,
         overlaps: bool,
     ) -> None:
@@ -245,6 +265,12 @@ class Loop:
             self._is_woken = True
             self._due.notify()
             self.start()
+
+    def renew(self, extra_s: float = 0.0) -> None:
+        """Start the deadline of the current round again, as `Deadline.renew` does."""
+        with self._runner._lock:
+            if self._deadline is not None:
+                self._deadline.renew(extra_s)
 
     def flush(self, seconds: float) -> bool:
         """Run another round, even during a backoff, and return whether it succeeded in time."""
@@ -366,7 +392,42 @@ class Loop:
     def _end(self) -> None:
         self._thread = None
         self._runner._loops.discard(self)
+        self._runner._unwatch_if_idle()
         self._done.notify_all()
+
+
+class WorkQueue(Generic[Item]):
+    """Passes items to a handler on a supervised thread, in order and in batches.
+
+    If the handler raises, it gets the same items again.  The queue is thread-safe, and unbounded.
+    """
+
+    def __init__(
+        self,
+        runner: BackgroundRunner,
+        name: str,
+        handle: Callable[[list[Item]], None],
+        *,
+        thread: str,
+    ) -> None:
+        self._handle = handle
+        self._items: list[Item] = []
+        self._loop = runner.repeat(name, self._handle_items, thread=thread, after=None)
+
+    def put(self, item: Item) -> None:
+        """Add an item.  This never blocks."""
+        self._items.append(item)
+        self._loop.wake()
+
+    def flush(self, seconds: float) -> bool:
+        """Wait until the items so far are handled, and return False on a timeout."""
+        return not self._items or self._loop.flush(seconds)
+
+    def _handle_items(self) -> float:
+        if batch := self._items.copy():
+            self._handle(batch)
+            del self._items[: len(batch)]
+        return UNTIL_WOKEN
 
 
 def _log_cause(name: str, error: BaseException) -> str:

@@ -6,7 +6,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from cluster_reconciler.executors.support.background import OVERLAP_MAX, UNTIL_WOKEN
+from cluster_reconciler.executors.support.background import OVERLAP_MAX, UNTIL_WOKEN, WorkQueue
 from tests.kits.background import SteppedRunner, refusing_threads
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -62,6 +62,43 @@ def test_work_that_makes_progress_is_never_late(runner):
             deadline.renew()
 
     assert runner.published == []
+
+
+def test_a_step_that_is_known_to_be_slow_gets_its_extra_time_once(runner):
+    with runner.timed("the work") as deadline:
+        deadline.renew(extra_s=600)
+        runner.advance(720)
+        assert runner.warnings == []
+
+        runner.advance()
+        assert runner.warnings == [STUCK]
+
+
+def test_a_new_limit_applies_to_the_running_work_of_a_separate_runner(runner):
+    with runner.separate().timed("the work"):
+        runner.limit_s = 5
+        runner.pass_deadline()
+
+        assert "stuck for more than 5s" in runner.warnings[0]
+
+
+def test_a_queue_passes_a_failed_batch_again_before_the_later_items(runner):
+    handled, faults = [], [KeyError()]
+
+    def handle(items):
+        if faults:
+            raise faults[0]
+        handled.extend(items)
+
+    queue = WorkQueue(runner, "the work", handle, thread="work")
+    queue.put(1)
+    until(lambda: runner.warnings)
+    queue.put(2)
+
+    faults.clear()
+
+    assert queue.flush(DEADLINE_S)
+    assert (handled, runner.warnings) == ([1, 2], [])
 
 
 def test_blocks_of_one_name_share_a_warning_until_the_last_returns(runner):
