@@ -61,6 +61,10 @@ class Subscriptions:
         self._past = _new_queues(past_max)
         self._published = 0
         self._lock = threading.Lock()
+        self._tapping = threading.Lock()
+        """The lock that keeps the lines in order for `_tap`.  `_tap` never runs under `_lock`,
+        because it may publish a warning, or wait for a thread that does.
+        """
         self._readers: list[weakref.ref[UnreadEvents]] = []
         """The subscribers, held weakly so that a subscription ends when its iterator is dropped."""
         self._closed = False
@@ -70,10 +74,12 @@ class Subscriptions:
 
         No new line is dropped.  `tap` runs in the publisher's thread, so it must not block.
         """
-        with self._lock:
-            for event in self._early or (event for _, event in self._past[True].events):
+        with self._tapping:
+            with self._lock:
+                lines = self._early or [event for _, event in self._past[True].events]
+                self._tap, self._early = tap, None
+            for event in lines:
                 tap(event)
-            self._tap, self._early = tap, None
 
     def _buffer_early_output(self, event: ClusterEvent, early: deque[ClusterEvent]) -> None:
         """Buffer the nodes' output during the first seconds, until `add_output_listener` reads
@@ -86,12 +92,20 @@ class Subscriptions:
 
     def publish(self, event: ClusterEvent) -> None:
         """Give the event to every reader.  Never blocks."""
-        event, lane = self._shown(event), event.kind is _OUTPUT
+        event = self._shown(event)
+        if event.kind is not _OUTPUT:
+            self._distribute(event)
+            return
+        with self._tapping:
+            if self._tap is not None:
+                self._tap(event)
+            self._distribute(event)
+
+    def _distribute(self, event: ClusterEvent) -> None:
+        lane = event.kind is _OUTPUT
         with self._lock:
             if self._early is not None:
                 self._buffer_early_output(event, self._early)
-            elif lane and self._tap is not None:
-                self._tap(event)
             self._published += 1
             numbered = self._published, event
             self._past[lane].put(numbered)

@@ -76,3 +76,18 @@ def test_event_batching_does_not_delay_the_first_event_or_full_batches_or_closin
         rest = pool.submit(list, events)
         publish(subscriptions, EventKind.READY, "last")
     assert rest.result()[-1].text == "last"
+
+
+def test_an_output_listener_may_publish_a_warning():
+    subscriptions = Subscriptions()
+    line = ClusterEvent(datetime.now(UTC), EventKind.OUTPUT, "g-0", 1, "a line")
+    warning = ClusterEvent(
+        datetime.now(UTC), EventKind.WARNING, None, None, "the log has no thread"
+    )
+    subscriptions.publish(line)
+
+    subscriptions.add_output_listener(lambda _line: subscriptions.publish(warning))
+    subscriptions.publish(line)
+    subscriptions.close()
+
+    assert [*subscriptions.subscribe(past=True)] == [line, warning, warning, line]
