@@ -52,9 +52,10 @@ class RunsImages(Protocol):
     """
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
-        """Return the container image that the group's `image` names now, or None if unknown.
+        """Return the container image that the group's `image` names now, or None if there is none.
 
-        An implementation must return within a few seconds, and must not pull the image.
+        An implementation must not pull the image.  It should raise ProviderError if its engine does
+        not answer in time, because after None an update leaves the group on its old image.
         """
 
     def pin_images_in(self, pins: ImagePins) -> None:

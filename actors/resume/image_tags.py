@@ -35,8 +35,7 @@ def compare_image_tags(
         used = _image_ids(digests.get((group.group_id, group.provider), ()), homes)
         key = group.provider, group.shape.image
         if used and key not in images:
-            engine = engines.get(group.provider)
-            images[key] = engine.image_of(group) if engine else _look_up_image(loaded, group)
+            images[key] = _look_up_image(loaded, group, engines.get(group.provider))
         tags.setdefault(group.group_id, {})[group.provider] = _compare_with_tag(
             images.get(key), used
         )
@@ -59,11 +58,16 @@ def _image_ids(digests: Iterable[str], homes: Sequence[str]) -> dict[str, str]:
     return {digest: found.image_id for digest, found in lists.items() if found and found.image_id}
 
 
-def _look_up_image(loaded: LoadedShape, group: RunNodeGroupSpec) -> Image | None:
+def _look_up_image(
+    loaded: LoadedShape, group: RunNodeGroupSpec, engine: RunsImages | None
+) -> Image | None:
     """Ask the group's provider which container image its tag points to, or return None."""
-    with suppress(ProviderError), closing(loaded.make_provider(group.provider)) as provider:
-        if images := Capabilities.of(provider).images:
-            return images.image_of(group)
+    with suppress(ProviderError):
+        if engine:
+            return engine.image_of(group)
+        with closing(loaded.make_provider(group.provider)) as provider:
+            if images := Capabilities.of(provider).images:
+                return images.image_of(group)
     return None
 
 

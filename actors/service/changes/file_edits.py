@@ -99,7 +99,7 @@ def with_old_code_notes(
     was made from, with their details.
     """
     try:
-        edited = desired.cluster.internals.edits(seen=nodes)
+        edited = desired.cluster.internals.edits(seen=nodes, quick=True)
     except ShapeError:
         # The `copy` folder is gone.  Add no note, because the status already reports that as an
         # error in the shape file.
@@ -163,7 +163,7 @@ def _with_code_edit_notes(
 def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]:
     """Return a warning for each group that still uses old code although the user has edited it."""
     try:
-        edited = desired.cluster.internals.edits()
+        edited = desired.cluster.internals.edits(quick=True)
     except ShapeError:
         # The `copy` folder is gone, so there is nothing to compare the snapshots with.
         return []

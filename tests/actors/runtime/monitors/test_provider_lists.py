@@ -13,6 +13,7 @@ from cluster_reconciler.executors.fleet import job_has_several_providers
 from cluster_reconciler.executors.sources.named_inputs import group_copy_exclusions
 from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.background import SteppedRunner
 
 JOB = BootSpec(start_swactor_command="train", lifecycle=Lifecycle(restart="never"))
 ALONE = RunNodeGroupSpec(run_id=7, group_id="t", role="t", count=2, provider="a", boot=JOB)
@@ -50,7 +51,7 @@ def test_a_provider_knows_that_a_pools_job_has_other_providers():
 
 def test_each_provider_keeps_its_own_image_also_when_a_job_gets_a_list():
     shapes = [ClusterShape(7, groups=[ALONE])]
-    images = PinnedImages((), lambda: shapes[-1], None)
+    images = PinnedImages((), lambda: shapes[-1], None, SteppedRunner())
     images.choose_and_pin(GroupOnProvider("t", "a"), "first", bool)
     shapes.append(SHAPE)
     images.choose_and_pin(GroupOnProvider("t", "b"), "second", bool)

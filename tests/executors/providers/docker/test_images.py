@@ -3,11 +3,17 @@
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import Cluster, ClusterShape, Group
+from cluster_reconciler import Cluster, ClusterError, ClusterShape, Group
+from cluster_reconciler.actors.runtime.monitors import images
+from cluster_reconciler.executors.provider import LeaseState
+from cluster_reconciler.executors.providers.docker.disk import ContainerDisk
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, EngineRefused
+from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
 from tests.kits.docker.engines import IMAGE
@@ -126,6 +132,80 @@ def test_update_code_moves_nodes_to_a_rebuilt_docker_image_but_does_not_rerun_su
 
         assert new_starts(4) == ["task-1=2", "task-2=2", "web-0=2", "web-1=2"]
         until(lambda: not cluster.edited_code())
+
+
+@pytest.fixture
+def outdated(make, engine, tmp_path, monkeypatch):
+    """A cluster with one service, whose image has been rebuilt."""
+    build(engine, 1)
+    monkeypatch.chdir(tmp_path)
+    web = Group("web", provider="docker", command=f"{NOTE}; {IDLE}", restart_on="same-machine")
+    provider = make(image=TAG, mounts=[f"{tmp_path}:/t"])
+    with Cluster.start(ClusterShape(groups=(web,)), providers=[provider]) as cluster:
+        assert new_starts(1) == ["web-0=1"]
+        build(engine, 2)
+        yield cluster
+
+
+def before_each_lookup(monkeypatch, act):
+    def call(engine, request, *rest, original=Engine.call, **keys):
+        if request == f"GET /images/{TAG}/json":
+            act()
+        return original(engine, request, *rest, **keys)
+
+    monkeypatch.setattr(Engine, "call", call)
+
+
+def test_an_update_waits_for_a_slow_engine_although_a_status_does_not(outdated, monkeypatch):
+    # given an engine that names the image later than a status waits
+    asked, answers = threading.Semaphore(0), threading.Event()
+    before_each_lookup(monkeypatch, lambda: (asked.release(), answers.wait(DEADLINE_S)))
+    monkeypatch.setattr(images, "QUICK_LOOKUP_S", 0.05)
+    update = threading.Thread(target=outdated.update_code)
+    update.start()
+    assert asked.acquire(timeout=DEADLINE_S)
+    assert outdated.internals.edits(quick=True) == {}
+
+    # when
+    answers.set()
+    update.join(DEADLINE_S)
+
+    # then
+    assert new_starts(1) == ["web-0=2"]
+
+
+def test_an_update_fails_while_the_engine_cannot_name_the_image(outdated, monkeypatch):
+    def refuse():
+        raise EngineRefused("layer store is locked", 500)
+
+    with monkeypatch.context() as broken:
+        before_each_lookup(broken, refuse)
+
+        for update in outdated.update_code, lambda: outdated.restart("web"):
+            with pytest.raises(ClusterError, match="image of web was rebuilt: layer store is"):
+                update()
+        assert outdated.internals.edits(quick=True) == {}
+        assert outdated.internals.edits(ClusterShape(groups=())) == {}, "the group may be removed"
+
+    outdated.update_code()
+    assert new_starts(1) == ["web-0=2"]
+
+
+def test_an_unreadable_stopped_container_is_listed_as_live(make, engine, monkeypatch):
+    # given a stopped container whose files the engine cannot read
+    def refuse(*_arguments):
+        raise EngineRefused("error processing tar file", 500)
+
+    provider = make()
+    job = Group("t", provider="docker", command=IDLE, restart="never")
+    identity = AttemptIdentity(1, "t-0", 1)
+    provider.create_lease(identity, ClusterShape(run_id=1, groups=(job,)).expand()["t-0"])
+    (container,) = engine.containers()
+    engine.api.kill(container)
+    until(lambda: [one.state for one in provider.list_leases(1)] == [LeaseState.DEAD])
+    monkeypatch.setattr(ContainerDisk, "read_state_file", refuse)
+
+    assert [one.state for one in provider.list_leases(1)] == [LeaseState.LIVE]
 
 
 @pytest.mark.parametrize("values", [["a", "[b]"], ["[b]"]], ids=["row added", "row replaced"])
