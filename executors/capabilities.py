@@ -139,6 +139,8 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional method that begins the work which only a reconciler on the login node
     can do.  It returns what is unfinished, or "".  It must neither wait for that work nor raise.
     """
+    destroys_at_any_time: bool = False
+    """Whether `destroy_lease` may run beside a call of the same attempt that has timed out."""
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -167,6 +169,7 @@ class Capabilities(Struct, frozen=True):
             why_never_starts_unwatched=getattr(provider, "why_never_starts_unwatched", None),
             withdraw_start=getattr(provider, "withdraw_start", None),
             work_on_login=getattr(provider, "work_on_login", None),
+            destroys_at_any_time=getattr(provider, "destroys_at_any_time", False) is True,
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),

@@ -56,6 +56,11 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
         return LeaseFacts(provider, f"{self.lease_id}#{task}", provider_metadata=self.metadata)
 
 
+def is_task_lease(lease: LeaseFacts, task: NodeAttemptId) -> bool:
+    """Return whether `Place.as_task_lease` has made the lease for this attempt."""
+    return lease.lease_id.endswith(f"#{task}")
+
+
 class Turn(Struct, frozen=True, gc=False):
     """A provider's record of which task occupies a reusable machine.  It lets a new reconciler find
     the task even if the state file is lost.

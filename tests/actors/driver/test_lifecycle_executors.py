@@ -43,6 +43,7 @@ def test_cleanup_of_a_machine_that_is_gone_succeeds_at_once():
 @pytest.mark.parametrize("seconds", [119, 121, 300, 1000])
 def test_a_destroy_that_succeeds_after_its_deadline_is_not_repeated(seconds):
     world = World(3)
+    world.provider.destroys_at_any_time = False
     world.settle()
     world.slow(world.script.destroy(), seconds, times=None)
     world.scale(2)
