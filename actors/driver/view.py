@@ -16,7 +16,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode
 from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.state import Backlog, Gathering
-from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeGroupId
+from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeGroupId, RetryPolicy
 
 
 class DriverView:
@@ -52,6 +52,11 @@ class DriverView:
     def now(self) -> datetime:
         """Return the time of the driver's latest message."""
         return self._driver.now
+
+    @property
+    def retry(self) -> RetryPolicy:
+        """Return the current timeouts and backoff delays."""
+        return self._driver.retry
 
     @property
     def draining(self) -> bool:
