@@ -16,6 +16,7 @@ import msgspec
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.protocol import Answer, Failed, Request
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import ShapeRefused
 
 CLIENTS_MAX = 64
@@ -23,20 +24,29 @@ CLIENTS_MAX = 64
 oldest one, preferring those that have not sent a request.
 """
 TIMEOUT_S = 10.0
+ACCEPT_S = 2.0
+"""The longest wait for a client in one round, after which an earlier fault's warning ends."""
+
+_SERVING = "the serving of commands such as `status`"
 
 
 class Server:
     """Serves requests on a run's socket.  Only the holder of the run's lock may create one."""
 
-    def __init__(self, folder: Path, handle: Callable[[Request], Answer | socket.socket]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        handle: Callable[[Request], Answer | socket.socket],
+        background: BackgroundRunner,
+    ) -> None:
         """Listen on the Unix socket in the run's `folder`, and answer each request with `handle`.
 
-        Raises OSError, or RuntimeError if no thread can be started.
+        Raises OSError.
         """
-        self._handle = handle
+        self._handle, self._background = handle, background
         self._clients: dict[socket.socket, bool] = {}
         """Maps each connected client, oldest first, to whether it has sent its request."""
-        self._closed = threading.Event()
+        self._is_closed = False
         self._socket = socket.socket(socket.AF_UNIX)
         try:
             with protocol.socket_path(folder) as path:
@@ -44,35 +54,45 @@ class Server:
                 self._socket.bind(path)
                 os.chmod(path, 0o600)
             self._socket.listen(1024)
-            threading.Thread(target=self._accept_clients, name="control", daemon=True).start()
+            self._socket.settimeout(ACCEPT_S)
         except BaseException:
             self._socket.close()
             raise
+        self._loop = background.repeat(_SERVING, self._accept_client, thread="control", after=None)
+        self._loop.start()
 
     def close(self) -> None:
         """Stop accepting clients."""
-        self._closed.set()
+        self._is_closed = True
+        self._loop.stop()
         protocol.disconnect(self._socket)
         self._socket.close()
 
-    def _accept_clients(self) -> None:
-        while not self._closed.is_set():
-            try:
-                client, _ = self._socket.accept()
-            except OSError:
-                # Pause to avoid a busy loop, because the process may be out of file descriptors.
-                # If the server was closed instead, the wait returns at once.
-                self._closed.wait(0.1)
-                continue
-            if len(clients := self._clients.copy()) >= CLIENTS_MAX:
-                protocol.disconnect(oldest := min(clients, key=clients.__getitem__))
-                self._clients.pop(oldest, None)
-            self._clients[client] = False
-            try:
-                threading.Thread(target=self._serve_client, args=[client], daemon=True).start()
-            except RuntimeError:
-                del self._clients[client]
-                client.close()
+    def _accept_client(self) -> float:
+        """Accept the next client, if one comes, and return the pause until the next round."""
+        self._loop.renew(ACCEPT_S)
+        try:
+            client, _ = self._socket.accept()
+        except (TimeoutError, ConnectionError):
+            self._background.report(_SERVING, None)
+            return 0.0
+        except OSError as error:
+            # The process may be out of file descriptors.  Do not back off, since `down` may wait.
+            self._background.report(_SERVING, None if self._is_closed else error)
+            return 0.1
+        if len(clients := self._clients.copy()) >= CLIENTS_MAX:
+            protocol.disconnect(oldest := min(clients, key=clients.__getitem__))
+            self._clients.pop(oldest, None)
+        self._clients[client] = False
+        try:
+            threading.Thread(target=self._serve_client, args=[client], daemon=True).start()
+        except RuntimeError as error:
+            # Answer on this thread, so that `status` can show the warning and `down` still works.
+            self._background.report(_SERVING, error, "raise the limit on processes")
+            self._serve_client(client)
+        else:
+            self._background.report(_SERVING, None)
+        return 0.0
 
     def _serve_client(self, client: socket.socket) -> None:
         """Answer one request if the client runs as the same user, and close the connection."""

@@ -37,6 +37,7 @@ from cluster_reconciler.executors.node.keeper.recent_output import (
     RENUMBERED,
 )
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS, PART_COST, SPOOL_COST
+from cluster_reconciler.executors.support.locks import held
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import is_old_dropped_lines_marker
 
@@ -235,7 +236,8 @@ class _LogWritePosition(Struct):
 class Journal:
     """Writes a run's events and its nodes' output to the run's folder.
 
-    It is thread-safe.  Data that cannot be written is lost, and `fault` says why.
+    It is thread-safe.  Data that the disk refuses is lost, and `fault` says why.  After any other
+    exception, the next flush writes the data.
     """
 
     def __init__(
@@ -257,11 +259,13 @@ class Journal:
         """Guards the in-memory buffers.  It is never held during disk access."""
         self._events: list[RunEvent] = []
         self._output: dict[tuple[str, int], _OutputBuffer] = defaultdict(_OutputBuffer)
+        self._taken: dict[tuple[str, int], _OutputBuffer] | None = None
+        """The output that a flush is writing, or has left behind because of an exception."""
         self._flushing, self._writing = threading.Lock(), threading.Lock()
         self._lost_events = 0
         self._unsaved: dict[tuple[str, int], list[_OutputRecord]] = {}
-        """The last block of each log that could not be written.  It is tried again, because
-        without a later line no reader would notice that the end of the log is missing.
+        """The blocks that are still to be written.  After a disk's error, only the last one of each
+        log is kept, because without it no reader would notice that the end of the log is missing.
         """
         self._positions: dict[str, dict[int, _LogWritePosition]] = {}
         self._lives: dict[str, tuple[int, int]] = {}
@@ -269,10 +273,11 @@ class Journal:
         the number of restarts in that attempt.
         """
 
-    def add(self, event: RunEvent) -> None:
+    def add(self, event: RunEvent, *, may_wait: bool = True) -> None:
         """Buffer an event until the next `flush`, or until the buffer is full.
 
-        Use `add_output` for lines that a node has printed.
+        Only with `may_wait` is a full buffer written at once.  Use `add_output` for lines that a
+        node has printed.
         """
         both = event.text + event.details
         if len(both) > TEXT_MAX or not both.isascii():
@@ -283,7 +288,7 @@ class Journal:
             event = replace(event, text=text, details=details)
         with self._lock:
             self._events.append(event)
-        if len(self._events) >= PENDING_MAX:
+        if may_wait and len(self._events) >= PENDING_MAX:
             self._write_events_and_output({})
 
     def add_output(self, event: "ClusterEvent") -> None:
@@ -301,42 +306,49 @@ class Journal:
                 event.at, event.stream == "stderr", event.line_number or 0, line
             )
 
-    def flush(self) -> None:
+    def flush(self, seconds: float = 0.0) -> None:
         """Write the buffered events to disk, and then the nodes' buffered output.
 
         The order matters when a node's command has restarted.  A reader that saw the new output
         before the restart event would attribute it to the old process.
+
+        Raises TimeoutError if another flush is still running after `seconds`.
         """
-        with self._flushing:
+        with held(self._flushing, seconds):
+            if self._taken is not None:
+                self._catch_up()
+                self._write_events_and_output(self._taken)
             with self._lock:
-                output, self._output = self._output, defaultdict(_OutputBuffer)
+                self._taken, self._output = self._output, defaultdict(_OutputBuffer)
             self._catch_up()
-            self._write_events_and_output(output)
+            self._write_events_and_output(self._taken)
+            self._taken = None
+
+    def nodes_with_unwritten_output(self) -> list[str]:
+        """Return the nodes that have printed lines which are not on disk."""
+        unsaved = (key for key, records in self._unsaved.copy().items() if records)
+        return sorted({node for node, _ in (*self._output, *(self._taken or ()), *unsaved)})
 
     def _write_events_and_output(self, output: dict[tuple[str, int], _OutputBuffer]) -> None:
         """Write the buffered events, and then the nodes' printed lines in `output`, to disk.
 
-        `output` is keyed by (node, attempt).  A failed write is described in `fault`.
+        `output` is keyed by (node, attempt), and is emptied.  `fault` describes a failed write.
         """
         with self._writing:
+            # Build all records before writing any, because building them advances the line numbers.
+            # If a write then fails, readers see a gap in the numbers and report the lost lines.
+            for (node, attempt), unwritten in [*output.items()]:
+                records = self._log_position_of(node, attempt).make_log_records(attempt, unwritten)
+                self._unsaved.setdefault((node, attempt), []).extend(records)
+                del output[node, attempt]
             with self._lock:
                 events, self._events = self._events, []
             for event in events:
                 begins = event.kind in {"inserted", "restarted"}
                 if begins and event.node is not None and event.attempt is not None:
-                    output.setdefault((event.node, event.attempt), _OutputBuffer())
-            if not (events or output or self._unsaved):
+                    self._unsaved.setdefault((event.node, event.attempt), [])
+            if not (events or self._unsaved):
                 return
-            # Build all records before writing any, because building them advances the line numbers.
-            # If a write then fails, readers see a gap in the numbers and report the lost lines.
-            records = {
-                (node, attempt): [
-                    *self._log_position_of(node, attempt).make_log_records(attempt, unwritten)
-                ]
-                for (node, attempt), unwritten in output.items()
-            }
-            records |= {key: last for key, last in self._unsaved.items() if not records.get(key)}
-            self._unsaved = {key: new[-1:] for key, new in records.items()}
             try:
                 if events:
                     self._write_events(events)
@@ -345,20 +357,27 @@ class Journal:
                     if event.kind == "restarted" and event.same_machine:
                         self._store_restart_time(event)
                 of_jobs = self._job_log_limit()
-                for (node, attempt), new in records.items():
+                for (node, attempt), new in [*self._unsaved.items()]:
                     self._write_output(node, attempt, new, self._log_limit_for(node, of_jobs))
                     del self._unsaved[node, attempt]
                 self.fault = None
             except OSError as error:
+                self._unsaved = {key: new[-1:] for key, new in self._unsaved.items()}
                 self.fault = f"{self._folder}: {error.strerror}; `logs` and `events` miss lines"
 
     def _write_events(self, events: list[RunEvent]) -> None:
         text = f"up to {self._lost_events} events could not be written"
         note = [RunEvent(events[0].at, "dropped", None, None, text)] if self._lost_events else []
         self._lost_events += len(events)
-        append_with_rotation(
-            self._folder / "events", 0, [*map(msgspec.json.encode, note + events)], EVENTS_PART
-        )
+        lines = [*map(msgspec.json.encode, note + events)]
+        try:
+            append_with_rotation(self._folder / "events", 0, lines, EVENTS_PART)
+        except BaseException as error:
+            if not isinstance(error, OSError) and len(events) < PENDING_MAX:
+                self._lost_events -= len(events)
+                with self._lock:
+                    self._events[:0] = events
+            raise
         self._lost_events = 0
 
     def _store_restart_time(self, event: RunEvent) -> None:
@@ -383,11 +402,12 @@ class Journal:
         position = self._log_position_of(node, attempt)
         lines: list[bytes] = []
         filled = position.filled
-        for record in records:
+        for record in [*records]:
             if filled >= limit.part_size:
                 append_to_rotated_log(
                     folder, attempt, position.part, lines, limit.attempts, limit.first_parts
                 )
+                del records[: len(lines)]
                 position.part += 1
                 lines, filled, position.filled = [], 0, 0
             lines.append(msgspec.json.encode(record))

@@ -8,7 +8,10 @@ from time import monotonic
 from cluster_reconciler.actors.logs.journal import node_log_folder
 from cluster_reconciler.actors.logs.scalars import read_printed_metrics
 from cluster_reconciler.actors.records.recorder import Recorder
+from cluster_reconciler.executors.support.background import LIMIT_S
+from cluster_reconciler.executors.support.locks import held
 
+READING = "the reading of the jobs' metrics"
 POLL_S = 1.0
 RUNNING_POLL_S = 30.0
 """How often the logs of running jobs are read.  Clients read the newer lines themselves."""
@@ -20,17 +23,17 @@ class ScalarsFollower:
     def __init__(self, folder: Path, recorder: Recorder, flush_logs: Callable[[], None]) -> None:
         self._folder, self._recorder, self._flush_logs = folder, recorder, flush_logs
         self._lock = threading.Lock()
+        self._running_due = monotonic() + RUNNING_POLL_S
         self._read: dict[str, object] = {}
         """The state in which each job's log was last read, by the id of the job's record."""
 
-    def run(self, closed: threading.Event) -> None:
-        """Follow the logs until `closed` is set."""
-        due = monotonic() + RUNNING_POLL_S
-        while not closed.wait(POLL_S):
-            is_due = monotonic() >= due
-            self._scan_logs(with_running=is_due)
-            if is_due:
-                due = monotonic() + RUNNING_POLL_S
+    def poll(self) -> float:
+        """Read the logs that are due, and return the seconds until the next poll."""
+        is_due = monotonic() >= self._running_due
+        self._scan_logs(with_running=is_due)
+        if is_due:
+            self._running_due = monotonic() + RUNNING_POLL_S
+        return POLL_S
 
     def record_final_metrics(self, *, is_last: bool = False) -> None:
         """Write the printed numbers of all ended jobs to their records now.
@@ -49,8 +52,9 @@ class ScalarsFollower:
         """
         if not (scalars := self._recorder.scalar_patterns_by_group()):
             return
-        with self._lock:
+        with held(self._lock, LIMIT_S):
             jobs, found = self._recorder.latest_job_records().values(), []
+            read: dict[str, object] = {}
             # Flush the logs after listing the jobs, so that each job that is listed as ended has
             # its last lines on disk.
             self._flush_logs()
@@ -64,7 +68,7 @@ class ScalarsFollower:
                 # for a rescan.
                 if self._read.get(job.id) == state and not (again if is_over else with_running):
                     continue
-                self._read[job.id] = state
+                read[job.id] = state
                 log = node_log_folder(self._folder, job.node)
                 printed = read_printed_metrics(
                     log,
@@ -79,3 +83,4 @@ class ScalarsFollower:
                     found.append((job, printed.for_record()))
             if found:
                 self._recorder.add_printed_metrics(found)
+            self._read |= read

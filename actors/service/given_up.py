@@ -17,6 +17,7 @@ from cluster_reconciler.executors.providers.common.abandoned import (
     abandoned_directories,
     abandoned_warnings,
 )
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import RunId
 
 TIMEOUT_S, BACKGROUND_TIMEOUT_S = 2.0, 17.0
@@ -67,17 +68,24 @@ class AbandonedNodeCleaner:
     hosts.
     """
 
-    def __init__(self, run_id: RunId, providers: Sequence[Provider], *, is_named: bool) -> None:
+    def __init__(
+        self,
+        run_id: RunId,
+        providers: Sequence[Provider],
+        background: BackgroundRunner,
+        *,
+        is_named: bool,
+    ) -> None:
         self._run_id, self._is_named = run_id, is_named
         self._providers = [*capabilities_by_kind(providers, lambda can: can.outages).values()]
         self.kept: set[str] = set()
         """The folders with unfetched outputs that were found while cleaning up abandoned nodes."""
         self._stop = threading.Event()
-        self._thread = threading.Thread(
-            target=self._retry_removal_until_stopped, name="given-up", daemon=True
+        self._loop = background.repeat(
+            "the removal of abandoned nodes", self._try_removal, thread="given-up", after=None
         )
         if self._providers or abandoned_directories(run_id):
-            self._thread.start()
+            self._loop.start()
 
     def stop_cleaning(self, *, tries: bool) -> None:
         """Stop the background thread that cleans up nodes left behind on unreachable hosts.
@@ -87,8 +95,8 @@ class AbandonedNodeCleaner:
         """
         if not self._stop.is_set():
             self._stop.set()
-            if self._thread.is_alive():
-                self._thread.join()
+            self._loop.stop()
+            self._loop.join(BACKGROUND_TIMEOUT_S)
             if tries:
                 self.kept.update(remove_abandoned_nodes(self._nodes_to_remove()))
 
@@ -109,10 +117,10 @@ class AbandonedNodeCleaner:
         nodes = abandoned_directories(self._run_id)
         return [node for node in nodes if not any(p.tries(node.login) for p in self._providers)]
 
-    def _retry_removal_until_stopped(self) -> None:
-        """Keep trying to remove the nodes left on unreachable hosts, until `stop_cleaning`."""
-        while not self._stop.is_set():
-            self.kept.update(
-                remove_abandoned_nodes(self._nodes_to_remove(), BACKGROUND_TIMEOUT_S, self._stop)
-            )
-            self._stop.wait(PAUSE_S)
+    def _try_removal(self) -> float:
+        """Try to remove the nodes left on unreachable hosts, and return the pause that follows."""
+        self._loop.renew(BACKGROUND_TIMEOUT_S)
+        self.kept.update(
+            remove_abandoned_nodes(self._nodes_to_remove(), BACKGROUND_TIMEOUT_S, self._stop)
+        )
+        return PAUSE_S

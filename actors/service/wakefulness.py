@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
@@ -12,6 +11,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.decider.leaving import SafeToLeave, must_stay_awake
 from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.executors.support.background import BackgroundRunner
 
 CHECK_INTERVAL_S = 1.0
 CHECK_INTERVAL_MAX_S = 30.0
@@ -31,40 +31,35 @@ def jobs_need_computer_awake(status: RunStatus) -> bool:
 class SleepPreventer:
     """Keeps a Mac from sleeping whenever `is_needed()`, by running `caffeinate`, until closed."""
 
-    def __init__(self, is_needed: Callable[[], bool], warn: Callable[[str], None]) -> None:
+    def __init__(self, is_needed: Callable[[], bool], background: BackgroundRunner) -> None:
         self._is_needed = is_needed
-        self._warn = warn
+        self._warn = background.warn
         self._child: subprocess.Popen[bytes] | None = None
-        self._closed = threading.Event()
-        self._thread = threading.Thread(
-            target=self._keep_awake_while_needed, name="wakefulness", daemon=True
-        )
-        self._thread.start()
+        self._is_closed = False
+        self._loop = background.repeat("keeping this Mac awake", self._check, thread="wakefulness")
 
     def close(self) -> None:
         """Let the computer sleep again."""
-        self._closed.set()
-        self._thread.join(CHECK_INTERVAL_S)
+        self._is_closed = True
+        self._loop.stop()
+        self._loop.join(CHECK_INTERVAL_S)
+        self._allow_sleep()
 
-    def _keep_awake_while_needed(self) -> None:
-        """Poll `is_needed`, and prevent or allow the computer's sleep accordingly, until closed."""
-        pause = 0.0
+    def _check(self) -> float:
+        """Prevent or allow the computer's sleep, and return the pause until the next check."""
+        began = monotonic()
         try:
-            while not self._closed.wait(pause):
-                began = monotonic()
-                # Skip this check if the driver is busy or has ended.
-                with suppress(ClusterError):
-                    if self._is_needed():
-                        self._prevent_sleep()
-                    else:
-                        self._allow_sleep()
-                pause = max(
-                    CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 100 * (monotonic() - began))
-                )
+            # Skip this check if the driver is busy or has ended.
+            with suppress(ClusterError):
+                if self._is_needed() and not self._is_closed:
+                    self._prevent_sleep()
+                else:
+                    self._allow_sleep()
+                self._warn("sleep", None)
         except OSError as error:
-            self._warn(f"this Mac may fall asleep ({error}); keep it awake until the jobs end")
-        finally:
-            self._allow_sleep()
+            text = f"this Mac may fall asleep ({error}); keep it awake until the jobs end"
+            self._warn("sleep", text)
+        return max(CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 100 * (monotonic() - began)))
 
     def _prevent_sleep(self) -> None:
         if self._child is not None and self._child.poll() is None:

@@ -28,6 +28,7 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.plans import PlanSummary, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.support.background import Deadline
 from cluster_reconciler.messages import ClusterShape, ShapeRefused
 from cluster_reconciler.messages.matrix import row_identity
 
@@ -106,12 +107,16 @@ class FileWatcher:
         """
         self.ended = threading.Event()
         """The event to set in order to stop watching."""
+        self._note_progress: Callable[[], None] = lambda: None
 
-    def run(self, desired: ShapeFileApplier, applied: Callable[[], None]) -> None:
+    def run(
+        self, desired: ShapeFileApplier, applied: Callable[[], None], deadline: Deadline
+    ) -> None:
         """Apply each edit of the shape file to the cluster, until `self.ended` is set.
 
-        `applied` is called after each change of the shape.
+        `applied` is called after each change of the shape.  Each poll renews `deadline`.
         """
+        self._note_progress = lambda: deadline.renew(UNDO_WINDOW_S)
         self._desired, self._provider = desired, desired.file.default_provider
         if others := load(self._file, provider=self._provider).files:
             # Also watch the files that the shape file refers to, such as host files.
@@ -136,6 +141,7 @@ class FileWatcher:
         """Yield the reloaded shape file after each edit, once its content has stopped changing."""
         last, rested = self._content, 0
         while not self.ended.wait(INTERVAL_S):
+            self._note_progress()
             seen = self._read_watched_files()
             rested = rested + 1 if seen == last else 0
             last = seen

@@ -31,7 +31,9 @@ class _FileCounter:
         self._thread = threading.Thread(
             target=self._count_files, args=(paths,), name="count", daemon=True
         )
-        self._thread.start()
+        # Without a thread, the quote says "not counted".
+        with suppress(RuntimeError):
+            self._thread.start()
 
     def _count_files(self, paths: Callable[[], Iterable[str]]) -> None:
         # Ignore unreadable files here, because the upload reports them.
@@ -47,7 +49,8 @@ class _FileCounter:
         """Wait until the files are counted or the deadline passes, and return their number and size
         as text.
         """
-        self._thread.join(max(0.0, self._until - time.monotonic()))
+        if self._thread.is_alive():
+            self._thread.join(max(0.0, self._until - time.monotonic()))
         if not (self._is_whole or self._files):
             return "not counted"
         least = "" if self._is_whole else "at least "

@@ -5,7 +5,7 @@ is killed in between, the next one sends that notification.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from time import monotonic
@@ -26,6 +26,8 @@ from cluster_reconciler.actors.service.notify.delivery import secret_masker
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from cluster_reconciler.actors.service.notify.outbox import Outbox, Waiting
 from cluster_reconciler.actors.service.status_view import basic_run_status
+from cluster_reconciler.executors.support.background import BackgroundRunner
+from cluster_reconciler.executors.support.locks import held
 
 FILE = "notifications.json"
 CHECK_INTERVAL_S, CHECK_INTERVAL_MAX_S = 1.0, 30.0
@@ -33,6 +35,7 @@ LEAVING_S = 1.0
 """The seconds to wait for pending notifications when the reconciler exits but the run continues.
 The next reconciler sends any that remain.
 """
+_CHECKING = "the check for new notifications"
 _EVENTS_MAX = 50_000
 """The maximum number of event batches read in one check for alerts, so that the check ends even if
 nodes print output nonstop.
@@ -62,6 +65,7 @@ class Notifier:
         info: Callable[[], RunInfo],
         folder: RunFolder | None,
         warn: Callable[[str], None],
+        background: BackgroundRunner,
     ) -> None:
         """Load the run's sent and pending notifications from `folder`.
 
@@ -69,12 +73,19 @@ class Notifier:
         """
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
-        self._check_lock = threading.Lock()
+        self._check_lock, self._background = threading.Lock(), background
+        self._unqueued: list[tuple[Alert, Mapping[str, int], RunInfo]] = []
+        """The alerts that count as sent, but have not become notifications yet."""
         self._stored, self._written = _read_notifier_state(folder), b""
         self._deduplicator = self._stored.deduplicator
         waiting = self._stored.waiting
         self.outbox = Outbox(
-            desired.file, waiting, self._lock, self._save_delivery_state, self._set_delivery_warning
+            desired.file,
+            waiting,
+            self._lock,
+            self._save_delivery_state,
+            self._set_delivery_warning,
+            background,
         )
         self._reported: set[str] = set()
         self._alerts = alerts.AlertBuilder(
@@ -98,10 +109,7 @@ class Notifier:
             # Also check for alerts just before jobs are rerun, so that their previous results are
             # still reported.
             self._desired.before_repeat = self.check_alerts
-            # Ignore a failure to start the thread.  The run's main loop also notices that no
-            # threads can be started, and ends the run.
-            with suppress(RuntimeError):
-                threading.Thread(target=self._poll_for_alerts, name="notify", daemon=True).start()
+            self._background.repeat(_CHECKING, self._poll, thread="notify", after=CHECK_INTERVAL_S)
 
     def notify_machines_left(
         self, left: Sequence[object], results: RunStatus | None, lasts: float | None
@@ -110,9 +118,10 @@ class Notifier:
         timeout, and that the reconciler is still trying.
         """
         advice = "the reconciler keeps trying"
-        self._send_final_alerts(
-            [alerts.machines_left_alert([*map(str, left)], results, lasts, advice)], results
-        )
+        with self._background.guarded("the notification `machines_left`"):
+            self._send_final_alerts(
+                [alerts.machines_left_alert([*map(str, left)], results, lasts, advice)], results
+            )
 
     def end(
         self,
@@ -130,11 +139,16 @@ class Notifier:
             lasts: the seconds until those machines shut themselves down, if they do.
             down: the command that the user can run to retry removing them.
         """
-        with self._lock:
-            if self._ended.is_set():
-                return
-            self._ended.set()
-            self._record_failures_from_events()
+        if self._ended.is_set():
+            return
+        self._ended.set()
+        guarded = self._background.guarded
+        with (
+            guarded("the run's last notification", "it is not sent"),
+            held(self._lock, self._background.limit_s),
+        ):
+            with guarded(_CHECKING, "the last notification may lack details"):
+                self._record_failures_from_events()
             last: list[Alert] = []
             if left:
                 names = [*map(str, left)]
@@ -166,18 +180,21 @@ class Notifier:
 
     def check_alerts(self) -> None:
         """Check the run now, and send notifications for any new alerts."""
+        with self._background.guarded(_CHECKING):
+            self._poll()
+
+    def _poll(self) -> float | None:
+        """Send any new alerts.  Return the pause until the next check, or None after `end`."""
+        began = monotonic()
         # Skip this check if the driver does not answer.  If the driver has died, the run's final
         # notification tells the user.
-        with self._check_lock, suppress(ClusterError):
+        with held(self._check_lock, self._background.limit_s), suppress(ClusterError):
+            if self._ended.is_set():
+                return None
             if self._desired.file.notify:
                 self._send_new_alerts()
-
-    def _poll_for_alerts(self) -> None:
-        pause = CHECK_INTERVAL_S
-        while not self._ended.wait(pause):
-            began = monotonic()
-            self.check_alerts()
-            pause = max(CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 200 * (monotonic() - began)))
+        self._background.report(_CHECKING, None)
+        return max(CHECK_INTERVAL_S, min(CHECK_INTERVAL_MAX_S, 200 * (monotonic() - began)))
 
     def _send_new_alerts(self) -> None:
         """Check the run's status for things to notify about, and send those not yet sent."""
@@ -220,14 +237,19 @@ class Notifier:
     def _send_final_alerts(self, last_alerts: Iterable[Alert], results: RunStatus | None) -> None:
         """Send alerts about the end of the run, skipping duplicates but ignoring rate limits."""
         run = with_job_counts(results.run, results.nodes) if results else self._info()
-        with self._lock:
+        with held(self._lock, self._background.limit_s):
             self._send(self._deduplicator.filter_final_alerts(last_alerts), run)
 
     def _send(self, passed: AlertsToSend, run: RunInfo) -> None:
         """Turn the filtered alerts into notifications, queue them, and start their delivery."""
-        for alert, suppressed in passed:
-            mask = secret_masker(self._desired.file)
-            self.outbox.add(notification_of(alert, run, datetime.now(UTC), suppressed, mask))
+        self._unqueued += [(alert, suppressed, run) for alert, suppressed in passed]
+        for entry in [*self._unqueued]:
+            alert, suppressed, info = entry
+            name = f"the notification `{alert.event}`"
+            with self._background.guarded(name, "it is tried again while the run lasts"):
+                mask = secret_masker(self._desired.file)
+                self.outbox.add(notification_of(alert, info, datetime.now(UTC), suppressed, mask))
+                self._unqueued.remove(entry)
         # Save the queue before sending, so that no notification is lost if this process is killed.
         # At worst, a notification is sent twice.
         self._save_delivery_state()
@@ -236,7 +258,10 @@ class Notifier:
     def _save_delivery_state(self) -> None:
         """Save which notifications were sent or are queued, for the next reconciler."""
         # A failure to save must not keep the notifications from being sent.
-        with suppress(OSError, UnicodeError):
+        with (
+            self._background.guarded("the saving of notifications"),
+            suppress(OSError, UnicodeError),
+        ):
             if self._folder and (data := msgspec.json.encode(self._stored)) != self._written:
                 self._folder.write(FILE, data)
                 self._written = data

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from time import monotonic
 
 from cluster_reconciler.actors.service.notify.deduplication import LIMITED
@@ -14,6 +14,7 @@ from cluster_reconciler.actors.service.notify.delivery import (
 from cluster_reconciler.actors.service.notify.notification import Notification
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.support.background import NO_LIMIT, BackgroundRunner, Loop
 
 PAUSES_S = (1.0, 10.0, 60.0)
 """The successive delays, in seconds, before retrying a failed webhook.  While the run is ending,
@@ -39,6 +40,7 @@ class Outbox:
         lock: threading.RLock,
         save: Callable[[], None],
         warn: Callable[[str, str | None], None],
+        background: BackgroundRunner,
     ) -> None:
         """Create an outbox for the notification targets of the shape file `file`.
 
@@ -50,8 +52,8 @@ class Outbox:
                 `warn(target, None)` to withdraw that warning.
         """
         self._file, self._waiting, self._lock = file, waiting, lock
-        self._save, self._warn = save, warn
-        self._threads: dict[str, threading.Thread] = {}
+        self._save, self._warn, self._background = save, warn, background
+        self._loops: dict[str, Loop] = {}
         self._ends, self._is_given_up = threading.Event(), threading.Event()
 
     def update_targets(self, file: LoadedShape) -> None:
@@ -74,15 +76,17 @@ class Outbox:
 
     def send(self) -> None:
         """Start delivering the queued notifications in the background."""
-        with self._lock:
-            for key in self._waiting.keys() - self._threads.keys():
-                thread = threading.Thread(
-                    target=self._deliver_queue, args=[key], name="notify", daemon=True
+        # Take no lock, because `close` must work while a stuck thread holds it.
+        for target in self._file.notify:
+            if self._waiting.get(key := target.key):
+                name = (
+                    f"the sending of notifications to {redacted_target_label(target, self._file)}"
                 )
-                # If no thread can be started, the next call of `send` tries again.
-                with suppress(RuntimeError):
-                    thread.start()
-                    self._threads[key] = thread
+                step = partial(self._deliver_next, key)
+                loop = self._background.repeat(
+                    name, step, thread="notify", after=None, limit_s=NO_LIMIT
+                )
+                self._loops.setdefault(key, loop).wake()
 
     def close(self, seconds: float | None = None) -> None:
         """Wait up to `seconds` for the queued notifications to be delivered, and then abort any
@@ -92,36 +96,37 @@ class Outbox:
         """
         self._ends.set()
         self.send()
-        with self._lock:
-            threads = [*self._threads.values()]
+        loops = [*self._loops.values()]
         longest = max((target.timeout.total_seconds() for target in self._file.notify), default=0.0)
         deadline = monotonic() + (longest + END_S if seconds is None else seconds)
         try:
-            for thread in threads:
-                thread.join(max(0.0, deadline - monotonic()))
+            for loop in loops:
+                loop.join(max(0.0, deadline - monotonic()))
         finally:
             self._is_given_up.set()
-            for thread in threads:
-                thread.join(1.0)
+            for loop in loops:
+                loop.join(1.0)
         for target in self._file.notify if seconds is None else ():
-            if late := self._waiting.get(target.key):
+            for late in [*self._waiting.get(target.key, ())]:
                 self._update_delivery_warning(
-                    target, late[0], DeliveryFailure("delivery timed out after the run ended")
+                    target, late, DeliveryFailure("delivery timed out after the run ended")
                 )
 
-    def _deliver_queue(self, key: str) -> None:
-        """Deliver the notifications that are queued for the webhook or command with this key."""
-        while delivery := self._next_delivery(key):
-            target, notification = delivery
-            failure = self._deliver_with_retries(target, notification)
-            if failure is not None and self._is_given_up.is_set():
-                # Leave the notification in the stored queue, for the next reconciler to send.
-                return
-            with self._lock:
-                if notification in (waiting := self._waiting.get(key, [])):
-                    waiting.remove(notification)
-                    self._save()
-                    self._update_delivery_warning(target, notification, failure)
+    def _deliver_next(self, key: str) -> float | None:
+        """Deliver the next notification to the target with this key.  Return None if none waits."""
+        if not (delivery := self._next_delivery(key)):
+            return None
+        target, notification = delivery
+        failure = self._deliver_with_retries(target, notification)
+        if failure is not None and self._is_given_up.is_set():
+            # Leave the notification in the stored queue, for the next reconciler to send.
+            return None
+        with self._lock:
+            if notification in (waiting := self._waiting.get(key, [])):
+                waiting.remove(notification)
+                self._save()
+                self._update_delivery_warning(target, notification, failure)
+        return 0.0
 
     def _next_delivery(self, key: str) -> tuple[NotifyTarget, Notification] | None:
         """Return the target with this key and its next notification, or None to end its thread.
@@ -133,7 +138,6 @@ class Outbox:
                 return None
             if not (waiting := self._waiting.get(key)):
                 self._waiting.pop(key, None)
-                del self._threads[key]
                 return None
             target = next(target for target in self._file.notify if target.key == key)
             # Send low-priority notifications, such as `job_failed`, after all others.  A run that
@@ -145,17 +149,28 @@ class Outbox:
     ) -> DeliveryFailure | None:
         failure = None
         for pause in (*PAUSES_S, None):
-            failure = deliver(target, notification, self._file, self._is_given_up.is_set)
+            failure = self._deliver_once(target, notification)
             if failure is None or not failure.may_pass or pause is None:
                 break
             if self._is_given_up.is_set() or self._blocks_urgent_notifications(notification):
                 break
-            self._update_delivery_warning(
-                target, notification, DeliveryFailure(f"{failure.cause}; it is tried again")
-            )
+            with self._lock:
+                self._update_delivery_warning(
+                    target, notification, DeliveryFailure(f"{failure.cause}; it is tried again")
+                )
             if self._ends.wait(pause) and self._is_given_up.wait(PAUSES_S[0]):
                 break
         return failure
+
+    def _deliver_once(self, target: NotifyTarget, sent: Notification) -> DeliveryFailure | None:
+        name = f"the notification `{sent.event}` to {redacted_target_label(target, self._file)}"
+        limit_s = target.timeout.total_seconds() + self._background.limit_s
+        try:
+            with self._background.timed(name, limit_s):
+                return deliver(target, sent, self._file, self._is_given_up.is_set)
+        except Exception as error:  # noqa: BLE001 - the later notifications must get their turn
+            # Leave out the error's message, which may contain the webhook's URL.
+            return DeliveryFailure(f"an unexpected {type(error).__name__}", may_pass=True)
 
     def _blocks_urgent_notifications(self, notification: Notification) -> bool:
         """Return whether to stop retrying this low-priority notification, because the run is ending
@@ -175,9 +190,8 @@ class Outbox:
         """Warn that the target has missed a notification, or clear that warning on success."""
         name = redacted_target_label(target, self._file)
         missed = f"notify: {name} did not receive the notification `{notification.event}`"
-        with self._lock:
-            if any(current.key == target.key for current in self._file.notify):
-                self._warn(target.key, f"{missed}: {failure.cause}" if failure else None)
+        if any(current.key == target.key for current in self._file.notify):
+            self._warn(target.key, f"{missed}: {failure.cause}" if failure else None)
 
 
 def _is_low_priority(notification: Notification) -> bool:

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import CLIENTS_MAX, Server
 from cluster_reconciler.actors.logs import journal
 from cluster_reconciler.actors.logs.journal import Journal, OutputReader
+from tests.kits.background import SteppedRunner
 from tests.kits.waiting import until
 
 
@@ -27,7 +28,7 @@ def served(tmp_path):
     assert folder.acquire()
     with (
         ExitStack() as opened,
-        closing(Server(folder.path, lambda _: StoredSource(folder).last_status())),
+        closing(Server(folder.path, lambda _: StoredSource(folder).last_status(), SteppedRunner())),
     ):
 
         def dial():

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.run_dir.passes import why_passes_are_stuc
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service import passes
 from cluster_reconciler.actors.service.notify import notifier
+from tests.kits.background import SteppedRunner
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 RUN = RunInfo("night", "1", "", "running", 1)
@@ -62,7 +63,7 @@ def notify(folder, monkeypatch):
         monkeypatch.setattr(
             notifier, "basic_run_status", lambda *_: RunStatus(RUN, NOW, nodes=(node,))
         )
-        one = notifier.Notifier(desired, lambda: RUN, folder, print)
+        one = notifier.Notifier(desired, lambda: RUN, folder, print, SteppedRunner())
         one.check_alerts()
         return [call.args[0].event for call in one.outbox.add.call_args_list]
 

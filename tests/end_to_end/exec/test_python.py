@@ -20,6 +20,7 @@ from cluster_reconciler.actors.cli.exec.terminal import HungUp, handle_escape_ke
 from cluster_reconciler.actors.control import server
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from tests.kits.background import SteppedRunner
 from tests.kits.exec_kit import SHAPE, echo_server, rest_of
 from tests.kits.runtime.cluster_kit import started
 from tests.kits.waiting import DEADLINE_S
@@ -126,7 +127,10 @@ def test_exec_is_refused_if_the_reconciler_is_too_old_to_support_it(tmp_path, mo
     monkeypatch.setattr(server, "Request", protocol.Status | protocol.Down)
     folder = RunFolder(tmp_path / "runs" / "1-a")
     assert folder.acquire()
-    with closing(server.Server(folder.path, print)), pytest.raises(RequestRefused) as refused:
+    with (
+        closing(server.Server(folder.path, print, SteppedRunner())),
+        pytest.raises(RequestRefused) as refused,
+    ):
         Run(folder).exec("w-0", ["true"])
     folder.release()
 

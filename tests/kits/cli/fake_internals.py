@@ -5,6 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from cluster_reconciler.actors.cli.up import command
+from cluster_reconciler.executors.support.background import BackgroundRunner
 
 IMPORT_START_WITH = f"""
 import sys
@@ -19,6 +20,7 @@ def fake_internals(cluster):
     return SimpleNamespace(
         providers=(),
         before_drain=None,
+        background=BackgroundRunner(lambda _topic, _text: None),
         subscriptions=SimpleNamespace(subscribe_batched=cluster.events),
         hosts=SimpleNamespace(pause_checks=nullcontext),
         shape=cluster.shape,
