@@ -109,6 +109,11 @@ class MetricsCollector:
                 )
             self._runs[name] = assembly, NodeCounter(assembly, why_stalled)
 
+    def _warn(self, topic: str, text: str | None) -> None:
+        """Set or clear a warning in the status of each cluster."""
+        for assembly, _ in [*self._runs.values()]:
+            assembly.background.warn(topic, text)
+
     def _remove_closed_clusters(self) -> None:
         self._runs = {name: run for name, run in self._runs.items() if not run[0].host.news.closed}
 
