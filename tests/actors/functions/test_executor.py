@@ -37,6 +37,9 @@ from cluster_reconciler.actors.functions.errors import UntrustedValue
 from cluster_reconciler.actors.functions.reuse import ReuseSummary
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
+from tests.kits.background import refusing_threads
+from tests.kits.baseline import Baseline
+from tests.kits.breaking import await_warning, broken
 from tests.kits.waiting import DEADLINE_S, until
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
@@ -538,3 +541,40 @@ def test_a_notebook_gets_a_warning_once_in_each_cell_to_which_it_applies(run, mo
         hooks[0]()
 
     assert sum("a copy of the generator" in text for text in run.warnings) == 2
+
+
+@pytest.mark.parametrize("thread", ["calls", "call-results"])
+def test_an_executor_that_gets_no_thread_undoes_its_start(run, thread):
+    run.undo_failed_start = Mock()
+    baseline = Baseline()
+
+    with refusing_threads(thread), pytest.raises(RuntimeError, match="new thread"):
+        ClusterExecutor()
+
+    run.undo_failed_start.assert_called_once()
+    until(lambda: not baseline.new_threads())
+
+
+@pytest.mark.parametrize(
+    ("function", "work"),
+    [("_process_new_events", "the polling for results"), ("_complete_future", "completion")],
+)
+def test_a_stuck_thread_of_an_executor_is_reported_and_its_result_arrives_later(
+    run, function, work
+):
+    [future] = taken(ClusterExecutor(), 1)
+
+    with broken(follower.CallFollower, function, "hangs"):
+        run.set(future.node, "succeeded")
+        await_warning(lambda: run.warnings, work, "has been stuck")
+
+    assert future.result(DEADLINE_S) == "value"
+
+
+def test_a_result_arrives_even_if_the_file_of_its_call_cannot_be_deleted(run):
+    [future] = taken(ClusterExecutor(), 1)
+
+    with broken(run.files, "remove", "raises"):
+        run.set(future.node, "succeeded")
+
+        assert future.result(DEADLINE_S) == "value"
