@@ -11,8 +11,10 @@ tasks   From the start of the command line to its end, for trivial shell command
 sweep   The same for tasks that each run a script and write a number to a file.  Our side has the
         script in `copy`, and the file as its `summary`.  For Snakemake the file is the output.
 
-All files go below TMPDIR, which must be on a disk for the syncs to count.  `--release` is the Python
-of another installation, which takes the same turns in `tasks` and `sweep`.
+All files go below TMPDIR, which must be on a disk for the syncs to count.
+
+`--release` is the Python of another installation.  That installation then takes the place of the
+peers, and the aim of each figure is to be at most 5 % above its figure.
 
 The manual's times are with Debian's CPython 3.11.2, and for tasks with `--turns 5`.
 
@@ -87,6 +89,7 @@ rule trial:
     shell: "sh code/trial.sh {{wildcards.n}} {{output}}"
 """
 SHARE_MIN = 0.015
+TO_RELEASE_MAX = 1.05
 SLEEP, PARALLEL = "sleep 100000", 8
 WARM_UP = Namespace(parts=(), nodes=1, tasks=1, sweep=1)
 SETTLE_S, LIMIT_S = 3, 600
@@ -248,7 +251,9 @@ def report(part, ours, theirs, peer, options):
         return f"{statistics.median(values):6.2f} {unit:2} ({min(values):.2f} to {max(values):.2f})"
 
     figure, verdict = statistics.median(ours[part]), f"aim {aim:g} {unit}"
-    if unit == "s":
+    if options.release:
+        aim = TO_RELEASE_MAX
+    if unit == "s" or options.release:
         figure /= statistics.median(theirs[part])
         verdict = f"{figure:.2f} times, aim {aim:g}"
     verdict += ": met" if figure <= aim else ": MISSED"
@@ -260,18 +265,13 @@ def report(part, ours, theirs, peer, options):
     return figure <= aim
 
 
-def compare_tasks(part, options):
-    """Print the part's rows, then those of the release, and return whether ours meet the aim."""
-    our_side, their_side, peer, _ = TASK_PARTS[part]
-    sides = [our_side, their_side]
+def compare(parts, our_side, their_side, peer, options):
+    """Measure both sides, print the rows of these parts, and return whether all meet their aim."""
     if options.release:
-        sides.append(partial(our_side, words=(options.release, *UP[1:])))
-    ours, theirs, *released = in_turns(sides, options)
-    is_met = report(part, ours, theirs, peer, options)
-    for figures in released:
-        print("the release:")
-        report(part, figures, theirs, peer, options)
-    return is_met
+        their_side, peer = partial(our_side, words=(options.release, *UP[1:])), "the release"
+    ours, theirs = in_turns((our_side, their_side), options)
+    are_met = [report(part, ours, theirs, peer, options) for part in parts]
+    return all(are_met)
 
 
 def profile(side, options):
@@ -309,10 +309,11 @@ def main():
         parser.error("--nodes, --tasks, --sweep, --turns and --idle must be above 0")
     of_nodes = [part for part in ROWS if part in options.parts and part not in TASK_PARTS]
     of_tasks = {part: sides for part, sides in TASK_PARTS.items() if part in options.parts}
-    if of_nodes and not options.profile and not find_spec("supervisor"):
+    needs_peers = not (options.profile or options.release)
+    if of_nodes and needs_peers and not find_spec("supervisor"):
         parser.error("supervisord is not installed; install the extra `peers`, or `supervisor`")
     for _, _, peer, command in of_tasks.values():
-        if not options.profile and not shutil.which(command):
+        if needs_peers and not shutil.which(command):
             parser.error(f"`{command}` is not on the PATH; install {peer}")
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -327,9 +328,9 @@ def main():
             return 0
         print(f"{f'median of {options.turns} (range)':40}{'ours':26}peer", flush=True)
         if of_nodes:
-            sides = in_turns((our_nodes, supervisord), options)
-            are_met += [report(part, *sides, "supervisord", options) for part in of_nodes]
-        are_met += [compare_tasks(part, options) for part in of_tasks]
+            are_met.append(compare(of_nodes, our_nodes, supervisord, "supervisord", options))
+        for part, (ours, theirs, peer, _) in of_tasks.items():
+            are_met.append(compare([part], ours, theirs, peer, options))
     return int(not all(are_met))
 
 
