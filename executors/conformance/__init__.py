@@ -21,6 +21,7 @@ from cluster_reconciler.executors.conformance import (
     machine_laws,
     node_laws,
     output_laws,
+    overtaking_laws,
     stop_laws,
 )
 from cluster_reconciler.executors.conformance.cleanup import clean_up
@@ -42,7 +43,7 @@ def collect_laws(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
 
 
 LAWS: Mapping[str, Callable[[Trial], None]] = collect_laws(
-    machine_laws, node_laws, life_laws, stop_laws, output_laws, exec_laws
+    machine_laws, node_laws, life_laws, stop_laws, output_laws, exec_laws, overtaking_laws
 )
 """All conformance checks by name.  The docstring of each says why it matters."""
 

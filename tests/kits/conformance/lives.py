@@ -69,6 +69,8 @@ class Life(cloud.Session):
 
 
 class WithLives(cloud.Lawful):
+    destroys_at_any_time = True
+
     def disk(self, identity):
         return vars(self.machine(identity)).setdefault("disk", Disk())
 
@@ -223,3 +225,11 @@ def copies_links_as_they_are(p, real, file, text, target):
     if text is None:
         file.symlink_to(target)
     real(file, text, target)
+
+
+@breaks("an_overtaken_call_creates_nothing", "fetch_outputs")
+def fetches_from_a_destroyed_machine(p, real, identity, lease, paths, folder):
+    if p.machine(identity):
+        return real(identity, lease, paths, folder)
+    Path(folder).mkdir()
+    return Fetched()

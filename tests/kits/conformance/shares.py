@@ -18,6 +18,7 @@ OF_A_KIND = [
     "no_life_runs_twice",
     "a_stopped_life_is_no_success",
     "earlier_outputs_are_never_overwritten",
+    "an_overtaken_call_creates_nothing",
 ]
 """The laws that CI checks on every kind: they call the kind's own code, or protect results."""
 OF_A_MACHINE = [
