@@ -227,6 +227,12 @@ class Traits(Struct, frozen=True):
     """How many seconds the scheduler may take to show in its listing that it is terminating a
     machine.  This is used only if `lists_ends` is set.
     """
+    destroys_at_any_time: bool = False
+    """Whether a machine may be destroyed while another call for its node hangs.
+
+    `destroy` must then work beside any other call, even another `destroy` of the same machine.  A
+    call that arrives after the destroy must create nothing, and must not reach another machine.
+    """
 
 
 class Order(Struct, frozen=True):

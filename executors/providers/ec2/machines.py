@@ -109,6 +109,7 @@ class Ec2Machines:
         # The same command serves both purposes.  A setting chosen at launch tells EC2 whether
         # `poweroff` stops or terminates the instance.
         self_stop="poweroff || poweroff -f",
+        destroys_at_any_time=True,
     )
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:

@@ -157,6 +157,7 @@ class KubernetesMachines:
             is_free=True,
             noun="pod",
             cause_delay=EVICTION_S,
+            destroys_at_any_time=True,
         )
         self._python, self._alone, self._boot_of = python, alone, boot_of
         self.finishes_jobs: Callable[[], bool] = bool

@@ -103,6 +103,7 @@ class VastMachines:
             sells=True,
             self_destruct=start.self_destruct_command(api.url),
             self_stop=start.self_stop_command(api.url),
+            destroys_at_any_time=True,
         )
         self._market = VastMarket(api, rate_factor)
         has_login = bool(api.image_login)

@@ -9,6 +9,7 @@ from typing import Generic
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Address
+from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     LeaseState,
@@ -81,8 +82,8 @@ LOGIN_PAUSE_MAX_S = 10.0
 class MachineLeases(Generic[R]):
     """Creates, connects to and destroys machines, for both clouds and schedulers.
 
-    Any thread may call it, but calls for the same machine must not overlap.  The protocol
-    `MachineSource` in `remote/provider.py` states what each method must guarantee.
+    Any thread may call it, but calls for the same machine must not overlap, except for a destroy.
+    The protocol `MachineSource` in `remote/provider.py` states what each method must guarantee.
     """
 
     def __init__(self, records: LeaseRecords[R], listing: MachineLister) -> None:
@@ -316,6 +317,7 @@ class MachineLeases(Generic[R]):
         use.  Pass `is_urgent=False` if the lookup can be left to a later call.
         """
         with record.lock:
+            raise_if_overtaken()
             identity, node = record.identity, record.node
             if node and (node.session is not None or node.link.up.is_set()):
                 return node
@@ -332,6 +334,7 @@ class MachineLeases(Generic[R]):
                 return node
             address = address or self._saved_address_if_offline(record, machine)
             if address != (node and node.link.address):
+                raise_if_overtaken()
                 self._disconnect(record)
                 if address is not None:
                     record.machine, record.was_seen = record.machine or machine, True
@@ -650,6 +653,16 @@ class MachineLeases(Generic[R]):
             self.boots.forget(identity)
             self.orders.record_failed_host(record)
         return is_quiet
+
+    def abandon_node(self, identity: AttemptIdentity) -> None:
+        """Disconnect from a node whose removal hangs, so that the next destroy skips `remove_node`.
+
+        This does not take `record.lock`, which the hung call may hold.
+        """
+        if (record := self.records.get(identity)) is not None and not record.is_ending:
+            record.is_ending = True
+            self._runner.fetches.give_up(identity)
+            self._runner.disconnect(identity)
 
     def _record_self_destruct(self, record: R) -> None:
         """Stop counting a machine's running cost, because its self-destruct timer should have shut

@@ -21,6 +21,7 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.background import SteppedRunner, refusing_threads
 from tests.kits.runtime.cluster_kit import QUICK, nodes, start, started
+from tests.kits.trace.replay_kit import proved
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -179,12 +180,13 @@ def test_the_warning_follows_a_shortened_operation_timeout(watched):
     assert len(world.warnings_after(3)) == 1
 
 
-def test_a_real_cluster_destroys_the_machine_of_a_hung_cancel_and_says_so():
+def test_a_real_cluster_destroys_the_machine_of_a_hung_cancel_and_says_so(tmp_path):
     provider, events = MemoryProvider(auto_join=False), []
     hang = provider.script.cancel().hang()
     short = timedelta(seconds=0.2)
     retry = replace(QUICK, operation_timeout=short, cancel_timeout=short)
-    with start(provider, retry=retry, on_event=events.append, debug_invariants=True) as cluster:
+    options = {"retry": retry, "trace": tmp_path / "trace", "debug_invariants": True}
+    with start(provider, on_event=events.append, **options) as cluster:
         until(lambda: any(node.session_id for node in cluster.status().nodes))
 
         cluster.update_desired(nodes(0, generation=2))
@@ -195,6 +197,7 @@ def test_a_real_cluster_destroys_the_machine_of_a_hung_cancel_and_says_so():
         until(lambda: any(e.kind is EventKind.WARNING and named in e.text for e in events))
         until(lambda: not cluster.status().warnings)
         hang.release()
+    assert proved(tmp_path / "trace").effects_compared >= 4
 
 
 def test_a_provider_call_that_gets_no_thread_warns_until_one_starts():

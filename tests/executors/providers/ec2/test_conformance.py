@@ -11,6 +11,7 @@ from cluster_reconciler.executors.machines import Pace
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.rack import Rack
+from tests.kits.conformance.hung_agent import check_destroy_beside_hung_calls
 from tests.kits.conformance.shares import OF_A_KIND, others
 from tests.kits.variants import proofs
 
@@ -49,3 +50,7 @@ def subject(tmp_path, monkeypatch):
 @pytest.mark.parametrize("law", [*OF_A_KIND, *proofs(*others(OF_A_KIND))])
 def test_ec2_provider_passes_the_checks_required_of_every_provider(subject, law):
     check(law, subject)
+
+
+def test_a_machine_is_destroyed_although_a_stop_and_an_earlier_destroy_hang(subject):
+    check_destroy_beside_hung_calls(subject)

@@ -27,6 +27,7 @@ from cluster_reconciler import (
 from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.providers.kubernetes import kubeconfig, states
 from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
+from tests.kits.conformance.hung_agent import check_destroy_beside_hung_calls
 from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.ports import free_port
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
@@ -315,6 +316,13 @@ def check_at_once(laws):
 )
 def test_kubernetes_provider_passes_the_checks_required_of_every_provider(kubernetes, laws):
     check_at_once(laws)
+
+    assert not kubernetes.pods()
+
+
+@pytest.mark.usefixtures("hasty", "patient")
+def test_a_machine_is_destroyed_although_a_stop_and_an_earlier_destroy_hang(kubernetes):
+    check_destroy_beside_hung_calls(subject())
 
     assert not kubernetes.pods()
 

@@ -10,6 +10,7 @@ from cluster_reconciler.executors.providers.vast import VastProvider
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.vast_kit import environment
+from tests.kits.conformance.hung_agent import check_destroy_beside_hung_calls
 from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
@@ -38,3 +39,7 @@ def subject(tmp_path, monkeypatch):
 )
 def test_vast_provider_passes_the_checks_required_of_every_provider(subject, law):
     check(law, subject)
+
+
+def test_a_machine_is_destroyed_although_a_stop_and_an_earlier_destroy_hang(subject):
+    check_destroy_beside_hung_calls(subject)
