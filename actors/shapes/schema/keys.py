@@ -324,7 +324,7 @@ _KEYS_BY_TABLE: dict[type, Keys] = {
             "The time limit of each stage of a node's startup, until the node connects."
         ),
         "cancel_timeout": Key(
-            "How long to wait for a node to stop before its machine is destroyed anyway."
+            "How long to retry a node's failed stop before its machine is destroyed anyway."
         ),
         "stable_after": Key(
             "A node that has been ready for this long has its failure count reset."
