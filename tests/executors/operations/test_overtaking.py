@@ -12,6 +12,7 @@ from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.operations import executor
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from cluster_reconciler.messages import BootSpec, Budget, Lifecycle, RetryPolicy
+from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.executors_kit import CANCEL, CREATE, DESTROY, LOOK_UP, START, Rig, effect
 
 HOUR, FOR_EVER = 3600, 1000 * 3600
@@ -207,6 +208,24 @@ def test_a_task_on_a_borrowed_machine_is_not_overtaken(make_world):
 
     kinds = [call.kind for call in world.provider.world.calls() if call.identity == task]
     assert kinds[-1] is CallKind.STOP_COMMAND
+
+
+def test_a_machine_that_keeps_an_unread_result_stays_while_its_stop_hangs(make_world):
+    class KeepsDisks(MemoryProvider):
+        def create_lease(self, identity, spec):
+            created = super().create_lease(identity, spec)
+            created.lease.provider_metadata[KEEPS_DISK] = "0.01"
+            return created
+
+    boot = BootSpec(start_swactor_command="work", lifecycle=Lifecycle(restart="never"))
+    world = make_world(nodes(1, boot), KeepsDisks)
+    hang(world, "stop", 5 * HOUR)
+    remove_nodes(world, boot)
+
+    world.run(5 * HOUR - 1)
+
+    assert count_calls(world, CallKind.DESTROY_LEASE) == 0
+    world.run_until(lambda: not world.live, within=TIMEOUT)
 
 
 def test_a_call_that_times_out_in_a_suspension_gets_another_timeout_before_it_is_overtaken():
