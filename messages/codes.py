@@ -107,3 +107,5 @@ class Step(StrEnum):
     """Another owner has machines of a run with the same name.  `down` does not remove them."""
     MOVED = auto()
     """A node leaves its provider for another in its group's list.  No try is used up."""
+    DRIVER_DIED = auto()
+    """The cluster has crashed, and manages its machines no longer.  No event follows."""

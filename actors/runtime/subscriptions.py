@@ -60,14 +60,14 @@ class Subscriptions:
         self._early_until: datetime | None = None
         self._past = _new_queues(past_max)
         self._published = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._tapping = threading.Lock()
         """The lock that keeps the lines in order for `_tap`.  `_tap` never runs under `_lock`,
         because it may publish a warning, or wait for a thread that does.
         """
         self._readers: list[weakref.ref[UnreadEvents]] = []
         """The subscribers, held weakly so that a subscription ends when its iterator is dropped."""
-        self._closed = False
+        self.is_closed = False
 
     def add_output_listener(self, tap: Callable[[ClusterEvent], None]) -> None:
         """Call `tap` with each buffered line of output, and then with every new one.
@@ -137,7 +137,7 @@ class Subscriptions:
                 for lane, kept in zip(lanes, self._past, strict=True):
                     lane.events.extend(kept.events)
                     lane.unread = kept.unread
-            if self._closed:
+            if self.is_closed:
                 reader.close()
             else:
                 self._readers = [
@@ -145,12 +145,18 @@ class Subscriptions:
                 ]
         return reader
 
-    def close(self) -> None:
-        """End all subscriptions.  Readers still get the events that they have not read yet."""
+    def close(self, last: ClusterEvent | None = None) -> None:
+        """End all subscriptions, with the event `last` if given.
+
+        Readers still get the events that they have not read yet, but no later ones.
+        """
         with self._lock:
-            self._closed = True
+            if last is not None:
+                self._distribute(self._shown(last))
+            self.is_closed = True
             for reader in self._live_event_buffers():
                 reader.close()
+            self._readers = []
 
     def _live_event_buffers(self) -> "list[UnreadEvents]":
         """Return the event buffers of the subscribers that have not been garbage-collected."""
