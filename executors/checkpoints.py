@@ -36,6 +36,9 @@ class CopyOrder(Struct, frozen=True):
     cancelled: Event
     prune: Callable[[str], None]
     """A callback that takes the path of the new copy, and removes older copies."""
+    progressed: Callable[[], None] = lambda: None
+    """A callback for whenever data arrives.  A long copy that never calls it is reported as stuck.
+    """
 
 
 @runtime_checkable

@@ -7,7 +7,7 @@ can therefore tell from the stored name whether the machine has newer checkpoint
 import itertools
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Annotated
 
@@ -52,6 +52,12 @@ def has_new_checkpoints(links: LinkPool, node: RemoteNode, order: CopyOrder) -> 
         return False
 
 
+def _reporting_progress(chunks: Iterator[bytes], order: CopyOrder) -> Iterator[bytes]:
+    for chunk in chunks:
+        order.progressed()
+        yield chunk
+
+
 def download_checkpoints(node: RemoteNode, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
     """Download the node's current checkpoints into a new folder.
 
@@ -69,7 +75,7 @@ def download_checkpoints(node: RemoteNode, order: CopyOrder, quiet: float = QUIE
         """Receive the node's checkpoint files, and raise ProviderError unless all have arrived."""
         nonlocal written
         with open_bulk_connection(node.link, request, order.cancelled) as bulk:
-            reader = SectionReader(bulk.read_chunks())
+            reader = SectionReader(_reporting_progress(bulk.read_chunks(), order))
             header = msgspec.json.decode(
                 b"".join(itertools.islice(reader.read_section(), 2)), type=_CheckpointHeader
             )
