@@ -193,7 +193,7 @@ def metric_values(assembly: Assembly, census: NodeMetricsSnapshot) -> Iterator[M
     yield MetricValue("converged", {}, census.converged)
     yield MetricValue("stalled", {}, census.stalled)
     yield MetricValue("mailbox_messages", {}, assembly.actor.depth)
-    yield MetricValue("unknown_machines", {}, len(assembly.leaked_machines()))
+    yield MetricValue("unknown_machines", {}, len(assembly.machines.leaked_machines()))
     yield from _spend_samples(census.spend or Spend(0.0, 0.0, 0))
     for provider, counts in assembly.call_counts.items():
         for operation, calls in counts.read().items():

@@ -7,8 +7,8 @@ copy, at its first start, which then serves all its retries and tasks.
 import os
 import threading
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from time import monotonic
 
 from msgspec import Struct
@@ -27,6 +27,7 @@ from cluster_reconciler.executors.made_from import (
     sources_of,
 )
 from cluster_reconciler.executors.sources.input_hashes import InputFiles, InputHashScan
+from cluster_reconciler.executors.support.background import NO_LIMIT, BackgroundRunner, Loop, Round
 from cluster_reconciler.messages import NodeAttemptId
 from cluster_reconciler.messages.records import MIXED, OWN_FILES, STAMPED, Fingerprints, JobRecord
 
@@ -58,6 +59,7 @@ class JobInputHasher:
         view: DriverView,
         to_wall_time: Callable[[datetime], datetime],
         correct: Callable[[JobRecord, Inputs], None],
+        background: BackgroundRunner,
     ) -> None:
         """Prepare to track which code and data each job of the cluster receives.
 
@@ -69,6 +71,7 @@ class JobInputHasher:
         self._view = view
         self._to_wall_time = to_wall_time
         self._correct = correct
+        self._background = background
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
         """The inputs that this reconciler has sent to each machine."""
         self._own: dict[NodeAttemptId, str | None] = {}
@@ -79,7 +82,7 @@ class JobInputHasher:
         """Maps each attempt to the number of the last life that `recheck_at_end` has handled."""
         self._pending: dict[InputFiles, list[_InputRecheck]] = {}
         """Maps each input to its open checks.  One thread serves each entry."""
-        self._is_closed = threading.Event()
+        self._is_closed = False
         self._lock = threading.Lock()
 
     def note_inherited_machines(self) -> None:
@@ -185,17 +188,16 @@ class JobInputHasher:
             if scan and scan.began >= ended:
                 self._update_recorded_hash(_InputRecheck(job, name, use, ended), scan)
                 continue
-            # If no thread can be started, the record keeps its present hashes.
-            with self._lock, suppress(RuntimeError):
+            with self._lock:
                 if files not in self._pending:
-                    _start_hashing_thread(self._recheck_in_background, files)
+                    self._start_hashing(partial(self._recheck_pending, files), after=POLL_S)
                 check = _InputRecheck(job, name, replace(use, is_late=True), ended)
                 self._pending.setdefault(files, []).append(check)
 
     def close(self, seconds: float) -> None:
         """Check the inputs of all ended jobs that are still unchecked, for at most `seconds`."""
         with self._lock:
-            self._is_closed.set()
+            self._is_closed = True
             unchecked = [files for files, checks in self._pending.items() if checks]
         deadline = monotonic() + seconds
         scans = dict[InputFiles, InputHashScan | None]()
@@ -204,9 +206,9 @@ class JobInputHasher:
             """Hash one input's files as they are after the jobs, and put the result in `scans`."""
             scans[files] = self._fingerprinter.hash_input_after_job(files)
 
-        with suppress(RuntimeError):
-            for thread in [_start_hashing_thread(scan, files) for files in unchecked]:
-                thread.join(deadline - monotonic())
+        for hashing in [self._start_hashing(partial(scan, files)) for files in unchecked]:
+            hashing.join(deadline - monotonic())
+            hashing.stop()
         for files in unchecked:
             for check in self._pending[files]:
                 self._update_recorded_hash(check, scans.get(files))
@@ -224,20 +226,32 @@ class JobInputHasher:
             return None
         return self._taken_over.get(machine.attempt, machine.started_at)
 
-    def _recheck_in_background(self, files: InputFiles) -> None:
-        """Keep hashing the input `files` until all ended jobs that used it have been checked."""
-        while not self._is_closed.wait(POLL_S):
-            scan = self._fingerprinter.hash_input(files, None, may_reuse=True)
-            with self._lock:
-                if self._is_closed.is_set():
-                    return
-                for check in self._pending.pop(files):
-                    if scan and scan.began < check.ended:
-                        self._pending.setdefault(files, []).append(check)
-                    else:
-                        self._update_recorded_hash(check, scan)
-                if files not in self._pending:
-                    return
+    def _start_hashing(self, step: Round, after: float = 0.0) -> Loop:
+        # Set no deadline, because the fingerprinter has its own warning about slow inputs.
+        name = "the check of finished jobs' inputs"
+        return self._background.repeat(
+            name, step, thread="late-hashes", after=after, limit_s=NO_LIMIT
+        )
+
+    def _recheck_pending(self, files: InputFiles) -> float | None:
+        """Hash the input `files` for the ended jobs.  Return None once all are checked."""
+        if self._is_closed:
+            return None
+        scan = self._fingerprinter.hash_input(files, None, may_reuse=True)
+        with self._lock:
+            if self._is_closed:
+                return None  # type: ignore[unreachable]
+            later = []
+            for check in self._pending[files]:
+                if scan and scan.began < check.ended:
+                    later.append(check)
+                else:
+                    self._update_recorded_hash(check, scan)
+            self._pending[files] = later
+            if later:
+                return POLL_S
+            del self._pending[files]
+            return None
 
     def _update_recorded_hash(self, check: _InputRecheck, scan: InputHashScan | None) -> None:
         """Update an input's hash in a job's record from `scan`.  Do nothing if that is None."""
@@ -250,11 +264,3 @@ class JobInputHasher:
             return
         if fingerprint != check.use.fingerprint:
             self._correct(check.job, {check.name: fingerprint})
-
-
-def _start_hashing_thread(
-    work: Callable[[InputFiles], None], files: InputFiles
-) -> threading.Thread:
-    thread = threading.Thread(target=work, args=(files,), name="late-hashes", daemon=True)
-    thread.start()
-    return thread

@@ -85,7 +85,10 @@ class JobRecords:
         desired: ExpandedShape,
         describe: Describe,
         to_wall_time: Callable[[datetime], datetime],
+        progressed: Callable[[], None] = lambda: None,
     ) -> None:
+        """`progressed` is called for each job of an update, which can take minutes in all."""
+        self._progressed = progressed
         self._start = start
         self._describe = describe
         self._to_wall_time = to_wall_time
@@ -94,6 +97,8 @@ class JobRecords:
         self.latest: dict[TaskKey, JobRecord] = {}
         self.changed: list[tuple[JobRecord, str]] = []
         """The records to write, each with the folder that its paths start from, if it has any."""
+        self.unrecorded: dict[LogicalNodeId, ManagedNode] = {}
+        """The jobs whose update has raised an exception.  The next update includes them."""
         self._by_id: dict[str, JobRecord] = {}
         self._homes: dict[str, str] = {}
         """The folder that each record's paths start from, by its id, where that is known."""
@@ -255,8 +260,9 @@ class JobRecords:
         """Update the records for these changed nodes, each given with its cost.
 
         Failures after `until` are blamed on the shutdown.  `is_over` says that the run has ended.
+        If one job's update raises, the others are updated first.
         """
-        judged: dict[LogicalNodeId, ManagedNode] = {}
+        judged = self.unrecorded
         groups: set[NodeGroupId] = set()
         for node, cost in nodes:
             name = node.record.logical_node_id
@@ -287,8 +293,16 @@ class JobRecords:
         for group in groups:
             judged |= self._nodes[group]
         unsettled = [node for name, node in judged.items() if name not in self._settled]
+        errors: dict[LogicalNodeId, Exception] = {}
         for name, account in job_accounts_at_shutdown(unsettled, desired, until).items():
-            self._sync_record(judged[name], account, is_over=is_over)
+            self._progressed()
+            try:
+                self._sync_record(judged[name], account, is_over=is_over)
+            except Exception as error:  # noqa: BLE001 - raised below
+                errors[name] = error
+        self.unrecorded = {name: judged[name] for name in errors}
+        if errors:
+            raise next(iter(errors.values()))
 
     def _jobs_affected_by_shape(self, new: ExpandedShape) -> dict[LogicalNodeId, ManagedNode]:
         """Return the known jobs whose records may change if `new` replaces the present shape.

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 
 from msgspec import Struct
@@ -77,6 +78,8 @@ class DriverActor(ContainedActor):
         """A callback that receives the ids of the nodes that each message has changed.  It runs
         before any resulting provider call or reply.
         """
+        self.deadline: AbstractContextManager[object] = nullcontext()
+        """The context in which each message is handled."""
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
         self.raised: str | None = None
@@ -87,6 +90,10 @@ class DriverActor(ContainedActor):
 
         The constructor's `handled` callback runs afterwards, even after an exception.
         """
+        with self.deadline:
+            self._handle(message)
+
+    def _handle(self, message: object) -> None:
         self.raised = None
         assert self.delivery is not None, "a message that was not delivered"
         if type(message) is not Asked:

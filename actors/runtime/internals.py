@@ -72,10 +72,13 @@ class ClusterInternals:
         self.providers = tuple(providers)
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
         self.usage, self.notices = assembly.usage, assembly.notices
-        self.state, self.kept_outputs = assembly.view.state, assembly.unfetched_output_folders
-        self.recorder = assembly.recorder
-        self.service_inputs = assembly.service_inputs
-        self.copies = assembly.copies
+        self.state, self.kept_outputs = (
+            assembly.view.state,
+            assembly.machines.unfetched_output_folders,
+        )
+        self.recorder = assembly.jobs.recorder
+        self.service_inputs = assembly.jobs.service_inputs
+        self.copies = assembly.jobs.copies
         self.background = assembly.background
         self.calls = calls
         self.draining = draining
@@ -133,7 +136,7 @@ class ClusterInternals:
         `read` builds the content, and the files are stored under `folder`.  The writer of the run's
         logs calls this once, because the table has metrics from the logs.
         """
-        self.assembly.table_source.set_result((folder, read))
+        self.assembly.jobs.table_source.set_result((folder, read))
 
     @property
     def generation(self) -> int:

@@ -7,6 +7,7 @@ executors.  While the disk is full or hangs, executors proceed without waiting.
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
@@ -16,6 +17,7 @@ from cluster_reconciler.actors.store.file import RunStore, Stored
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.executors.node.reasons import full_disk_advice
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
+from cluster_reconciler.executors.support.background import NO_LIMIT, BackgroundRunner
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
     DestroyLease,
@@ -56,7 +58,7 @@ class StoreWriter:
         store: RunStore,
         record: StoredStateTracker,
         aside: Path | None,
-        warn: Callable[[str | None], None],
+        background: BackgroundRunner,
     ) -> None:
         """Create the writer that saves the state from `record` to `store`, without starting its
         thread.
@@ -64,7 +66,8 @@ class StoreWriter:
         If `aside` is a path, the existing state file is moved there as a backup before the first
         write.
         """
-        self._store, self._record, self._aside, self._warn = store, record, aside, warn
+        self._store, self._record, self._aside = store, record, aside
+        self._warn = partial(background.warn, "store")
         self.before_write: Callable[[Stored], None] = lambda _stored: None
         self._lock = threading.RLock()
         self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
@@ -74,13 +77,17 @@ class StoreWriter:
         """
         self._is_failing = self._is_closed = False
         self._failing_since = monotonic()
-        self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
+        name = "the writing of the state file"
+        self._deadline = background.timed(name, advice=f"check the disk of {store.path}")
+        self._loop = background.repeat(
+            name, self._write_when_due, thread="store-writer", after=None, limit_s=NO_LIMIT
+        )
 
     def start(self) -> None:
         """Start the writer thread, and wait until the initial state is written."""
         self._store.noted = self._flush_notes
         self._store.begin_anew()
-        self._thread.start()
+        self._loop.start()
         self.flush()
 
     def schedule_write_if_changed(self, touched: Iterable[LogicalNodeId]) -> None:
@@ -130,8 +137,7 @@ class StoreWriter:
         with self._lock:
             self._is_closed = True
             self._work.notify()
-        if self._thread.is_alive():
-            self._thread.join(seconds)
+        self._loop.join(seconds)
 
     def _flush_notes(self) -> None:
         """Save the extra values that were set with `RunStore.note`, and wait for the write."""
@@ -166,40 +172,47 @@ class StoreWriter:
         """Return whether to write the state file at once instead of collecting more changes."""
         return self._is_closed or (self._awaited > self._written and not self._is_failing)
 
-    def _run(self) -> None:
-        """Write changes to the state file in batches, in the writer thread, until it is closed."""
-        is_last = False
-        while not is_last:
+    def _write_when_due(self) -> float | None:
+        """Wait for a batch of changes, and write it.  Return None after the last write."""
+        with self._lock:
+            self._work.wait_for(lambda: self._is_closed or self._record.version > self._written)
+            self._work.wait_for(self._must_write_now, RETRY_S if self._is_failing else BATCH_S)
+            if (others := self._record.active_node_count - 1) > 0:
+                self._work.wait_for(lambda: self._is_closed, min(others * SHARE_S, SHARE_MAX_S))
+            is_last = self._is_closed
+        try:
+            with self._deadline:
+                self._write_changes(is_last=is_last)
+        except BaseException as error:  # noqa: BLE001 - the waiting executors must learn of it
+            # Rewrite the whole file next time, because the new results were already taken.
+            self._store.begin_anew()
             with self._lock:
-                self._work.wait_for(lambda: self._is_closed or self._record.version > self._written)
-                self._work.wait_for(self._must_write_now, RETRY_S if self._is_failing else BATCH_S)
-                if (others := self._record.active_node_count - 1) > 0:
-                    self._work.wait_for(lambda: self._is_closed, min(others * SHARE_S, SHARE_MAX_S))
-                is_last, version = self._is_closed, self._record.version
-                if is_last:
-                    self._store.begin_anew(is_last=True)
-                # Append only the new job results if possible.  Rewriting all results each time
-                # would slow down a large sweep.
-                new = self._record.take_new_results()
-                appends = new is not None and self._store.can_append
-                stored = self._record.file_content(new if appends else None, is_last=is_last)
-            self.before_write(stored)
-            began = monotonic()
-            try:
-                self._write(stored, appends=appends)
-            except Exception as error:  # noqa: BLE001 - the next write must still come
-                with self._lock:
-                    self._report_failure(getattr(error, "strerror", None) or repr(error))
-                continue
-            with self._lock:
-                self._written = version
-                self._done.notify_all()
-                # While `_is_failing` is set, provider operations do not wait for the disk.  Keep it
-                # set until a write is quick or nothing is left to write, so that a slow disk cannot
-                # delay them.
-                if monotonic() - began < WRITE_TIMEOUT_S or version == self._record.version:
-                    self._is_failing = False
-                    self._warn(None)
+                self._report_failure(getattr(error, "strerror", None) or repr(error))
+        return None if is_last else 0.0
+
+    def _write_changes(self, *, is_last: bool) -> None:
+        """Write the changes so far, and release the threads that wait for them."""
+        with self._lock:
+            version = self._record.version
+            if is_last:
+                self._store.begin_anew(is_last=True)
+            # Append only the new job results if possible.  Rewriting all results each time would
+            # slow down a large sweep.
+            new = self._record.take_new_results()
+            appends = new is not None and self._store.can_append
+            stored = self._record.file_content(new if appends else None, is_last=is_last)
+        self.before_write(stored)
+        began = monotonic()
+        self._write(stored, appends=appends)
+        with self._lock:
+            self._written = version
+            self._done.notify_all()
+            # While `_is_failing` is set, provider operations do not wait for the disk.  Keep it set
+            # until a write is quick or nothing is left to write, so that a slow disk cannot delay
+            # them.
+            if monotonic() - began < WRITE_TIMEOUT_S or version == self._record.version:
+                self._is_failing = False
+                self._warn(None)
 
     def _write(self, stored: Stored, *, appends: bool) -> None:
         """Write the state file, first moving a damaged old file out of the way if there is one."""

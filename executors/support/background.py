@@ -162,13 +162,15 @@ class BackgroundRunner:
             return
         with self._lock:
             faults = self._faults.pop(name, {})
+            before = next(reversed(faults.values()), None)
             if text is None:
                 faults.pop(owner, None)
             else:
                 faults.setdefault(owner, text)
             if faults:
                 self._faults[name] = faults
-            self.warn(name, next(reversed(faults.values()), None))
+            if (shown := next(reversed(faults.values()), None)) != before:
+                self.warn(name, shown)
 
 
 class Deadline:
@@ -318,6 +320,7 @@ class Loop:
         if self._thread is not None:
             return
         thread = threading.Thread(target=self._run, name=self._thread_name, daemon=True)
+        text = None
         try:
             thread.start()
         except (RuntimeError, MemoryError):
@@ -326,7 +329,7 @@ class Loop:
                 "free some memory, or raise the limit on processes"
             )
         else:
-            self._thread, text = thread, None
+            self._thread = thread
         self._runner._set_fault(self._name, (self, "thread"), text)
 
     def _may_overlap(self) -> bool:

@@ -23,6 +23,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     describe_error,
 )
 from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.support.background import BackgroundRunner, Loop
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -46,12 +47,7 @@ HANG_TIME = timedelta(minutes=5)
 _TIMER = "room"
 
 Runner = Callable[[Callable[[], None]], None]
-"""A function that runs a capacity check, which may block."""
-
-
-def run_in_thread(check: Callable[[], None]) -> None:
-    """Run a capacity check on a daemon thread, so that a hanging check blocks nothing else."""
-    threading.Thread(target=check, name="room", daemon=True).start()
+"""A function that runs a capacity check without a thread, for a cluster on a fake clock."""
 
 
 class _PendingCheck(Struct, eq=False):
@@ -72,7 +68,18 @@ class _CapacityCheckSchedule(Struct):
     check: _PendingCheck | None = None
     was_seen: bool = False
     """Whether the decider has had an answer."""
-    has_warned: bool = False
+    workers: list[Loop] = []
+    """The checks that have begun since the last answer.  All but the newest hang."""
+
+    @property
+    def name(self) -> str:
+        """Return what a warning calls these checks."""
+        return f"the check of provider {self.provider} for capacity"
+
+    def abandon_checks(self) -> None:
+        """End the warnings about the checks that hang, whose answers are no longer needed."""
+        while self.workers:
+            self.workers.pop().stop()
 
 
 class CapacityMonitor:
@@ -89,13 +96,15 @@ class CapacityMonitor:
         timers: Timers,
         *,
         tell: Callable[[RoomSeen], None],
-        run: Runner = run_in_thread,
+        background: BackgroundRunner,
+        run: Runner | None = None,
     ) -> None:
         self._view = view
         self._providers = {provider.kind: provider for provider in providers}
         self._clock = clock
         self._timers = timers
         self._tell = tell
+        self._background = background
         self._run = run
         self._lock = threading.RLock()
         self._watches: dict[tuple[NodeGroupId, ProviderKind], _CapacityCheckSchedule] = {}
@@ -110,6 +119,10 @@ class CapacityMonitor:
             }
             is_unchanged = [*map(id, before.values())] == [*map(id, self._watches.values())]
             if not is_unchanged:
+                for key, watch in before.items():
+                    if self._watches.get(key) is not watch:
+                        watch.abandon_checks()
+                        self._background.report(watch.name, None)
                 self._set_timer()
 
     def close(self) -> None:
@@ -153,32 +166,48 @@ class CapacityMonitor:
                 if watch.check is None or watch.check.is_late:
                     watch.check = _PendingCheck(now)
                     watch.due_at = later(now, ANSWER_TIME)
-                    checks.append(partial(self._check_capacity, watch, watch.check))
+                    check = partial(self._check_capacity, watch, watch.check)
+                    if self._run is None:
+                        watch.workers.append(
+                            self._background.repeat(watch.name, check, thread="room")
+                        )
+                    else:
+                        checks.append(partial(self._run, check))
                 else:
                     watch.check.is_late = True
                     watch.due_at = later(watch.check.began_at, HANG_TIME)
                     self._report_capacity_if_changed(watch, Room.FULL)
             self._set_timer()
-        for check in checks:
-            self._run(check)
+        for run_check in checks:
+            run_check()
 
     def _check_capacity(self, watch: _CapacityCheckSchedule, check: _PendingCheck) -> None:
         """Ask one provider for its capacity, report any change, and schedule the next check.
 
         `check` identifies this check.  Its answer is ignored if a newer check has begun.
         """
-        room = self._capacity_of(watch)
+        room, bug = Room.FULL, None
+        try:
+            room = self._capacity_of(watch)
+        except ProviderError as error:
+            cause = describe_error(error)
+            logger.debug("cannot check provider {} for capacity: {}", watch.provider, cause)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - check again at the usual interval
+            bug = error
         with self._lock:
             is_watched = self._watches.get((watch.group, watch.provider)) is watch
             if not is_watched or watch.check is not check:
                 return
             watch.check = None
+            watch.abandon_checks()
+            advice = "queued tasks do not move there until a check succeeds"
+            self._background.report(watch.name, bug, advice)
             watch.due_at = later(self._clock.now(), self._time_until_next_check(watch, room))
             self._report_capacity_if_changed(watch, room)
             self._set_timer()
 
     def _capacity_of(self, watch: _CapacityCheckSchedule) -> Room:
-        """Ask the provider whether it has capacity for the queued task.  Errors count as full."""
+        """Ask the provider whether it has capacity for the queued task."""
         view = self._view()
         desired = view.desired
         spec = desired.nodes.get(watch.task)
@@ -187,23 +216,7 @@ class CapacityMonitor:
         if spec is None or task is None or provider is None:
             return Room.FULL
         identity = attempt_identity(spec.run_id, watch.task, task.attempt)
-        try:
-            return _query_capacity(
-                provider, identity, desired.spec_on_provider(spec, watch.provider)
-            )
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - foreign code
-            cause = describe_error(error)
-            if isinstance(error, ProviderError) or watch.has_warned or self._is_closed:
-                logger.debug("cannot check provider {} for capacity: {}", watch.provider, cause)
-            else:
-                watch.has_warned = True
-                logger.warning(
-                    "cannot check provider {} for capacity: {}; queued tasks do not move there "
-                    "until a check succeeds",
-                    watch.provider,
-                    cause,
-                )
-            return Room.FULL
+        return _query_capacity(provider, identity, desired.spec_on_provider(spec, watch.provider))
 
     def _time_until_next_check(self, watch: _CapacityCheckSchedule, room: Room) -> timedelta:
         is_paid = Capabilities.of(self._providers.get(watch.provider)).is_paid

@@ -24,6 +24,7 @@ from cluster_reconciler.executors.checkpoints import CopiesCheckpoints, CopyOrde
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.executors.operations.checked_provider import user_facing_error_text
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeObservation
 from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
@@ -45,14 +46,14 @@ class CheckpointDownloader:
         view: DriverView,
         provenance: Provenance,
         observed: Callable[[AttemptIdentity, NodeObservation], None],
-        warn: Callable[[str, str | None], None],
+        background: BackgroundRunner,
     ) -> None:
         self._providers: Mapping[str, CopiesCheckpoints] = capabilities_by_kind(
             providers, lambda c: c.copies
         )
-        self._view, self._provenance = view, provenance
-        self._observed, self._warn = observed, warn
-        self._running: dict[LogicalNodeId, tuple[_Start, threading.Event]] = {}
+        self.view, self.provenance = view, provenance
+        self.observed, self.background = observed, background
+        self._running: dict[LogicalNodeId, _CheckpointFollower] = {}
         self._is_closed = False
         self.are_wanted: Callable[[], bool] = lambda: True
         """Returns whether checkpoints should be copied at present.  Any thread may call it."""
@@ -65,21 +66,20 @@ class CheckpointDownloader:
         that a checkpoint fetch is cancelled before the node's final outputs are fetched.
         """
         for name in touched if self._providers else ():
-            node = self._view.node(name)
+            node = self.view.node(name)
             start = self._life_to_download_from(node) if node else None
-            if name in self._running and self._running[name][0] != start:
-                self._running.pop(name)[1].set()
+            if name in self._running and self._running[name].start != start:
+                self._running.pop(name).cancel()
             if node and start and name not in self._running and not self._is_closed:
-                cancelled = threading.Event()
-                self._running[name] = start, cancelled
-                work = partial(self._download_periodically, node, start, cancelled)
-                threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
+                provider = self._providers[node.record.desired.provider]
+                self._running[name] = _CheckpointFollower(self, provider, node, start)
+                self._running[name].loop.start(PROBE_S_MIN)
 
     def close(self) -> None:
         """Cancel all checkpoint downloads.  The next reconciler resumes any that are incomplete."""
         self._is_closed = True
-        for _, cancelled in [*self._running.values()]:
-            cancelled.set()
+        for follower in [*self._running.values()]:
+            follower.cancel()
 
     def _life_to_download_from(self, node: ManagedNode) -> _Start | None:
         """Return the attempt and life of the node's running command, or None if there are no
@@ -92,59 +92,92 @@ class CheckpointDownloader:
         identity = attempt_identity(record.run_id, record.logical_node_id, node.attempt)
         return (identity, life.number) if record.desired.provider in self._providers else None
 
-    def _download_periodically(
-        self, node: ManagedNode, start: _Start, cancelled: threading.Event
-    ) -> None:
-        """Periodically fetch the new checkpoints that a node's command writes, until `cancelled` is
-        set.
 
-        `start` identifies which execution of the command to follow.  Failed fetches are retried,
-        with a warning if they keep failing.
+class _CheckpointFollower:
+    """Downloads the new checkpoints of one execution of a node's command."""
+
+    def __init__(
+        self,
+        run: CheckpointDownloader,
+        provider: CopiesCheckpoints,
+        node: ManagedNode,
+        start: _Start,
+    ) -> None:
+        self._run, self._provider, self._node, self.start = run, provider, node, start
+        self._last = life_of(node).saved_to
+        self._written_at = self._failed_at = -math.inf
+        self._pause, self._failures, self._failing_since = PROBE_S_MIN, 0, math.inf
+        self._cancelled = threading.Event()
+        self._warning = threading.Lock()
+        """The lock that keeps a failure from setting its warning after `cancel`."""
+        name = node.record.logical_node_id
+        self.loop = run.background.repeat(
+            f"the download of {name}'s checkpoints",
+            self.download_if_due,
+            thread=f"checkpoints-{name}",
+            after=None,
+        )
+
+    def cancel(self) -> None:
+        """Interrupt the current download, and begin no other."""
+        self._cancelled.set()
+        self.loop.stop()
+        self._warn(None)
+
+    def download_if_due(self) -> float:
+        """Download the checkpoints if they are new and due.  Return the seconds to wait then.
+
+        A download that fails is retried, with a warning if it keeps failing.
         """
-        identity, life = start
-        provider = self._providers[node.record.desired.provider]
-        last = life_of(node).saved_to
-        topic = f"checkpoints of {identity}/{life}"
-        written_at = failed_at = -math.inf
-        pause, failures, failing_since = PROBE_S_MIN, 0, math.inf
-        while not cancelled.wait(pause):
-            if not self.are_wanted():
-                pause = QUIET_S
-                continue
-            node = self._view.node(identity.node) or node
-            lifecycle, now = lifecycle_of(node), time.monotonic()
-            every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
-            patience = min(WARN_PERIODS * every, PATIENCE_S_MAX)
-            # Forget the previous checkpoint's folder if it is gone, since the user may delete it.
-            last = last if os.path.isdir(last) else ""
-            prune = partial(self._provenance.prune_checkpoints, node, last)
-            home = local_checkpoint_folder(node)
-            order = CopyOrder(life, lifecycle.checkpoints, home, last, patience, cancelled, prune)
-            try:
-                has_news = provider.has_new_checkpoints(identity, order)
-                # Pause at least as long as the check took, since listing a large folder is slow.
-                pause = max(PROBE_S_MIN, min(every / 4, QUIET_S), time.monotonic() - now)
-                backoff = min(every, pause * 2 ** min(failures, 20))
-                if not has_news or now < max(written_at + every, failed_at + backoff):
-                    continue
-                origins.STAMP.set(self._provenance.origin_stamp_for(node))
-                saved = provider.copy_checkpoints(identity, order)
-            except Exception as error:  # noqa: BLE001 - the next copy may succeed
-                self._provenance.drop_checkpoints_if_disk_full(node, error, last)
-                failed_at, failures = time.monotonic(), failures + 1
-                pause = max(pause, min(every, QUIET_S))
-                failing_since = min(failing_since, now)
-                is_long = failed_at - failing_since >= min(WARN_PERIODS * every, WARN_S_MAX)
-                if is_long and not cancelled.is_set():
-                    why = one_line(user_facing_error_text(error))
-                    self._warn(
-                        topic, f"{identity.node}: cannot download the job's checkpoints: {why}"
-                    )
-            else:
-                last, failures, failing_since = saved.folder, 0, math.inf
-                # Schedule the next download from the time when the job wrote this checkpoint.
-                # Counting from now could let the local copy age for twice `checkpoint_every`.
-                written_at = time.monotonic() - saved.ago.total_seconds()
-                self._observed(identity, saved)
-                self._warn(topic, None)
-        self._warn(topic, None)
+        run, (identity, life) = self._run, self.start
+        if not run.are_wanted():
+            return QUIET_S
+        node = self._node = run.view.node(identity.node) or self._node
+        lifecycle, now = lifecycle_of(node), time.monotonic()
+        every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
+        tolerated_s = min(WARN_PERIODS * every, WARN_S_MAX)
+        # Forget the previous checkpoint's folder if it is gone, since the user may delete it.
+        last = self._last = self._last if os.path.isdir(self._last) else ""
+        order = CopyOrder(
+            life,
+            lifecycle.checkpoints,
+            local_checkpoint_folder(node),
+            last,
+            min(WARN_PERIODS * every, PATIENCE_S_MAX),
+            self._cancelled,
+            partial(run.provenance.prune_checkpoints, node, last),
+            # Allow for the silent phases of a download, such as comparing large files.
+            progressed=partial(self.loop.renew, extra_s=tolerated_s),
+        )
+        try:
+            has_news = self._provider.has_new_checkpoints(identity, order)
+            # Pause at least as long as the check took, since listing a large folder is slow.
+            self._pause = max(PROBE_S_MIN, min(every / 4, QUIET_S), time.monotonic() - now)
+            backoff = min(every, self._pause * 2 ** min(self._failures, 20))
+            if not has_news or now < max(self._written_at + every, self._failed_at + backoff):
+                return self._pause
+            origins.STAMP.set(run.provenance.origin_stamp_for(node))
+            order.progressed()
+            saved = self._provider.copy_checkpoints(identity, order)
+        except Exception as error:  # noqa: BLE001 - the next copy may succeed
+            run.provenance.drop_checkpoints_if_disk_full(node, error, last)
+            self._failed_at, self._failures = time.monotonic(), self._failures + 1
+            self._pause = max(self._pause, min(every, QUIET_S))
+            self._failing_since = min(self._failing_since, now)
+            if self._failed_at - self._failing_since >= tolerated_s:
+                why = one_line(user_facing_error_text(error))
+                self._warn(f"{identity.node}: cannot download the job's checkpoints: {why}")
+        else:
+            self._last, self._failures, self._failing_since = saved.folder, 0, math.inf
+            # Schedule the next download from the time when the job wrote this checkpoint.
+            # Counting from now could let the local copy age for twice `checkpoint_every`.
+            self._written_at = time.monotonic() - saved.ago.total_seconds()
+            run.observed(identity, saved)
+            self._warn(None)
+        return self._pause
+
+    def _warn(self, text: str | None) -> None:
+        identity, life = self.start
+        with self._warning:
+            shown = None if self._cancelled.is_set() else text
+            self._run.background.warn(f"checkpoints of {identity}/{life}", shown)

@@ -1,7 +1,7 @@
 """Copies the `summary` files of running jobs to this machine; see `records/live.py` for where.
 
-No decision depends on the copies, so they bypass the driver and the trace.  Each round of each job
-has its own thread, so a machine that hangs holds up no other.
+No decision depends on the copies, so they bypass the driver and the trace.  Each download has its
+own thread, so a machine that hangs holds up no other.
 """
 
 import heapq
@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,8 +28,9 @@ from cluster_reconciler.decider.life import RUNNING
 from cluster_reconciler.decider.state import life_of, lifecycle_of, outputs_folder
 from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.origins import Listing, names_in
-from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.common.outputs import download_folders_pattern
+from cluster_reconciler.executors.support.background import BackgroundRunner, Loop
 from cluster_reconciler.messages import Fetched, LogicalNodeId
 from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lifecycle import output_folder_name
@@ -48,12 +49,19 @@ REREAD_BYTES_PER_S = 200_000
 class _SummaryCopyState:
     """The schedule and the local copy of one running job's `summary` file."""
 
+    download: Loop
+
     def __init__(self, key: object, node: ManagedNode, due_at: float) -> None:
         self.key, self.node, self.due_at = key, node, due_at
         self.life = life_of(node).number
         self.cancelled = threading.Event()
         self.search_s = 0.0
         self.copy: SummaryFilesMirror | None = None
+
+    def cancel(self) -> None:
+        """Interrupt the current download, and begin no other."""
+        self.cancelled.set()
+        self.download.stop()
 
 
 def _summary_copy_key(node: ManagedNode) -> object:
@@ -96,6 +104,7 @@ class LiveSummaryCopier:
         providers: Sequence[Provider],
         view: DriverView,
         to_wall_time: Callable[[datetime], datetime],
+        background: BackgroundRunner,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._providers = capabilities_by_kind(providers, lambda can: can.live_sources)
@@ -106,7 +115,13 @@ class LiveSummaryCopier:
         self._writing, self._pacing = threading.Lock(), threading.Lock()
         self._next_read_at = -math.inf
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="live-files", daemon=True)
+        self._background = background
+        self._loop = background.repeat(
+            "the copying of running jobs' summaries",
+            self._run_round,
+            thread="live-files",
+            after=None,
+        )
 
     def update_schedule(self, touched: Iterable[LogicalNodeId]) -> None:
         """Schedule or cancel downloads of the `summary` files of nodes whose state has changed.
@@ -120,20 +135,27 @@ class LiveSummaryCopier:
             has_summary = lifecycle and lifecycle.summary
             key = _summary_copy_key(node) if node and has_summary else None
             if name in self._jobs and self._jobs[name].key != key:
-                self._jobs.pop(name).cancelled.set()
+                self._jobs.pop(name).cancel()
             if not (node and has_summary) or self._closed.is_set():
                 continue
             if name in self._jobs:
                 self._jobs[name].node = node
             elif key and node.record.desired.provider in self._providers:
                 self._to_tidy[node.attempt] = node
-                self._jobs[name] = _SummaryCopyState(key, node, self._now() + FIRST_S)
+                self._jobs[name] = self._schedule_first_copy(key, node)
             elif _has_fetched_outputs(node):
                 self._to_tidy[node.attempt] = node
-            if self._thread.ident is None:
-                # If the thread cannot start now, the next call of `update_schedule` tries again.
-                with suppress(RuntimeError):
-                    self._thread.start()
+            self._loop.start(TICK_S)
+
+    def _schedule_first_copy(self, key: object, node: ManagedNode) -> _SummaryCopyState:
+        job = _SummaryCopyState(key, node, self._now() + FIRST_S)
+        job.download = self._background.repeat(
+            f"the download of a summary from provider {node.record.desired.provider}",
+            partial(self._copy_and_reschedule, job),
+            thread="live",
+            after=None,
+        )
+        return job
 
     def close(self) -> None:
         """Stop downloading `summary` files, and delete the local copies that are obsolete.
@@ -142,12 +164,11 @@ class LiveSummaryCopier:
         """
         self._closed.set()
         for job in [*self._jobs.values()]:
-            job.cancelled.set()
-        if self._thread.is_alive():
-            self._thread.join(CLOSE_S)
+            job.cancel()
+        self._loop.join(CLOSE_S)
 
-    def start_due_copies(self) -> list[threading.Thread]:
-        """Start the due downloads of running jobs' `summary` files, and return their threads.
+    def start_due_copies(self) -> list[Loop]:
+        """Start the due downloads of running jobs' `summary` files, and return them.
 
         Obsolete local copies are deleted first.
         """
@@ -155,26 +176,20 @@ class LiveSummaryCopier:
         while self._to_tidy:
             with self._writing, suppress(OSError):
                 self._remove_obsolete_copies(self._to_tidy.popitem()[1], listed)
-        now, threads = self._now(), []
+        now = self._now()
         jobs = [] if self._closed.is_set() else [*self._jobs.values()]
         due = (job for job in jobs if job.due_at <= now and job.node.record.ready)
-        for job in heapq.nsmallest(ROUNDS_PER_TICK, due, key=lambda job: job.due_at):
+        chosen = heapq.nsmallest(ROUNDS_PER_TICK, due, key=lambda job: job.due_at)
+        for job in chosen:
             job.due_at = math.inf
-            thread = threading.Thread(
-                target=self._copy_and_reschedule, args=[job], name="live", daemon=True
-            )
-            try:
-                thread.start()
-                threads.append(thread)
-            except RuntimeError:
-                job.due_at = now + EVERY_S
-        return threads
+            job.download.wake()
+        return [job.download for job in chosen]
 
-    def _run(self) -> None:
-        """Keep starting the downloads of `summary` files that are due, until `close`."""
-        while not self._closed.wait(TICK_S):
-            self.start_due_copies()
+    def _run_round(self) -> float | None:
+        """Start the downloads that are due, and return the seconds until the next round, if any."""
+        is_last = self._closed.is_set()
         self.start_due_copies()
+        return None if is_last else TICK_S
 
     def _remove_obsolete_copies(self, node: ManagedNode, listed: Listing) -> None:
         """Delete the local copies of a job's summary once its final outputs have been fetched.
@@ -199,7 +214,10 @@ class LiveSummaryCopier:
         """Download a running job's `summary` file, and set the time of the next download."""
         began, node = self._now(), job.node
         copy = job.copy = job.copy or SummaryFilesMirror(
-            self._choose_copy_folder(node), job.cancelled, self._writing, self._throttle_read
+            self._choose_copy_folder(node),
+            job.cancelled,
+            self._writing,
+            partial(self._throttle_read, job),
         )
         made_at = datetime.now(UTC)
         new = live.LiveCopyLabel(node.record.run_id, node.attempt, made_at, job.life)
@@ -208,10 +226,13 @@ class LiveSummaryCopier:
             self._download_summary(job, copy, label)
         except Interrupted:
             pass
-        except Exception as error:  # noqa: BLE001 - the next copy may succeed
+        except Exception as error:
             fault = f"the summary is not copied while the job runs: {one_line(str(error))[:300]}"
             with suppress(OSError, Interrupted):
                 copy.save_label(replace(label, fault=fault))
+            # Warn only of errors that a `LiveSource` should not raise.
+            if not isinstance(error, ProviderError | OSError | ValueError):
+                raise
         after_search = job.search_s * len(self._jobs) / SEARCH_SHARE
         job.due_at = began + max(EVERY_S, after_search, copy.reread_bytes / REREAD_BYTES_PER_S)
 
@@ -280,10 +301,11 @@ class LiveSummaryCopier:
             node.attempt, node.started_at and self._to_wall_time(node.started_at)
         )
 
-    def _throttle_read(self, size: int) -> None:
+    def _throttle_read(self, job: _SummaryCopyState, size: int) -> None:
         """Wait as needed to limit the rate of `summary` downloads, for a read of `size` bytes."""
         with self._pacing:
             now = self._now()
             turn = max(now, self._next_read_at)
             self._next_read_at = turn + max(size / BYTES_PER_S, 1 / READS_PER_S)
+        job.download.renew(extra_s=turn - now)
         self._closed.wait(turn - now)

@@ -4,7 +4,6 @@
 values at the rungs, so a later reconciler continues where this one stopped.
 """
 
-import threading
 import time
 from collections.abc import Callable
 from functools import cache
@@ -23,7 +22,6 @@ from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
     SummaryCurveReader,
 )
 from cluster_reconciler.actors.runtime.monitors.trial_origins import OriginReader
-from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider.pruning import (
     is_progress_final,
     recorded_progress,
@@ -39,6 +37,7 @@ from cluster_reconciler.decider.trials import (
     may_prune_trial,
 )
 from cluster_reconciler.executors.origins import Listing, names_in
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, OrderNodes, RunNodeGroupSpec
 from cluster_reconciler.messages.records import JobRecord, Obstacle, TaskKey, task_key
 
@@ -47,8 +46,6 @@ PAUSE_MAX_S = 15.0
 CPU_SHARE = 0.01
 """The share of a core for the rounds.  A large sweep gets longer pauses, and so is pruned later."""
 CLOSE_S = 2.0
-
-Warn = Callable[[str, str | None], None]
 
 
 class _SweepTracker:
@@ -136,56 +133,46 @@ class TrialPruner:
     """Periodically compares the trials of each group with `prune`, and stops the poor ones."""
 
     def __init__(
-        self, view: DriverView, recorder: Recorder, tell: Callable[[OrderNodes], object], warn: Warn
+        self,
+        view: DriverView,
+        recorder: Recorder,
+        tell: Callable[[OrderNodes], object],
+        background: BackgroundRunner,
     ) -> None:
         self._view = view
         self._recorder = recorder
         self._tell = tell
-        self._warn = warn
+        self._warn = background.warn
         self._shape = view.desired.shape
         """The run's shape.  During a shutdown it stays the shape from before."""
         self._tasks: dict[str, list[TaskKey]] = {}
         self._sweeps: dict[str, _SweepTracker] = {}
         self._warnings: dict[str, str] = {}
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="pruning", daemon=True)
+        self._is_closed = False
+        self._loop = background.repeat(
+            "the comparison of trials for early stopping",
+            self._run_round,
+            thread="pruning",
+            after=None,
+        )
 
     def start(self) -> None:
-        """Start the thread that compares the trials, or warn if no thread can be started."""
-        try:
-            self._thread.start()
-        except RuntimeError as error:
-            self._warn(
-                "prune",
-                f"early stopping is disabled: the pruning monitor could not start: {error}; run "
-                "`restart --reconciler`",
-            )
+        """Begin to compare the trials."""
+        self._loop.start(PAUSE_MIN_S)
 
     def close(self) -> None:
         """Stop comparing trials, after recording the metrics of the trials that ended last."""
-        self._closed.set()
-        if self._thread.is_alive():
-            self._thread.join(CLOSE_S)
+        self._is_closed = True
+        self._loop.join(CLOSE_S)
 
-    def _run(self) -> None:
-        """Periodically compare the trials and stop the poor ones, until `close`."""
-        pause = PAUSE_MIN_S
-        is_last = False
-        while not is_last:
-            is_last = self._closed.wait(pause)
-            began = time.thread_time()
-            try:
-                if is_last:
-                    self._recorder.flush()
-                self.step()
-                self._warn("prune", None)
-            except Exception as error:  # noqa: BLE001 - the next round may work
-                self._warn(
-                    "prune",
-                    "early-stopping check skipped: comparing the trials failed: "
-                    f"{one_line(repr(error))}",
-                )
-            pause = min(max(PAUSE_MIN_S, (time.thread_time() - began) / CPU_SHARE), PAUSE_MAX_S)
+    def _run_round(self) -> float | None:
+        """Compare the trials, and return the seconds until the next round, if there is one."""
+        is_last, began = self._is_closed, time.thread_time()
+        if is_last:
+            self._recorder.flush()
+        self.step()
+        pause = min(max(PAUSE_MIN_S, (time.thread_time() - began) / CPU_SHARE), PAUSE_MAX_S)
+        return None if is_last else pause
 
     def step(self) -> None:
         """Read the trials' new metrics, and send the resulting pruning decisions to the driver."""
@@ -206,7 +193,7 @@ class TrialPruner:
         warnings = {}
         for name, sweep in self._sweeps.items():
             sweep.read_metrics([*filter(None, map(latest.get, self._tasks[name]))], listed)
-            if not (self._view.draining or self._closed.is_set()):
+            if not (self._view.draining or self._is_closed):
                 for request in sweep.pruning_requests(self._shape):
                     self._tell(request)
             for topic, text in sweep.warnings().items():

@@ -31,16 +31,14 @@ class QueuedJobCanceller:
 
         A job that has run before stays in the scheduler's queue.  Call this after each message.
         """
-        is_unchanged = halted == self._halted
-        self._halted = halted
-        if not halted:
-            return
-        names = touched if is_unchanged else self._view.nodes()
-        for node in filter(None, map(self._view.node, names)):
+        names = touched if halted == self._halted else self._view.nodes()
+        for node in filter(None, map(self._view.node, names if halted else ())):
             record = node.record
             withdraw = self._withdraw.get(record.desired.provider)
             if withdraw and record.group_id in halted and _may_be_queued_and_never_run(node):
                 withdraw(AttemptIdentity(record.run_id, record.logical_node_id, node.attempt))
+        # Set this last, so that all nodes are examined again after an exception.
+        self._halted = halted
 
 
 def _may_be_queued_and_never_run(node: ManagedNode) -> bool:

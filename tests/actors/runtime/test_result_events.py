@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, EventKind, Group, ProcessProvider, connect
-from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, Assembly
+from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT
+from cluster_reconciler.actors.runtime.job_tracking import JobTracking
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import Drain, OrderNodes, UpdateDesired
@@ -66,8 +67,8 @@ def test_closing_on_a_slow_disk_loses_no_result(tmp_path, monkeypatch):
         time.sleep(CLOSE_TIMEOUT.total_seconds())
         publish(self, events)
 
-    publish = Assembly._publish_when_stored
-    monkeypatch.setattr(Assembly, "_publish_when_stored", publish_slowly)
+    publish = JobTracking._publish_when_stored
+    monkeypatch.setattr(JobTracking, "_publish_when_stored", publish_slowly)
     monkeypatch.chdir(tmp_path)
 
     with start(shape=ClusterShape(groups=(job("a"),))) as cluster:

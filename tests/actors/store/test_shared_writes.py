@@ -4,7 +4,7 @@ import errno
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 
@@ -14,6 +14,7 @@ from cluster_reconciler.actors.store.file import APPEND_THRESHOLD, RunStore
 from cluster_reconciler.actors.store.first_state import build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
+from tests.kits.background import SteppedRunner
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
@@ -33,7 +34,7 @@ class Sweep:
             DriverView(cluster._driver), build_takeover_state(None, {}, cluster.desired)
         )
         self.store = RunStore(folder / "store.json")
-        self.writer = StoreWriter(self.store, self.record, None, Mock())
+        self.writer = StoreWriter(self.store, self.record, None, SteppedRunner())
         cluster._actor.changed = self.writer.schedule_write_if_changed
         self.writer.start()
 

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.executors.provider import MachineSpoiled
+from tests.kits.background import SteppedRunner
 from tests.kits.decider.broken.budget import HOUR, MINUTE, Rented
 from tests.kits.decider.fleet import Fleet
 from tests.kits.decider.lives_kit import World, job, service
@@ -249,7 +250,7 @@ def test_a_tasks_machine_is_not_released_until_its_success_has_been_saved_to_dis
         DriverView(world.cluster._driver), build_takeover_state(None, {}, world.cluster.desired)
     )
     (tmp_path / "disk").write_text("nothing can be written in here")
-    writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, lambda _: None)
+    writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, SteppedRunner())
     world.cluster._actor.changed, world.executors.before = (
         writer.schedule_write_if_changed,
         writer.wait_until_stored,

@@ -19,6 +19,7 @@ from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Room
+from tests.kits.background import SteppedRunner
 from tests.kits.clocks import SteppedClock
 from tests.kits.decider.queueing import Scheduler
 from tests.kits.decider.several_providers import Several, entry, sweep
@@ -42,13 +43,20 @@ class Site(MemoryProvider):
 class Rig:
     """Looks at the providers in `hanging` are kept in `hung`, and end when the test calls them."""
 
-    def __init__(self, *providers):
+    def __init__(self, *providers, has_threads=False):
+        self.background = SteppedRunner()
         self.clock = ManualClock(datetime(2030, 1, 1, tzinfo=UTC))
         self.timers = ManualTimers(self.clock)
         self.desired = expand_shape(shape(sweep(2, "batch", "desk", "lab")))
         self.backlogs, self.told, self.hung, self.hanging = {}, [], [], ()
         self.monitor = capacity.CapacityMonitor(
-            lambda: self, providers, self.clock, self.timers, tell=self._take, run=self._run
+            lambda: self,
+            providers,
+            self.clock,
+            self.timers,
+            tell=self._take,
+            background=self.background,
+            run=None if has_threads else self._run,
         )
 
     def node(self, _name):
@@ -175,6 +183,34 @@ def test_a_look_that_hangs_for_minutes_is_replaced_and_its_answer_is_ignored(des
     second()
 
     assert rig.told[1:] == [("desk", Room.FREE)]
+
+
+def test_an_unexpected_error_has_a_warning_until_a_check_works(desk):
+    desk.answer = KeyError("a bug")
+    rig = Rig(desk)
+    rig.watch("desk")
+    assert "the check of provider desk for capacity failed: KeyError" in rig.background.warnings[0]
+
+    desk.answer = Room.FULL
+    rig.run(15)
+
+    assert rig.background.warnings == []
+
+
+def test_a_hung_check_has_a_warning_until_a_later_check_answers(desk):
+    asked, released = threading.Event(), threading.Event()
+    desk.room_for = lambda *_: asked.set() or released.wait(NEVER_S)
+    rig = Rig(desk, has_threads=True)
+    rig.watch("desk")
+    until(asked.is_set)
+    rig.background.pass_deadline()
+    assert "the check of provider desk for capacity has been stuck" in rig.background.warnings[0]
+
+    del desk.room_for
+    rig.run(300)
+
+    until(lambda: not rig.background.warnings)
+    released.set()
 
 
 def test_a_look_from_before_a_move_does_not_count_after_it(desk):

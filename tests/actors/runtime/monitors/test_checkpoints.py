@@ -10,6 +10,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.monitors import checkpoints
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.messages import Saved
+from tests.kits.background import SteppedRunner
 from tests.kits.decider.lives_kit import World, job
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -18,14 +19,10 @@ EVERY_S, TRANSFER_S, NIGHT_S = 600, 30, 7200
 
 
 class Night:
-    """The clock, the event that ends the copying, and a provider whose job saves regularly."""
+    """The clock, and a provider whose job saves regularly."""
 
     def __init__(self, save_s):
         self.save_s, self.now, self.saved_at, self.at_risk = save_s, 0.0, None, []
-
-    def wait(self, seconds):
-        self.now += seconds
-        return self.now > NIGHT_S
 
     def has_new_checkpoints(self, _identity, _order):
         return self.now - self.now % self.save_s != self.saved_at
@@ -46,10 +43,15 @@ def test_checkpoint_copies_lag_behind_the_job_by_at_most_about_one_interval_plus
     monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: night.now))
     monkeypatch.setattr(checkpoints, "origins", mock.Mock())
     view = DriverView(world.cluster._driver)
-    copies = checkpoints.CheckpointDownloader((), view, mock.Mock(), mock.Mock(), mock.Mock())
+    copies = checkpoints.CheckpointDownloader((), view, mock.Mock(), mock.Mock(), SteppedRunner())
     copies._providers = {node.record.desired.provider: night}
+    follower = checkpoints._CheckpointFollower(
+        copies, night, node, copies._life_to_download_from(node)
+    )
 
-    copies._download_periodically(node, copies._life_to_download_from(node), night)
+    while night.now < NIGHT_S:
+        pause = follower.download_if_due()
+        night.now += pause
 
     assert max(night.at_risk) <= EVERY_S + QUIET_S + TRANSFER_S
     assert NIGHT_S / EVERY_S <= len(night.at_risk) <= 2 * NIGHT_S / EVERY_S

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.runtime.monitors import live
 from cluster_reconciler.executors.live import RemoteLiveSource
 from cluster_reconciler.executors.node.agent.agent import Agent
 from cluster_reconciler.executors.node.live import FILES_MAX, answer_metric_file_request
+from tests.kits.background import SteppedRunner
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.waiting import DEADLINE_S
 
@@ -46,11 +47,11 @@ class Trial:
         self.start_reconciler()
 
     def start_reconciler(self):
-        view = DriverView(self.world.cluster._driver)
+        view, self.background = DriverView(self.world.cluster._driver), SteppedRunner()
         self.monitor = live.LiveSummaryCopier(
-            [self], view, lambda at: at + self.lag, lambda: self.now
+            [self], view, lambda at: at + self.lag, self.background, lambda: self.now
         )
-        self.monitor._thread = threading.Thread()  # The test makes the steps.
+        self.monitor._loop.stop()  # The test makes the steps.
 
     def live_source_of(self, _identity):
         def ask(question):
@@ -70,8 +71,8 @@ class Trial:
         return self.monitor.start_due_copies()
 
     def round(self, seconds=1000):
-        for thread in self.begin_round(seconds):
-            thread.join()
+        for download in self.begin_round(seconds):
+            assert download.join(DEADLINE_S)
 
     @property
     def found(self):
@@ -247,7 +248,7 @@ def test_a_read_that_hangs_delays_no_removal_and_writes_nothing_afterwards(trial
     asked, released = threading.Event(), threading.Event()
     trial.on_the_way = lambda answer: (asked.set(), released.wait(DEADLINE_S), answer)[-1]
     trial.write("m.csv", b"new")
-    [thread] = trial.begin_round()
+    [download] = trial.begin_round()
     assert asked.wait(DEADLINE_S)
 
     trial.world.exit("g-0")
@@ -255,7 +256,7 @@ def test_a_read_that_hangs_delays_no_removal_and_writes_nothing_afterwards(trial
     assert os.listdir(trial.outputs) == []
 
     released.set()
-    thread.join()
+    assert download.join(DEADLINE_S)
     assert os.listdir(trial.outputs) == []
 
 

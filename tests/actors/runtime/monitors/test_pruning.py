@@ -27,6 +27,7 @@ from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
 )
 from cluster_reconciler.decider.pruning import rung_values
 from cluster_reconciler.executors.origins import names_in
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.records import Fingerprints, JobRecord, MadeFrom, Rungs
 from tests.kits.decider.lives_kit import World, grid
@@ -58,7 +59,9 @@ class Sweep:
 
     def start_monitor(self):
         view = DriverView(self.world.cluster._driver)
-        self.monitor = TrialPruner(view, self, self.world.cluster.tell, self.warnings.__setitem__)
+        self.monitor = TrialPruner(
+            view, self, self.world.cluster.tell, BackgroundRunner(self.warnings.__setitem__)
+        )
 
     def begin(self, n, **fields):
         node = self.world.node(f"t-{n}")

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.service.status_view import _node_view
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from cluster_reconciler.messages import Lifecycle
+from tests.kits.background import SteppedRunner
 from tests.kits.runtime.cluster_kit import started
 from tests.kits.waiting import DEADLINE_S
 
@@ -39,6 +40,7 @@ class Meter:
     def price(self, prices):
         self.machine_prices = prices
         kind = self.status.nodes[0].provider
+        self.background = SteppedRunner()
         self.usage = RunUsageMonitor({kind: self}, lambda: self.nodes, lambda: self.now)
         self.sampler = self.usage.samplers[kind]
 
@@ -53,7 +55,8 @@ class Meter:
             self.now, self.cpu_seconds = self.now + 1, self.cpu_seconds + self.cores
             if is_watched:
                 self.usage.record_status_view()
-            self.sampler.measure_due_nodes()
+            with self.background.guarded("the measurement"):
+                self.sampler.measure_due_nodes()
         return self.node()
 
     def node(self, **changes):
