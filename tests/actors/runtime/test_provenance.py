@@ -120,7 +120,7 @@ def test_the_fetch_after_a_success_or_a_failure_takes_a_digest(tmp_path, code):
     world.exit("g-0", code=code)
     node = world.node("g-0")
     provisioner = Mock(secrets=frozenset())
-    provisioner.identity.node = "g-0"
+    provisioner.identity = world.identity("g-0")
     provisioner.carry_out.return_value = Fetching(0, 0)
     provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
 
