@@ -40,6 +40,12 @@ Wait = Callable[[Callable[[float], bool], float], bool]
 Item = TypeVar("Item")
 
 
+def log_warning(_topic: str, text: str | None) -> None:
+    """Log a warning.  This is the `Warn` for work that has no status."""
+    if text is not None:
+        logger.warning("{}", text)
+
+
 class BackgroundRunner:
     """Owns the threads, deadlines and warnings of background work.  It is thread-safe."""
 
