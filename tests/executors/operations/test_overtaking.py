@@ -1,6 +1,7 @@
 """A destroy overtakes a hung call, if the provider allows that.  Time is simulated."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -10,9 +11,13 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.operations import executor
+from cluster_reconciler.executors.operations.overtaking import run_overtakable
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.outputs import Fetches
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from cluster_reconciler.messages import BootSpec, Budget, Lifecycle, RetryPolicy
 from cluster_reconciler.messages.money import KEEPS_DISK
+from tests.kits.clouds.machines_kit import Cloud, attempt, providing, spec
 from tests.kits.executors_kit import CANCEL, CREATE, DESTROY, LOOK_UP, START, Rig, effect
 
 HOUR, FOR_EVER = 3600, 1000 * 3600
@@ -162,7 +167,8 @@ def test_a_destroy_is_not_repeated_after_an_overtaken_destroy_has_returned(make_
 
 def test_an_overtaken_call_that_fails_late_is_followed_by_no_other_call(make_world):
     world = make_world(nodes(1, KEPT))
-    hang(world, "stop", HOUR)
+    world.may_pause()
+    world.provider.script.stop().play(lambda _call, _effect: world.pause(HOUR) or 1 / 0)
     world.provider.script.destroy().refuse(times=None)
     remove_nodes(world, KEPT)
 
@@ -170,6 +176,38 @@ def test_an_overtaken_call_that_fails_late_is_followed_by_no_other_call(make_wor
 
     kinds = [call.kind for call in world.provider.world.calls()]
     assert {*kinds[kinds.index(CallKind.STOP_COMMAND) + 1 :]} == {CallKind.DESTROY_LEASE}
+
+
+def test_a_fetch_that_goes_on_after_the_destroy_starts_no_download(make_world, tmp_path):
+    boot = BootSpec(lifecycle=Lifecycle(outputs=("log",), outputs_to=str(tmp_path)))
+    world, downloads = make_world(nodes(1, boot)), []
+
+    def hang_and_download(call, _effect):
+        world.pause(2 * HOUR)
+        return Fetches().poll(call.identity, call.argument, lambda _: downloads.append(call) or ())
+
+    world.may_pause()
+    world.provider.script.fetch().play(hang_and_download)
+    remove_nodes(world, boot)
+
+    world.run(3 * HOUR)
+
+    assert count_calls(world, CallKind.FETCH_OUTPUTS) == 1 and not world.live
+    assert downloads == [] and [*tmp_path.iterdir()] == []
+
+
+def test_an_overtaken_call_neither_connects_to_a_machine_nor_destroys_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    cloud = Cloud()
+    with providing(cloud) as provider:
+        lease = provider.create_lease(attempt(0), spec()).lease
+        calls = (provider.lookup_endpoint, lease), (provider.destroy_lease, lease.handle)
+
+        for method, argument in calls:
+            with pytest.raises(ProviderError, match="abandoned"):
+                run_overtakable(partial(method, attempt(0), argument), lambda: True)
+
+    assert cloud.calls["address"] == cloud.calls["destroy"] == 0
 
 
 def test_an_attempt_whose_destroys_all_hang_leaves_a_bounded_number_of_threads(make_world):
