@@ -139,8 +139,6 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional method that begins the work which only a reconciler on the login node
     can do.  It returns what is unfinished, or "".  It must neither wait for that work nor raise.
     """
-    destroys_at_any_time: bool = False
-    """Whether `destroy_lease` may run beside a call of the same attempt that has timed out."""
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -149,6 +147,8 @@ class Capabilities(Struct, frozen=True):
     """Whether the provider can deliver a node's unread log lines (through `send_unread_to`) even
     after its machine has ended.
     """
+    destroys_at_any_time: bool = False
+    """Whether `destroy_lease` may run beside a call of the same attempt that has timed out."""
 
     @staticmethod
     def of(provider: object) -> "Capabilities":

@@ -62,11 +62,11 @@ class RecordedOperation(Struct):
     state: OperationState = OperationState.WAITING
     expired: bool = False
     """Whether the provider call has timed out, although it may still be running."""
-    hangs: bool = False
-    """Whether the call has timed out, and a suspension of the reconciler does not explain that."""
     began_at: datetime | None = None
     result: ExecutorResult | None = None
     """The operation's result, which is set once it is answered or withdrawn."""
+    hangs: bool = False
+    """Whether the call has timed out, and a suspension of the reconciler does not explain that."""
 
     def mark_not_run(self, reason: str) -> ExecutorResult:
         """Record that this provider call was cancelled before it began.  Return an error result
