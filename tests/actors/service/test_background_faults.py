@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster_reconciler import Cluster, connect, serve_metrics
+from cluster_reconciler import Cluster, MetricsCollector, connect, serve_metrics
 from cluster_reconciler.actors.control import server
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs import journal
@@ -286,6 +286,14 @@ def test_metrics_are_served_again_after_a_fault_of_their_server(fault, breaks):
 
         assert request(port)[0] == 200
         await_end_of(warning, warnings_of(cluster))
+
+
+def test_a_cluster_shows_a_fault_that_its_metrics_server_had_before_the_start():
+    collector = MetricsCollector()
+    with refusing_threads("metrics"), serve_metrics(collector, 0), started() as cluster:
+        collector.add(cluster)
+
+        assert "the server of metrics cannot start" in "".join(cluster.status().warnings)
 
 
 @pytest.mark.parametrize("fault", FAULTS)
