@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.provider import BootstrapContext, Notices, Wait
 from cluster_reconciler.executors.providers.common.reporter import Reporter
+from cluster_reconciler.executors.support.background import BackgroundRunner, Warn
 
 POLL_S = 0.25
 
@@ -39,14 +40,18 @@ class _CopyProgress(Struct, eq=False):
 class CopyMonitor:
     """Reports the progress of file copies into local nodes' folders, from one background thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn) -> None:
         self._copies: set[_CopyProgress] = set()
-        self._is_watched = False
         self._lock, self._closed = threading.Lock(), threading.Event()
+        self._background = BackgroundRunner(warn)
+        self._poller = self._background.repeat(
+            "the progress report of its copies", self._poll, thread="copy-progress", after=None
+        )
 
     def close(self) -> None:
         """Stop the thread that reports the progress of file copies, as the provider closes."""
         self._closed.set()
+        self._background.close()
 
     @contextmanager
     def monitor_copy(self, context: BootstrapContext, notices: Notices) -> Iterator[None]:
@@ -55,17 +60,11 @@ class CopyMonitor:
         The node's status shows the copy, and each sign of progress restarts the reconciler's
         `operation_timeout`.  Progress means that the calling thread has used CPU time.  So one huge
         file does not cause a timeout, but a hung disk does.
-
-        Raises RuntimeError if the monitoring thread cannot be started.
         """
         copy = _CopyProgress(context, notices, time.pthread_getcpuclockid(threading.get_ident()))
         with self._lock:
-            if not self._is_watched:
-                threading.Thread(
-                    target=self._poll_copies, name="copy-progress", daemon=True
-                ).start()
-                self._is_watched = True
             self._copies.add(copy)
+        self._poller.wake()
         try:
             yield
         finally:
@@ -74,15 +73,12 @@ class CopyMonitor:
             if copy.used is not None:
                 notices.waits(context.identity, None)
 
-    def _poll_copies(self) -> None:
-        """Periodically report the progress of each file copy, for as long as there are any."""
-        while not self._closed.wait(POLL_S):
-            with self._lock:
-                # Keep `_is_watched` false while reporting.  If an error kills this thread, the next
-                # copy then starts a new polling thread.
-                self._is_watched = False
-                if not self._copies:
-                    return
-                for copy in self._copies:
-                    copy.report_progress()
-                self._is_watched = True
+    def _poll(self) -> float | None:
+        """Report the progress of each file copy, or return None if there is none."""
+        # Pause here, where a new copy cannot end the pause.
+        if self._closed.wait(POLL_S):
+            return None
+        with self._lock:
+            for copy in self._copies:
+                copy.report_progress()
+            return 0.0 if self._copies else None

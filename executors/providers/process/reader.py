@@ -14,7 +14,7 @@ from cluster_reconciler.executors.providers.process.idle_keepers import IdleKeep
 from cluster_reconciler.executors.providers.process.processes import kill_processes_of_nodes
 from cluster_reconciler.executors.providers.process.session import BEAT_SECONDS, LocalSession
 from cluster_reconciler.executors.providers.process.spawning import reap_detached_keepers
-from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.executors.support.background import BackgroundRunner, Warn
 
 READ_BYTES = 64 * 1024
 BEATS_BYTES = 32
@@ -40,6 +40,7 @@ MISSED_BEATS_MAX_IF_BUSY = 60
 """The number of missed heartbeats after which a node counts as hung when the machine may be
 overloaded: while the node is starting, or while most nodes are silent.
 """
+MONITORING = "the monitoring of its nodes"
 
 
 class KeeperReader:
@@ -47,7 +48,10 @@ class KeeperReader:
     starts with the first call of `add`, and ends with `close`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn) -> None:
+        self._background = BackgroundRunner(warn)
+        self._has_failed = False
+        """Whether anything has failed since the missed heartbeats were last counted."""
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[], object]] = {}
         """What to call when each watched descriptor becomes readable."""
@@ -124,26 +128,37 @@ class KeeperReader:
 
     def _run_event_loop(self) -> None:
         """Handle the messages, exits and missed heartbeats of all keepers, until `close`."""
-        while not self._closing:
-            timeout = POLL_SECONDS if self._polled else max(0.0, self._count_at - monotonic())
-            if len(self._beating) >= MANY_NODES and not self._has_news:
-                sleep(GATHER_SECONDS)
-            self._has_news = False
-            events = self._epoll.poll(timeout)
-            if self._fresh:
-                self._register_new_sessions()
-            # Look up all handlers before calling any, because a handler may close a descriptor
-            # whose number is then reused.
-            for handle in filter(None, [self._handlers.get(number) for number, _ in events]):
-                self._call_logging_errors(handle)
-            for session in self._polled:
-                if session.keeper.process.poll() is not None:
-                    self._ended.append(session)
-            if self._ended:
-                self._call_logging_errors(self._finish_ended_sessions)
-            if monotonic() >= self._count_at:
-                self._call_logging_errors(self._count_missed_heartbeats)
+        with self._background.timed(MONITORING) as deadline:
+            while not self._closing:
+                if not self._call_reporting_errors(self._handle_events):
+                    sleep(POLL_SECONDS)
+                if monotonic() >= self._count_at:
+                    self._call_reporting_errors(self._count_missed_heartbeats)
+                    deadline.renew()
+                    if not self._has_failed:
+                        self._background.report(MONITORING, None)
+                    self._has_failed = False
         self._release_resources()
+        self._background.close()
+
+    def _handle_events(self) -> None:
+        """Wait for messages or exits of keepers, and handle them."""
+        timeout = POLL_SECONDS if self._polled else max(0.0, self._count_at - monotonic())
+        if len(self._beating) >= MANY_NODES and not self._has_news:
+            sleep(GATHER_SECONDS)
+        self._has_news = False
+        events = self._epoll.poll(timeout)
+        if self._fresh:
+            self._register_new_sessions()
+        # Look up all handlers before calling any, because a handler may close a descriptor whose
+        # number is then reused.
+        for handle in filter(None, [self._handlers.get(number) for number, _ in events]):
+            self._call_reporting_errors(handle)
+        for session in self._polled:
+            if session.keeper.process.poll() is not None:
+                self._ended.append(session)
+        if self._ended:
+            self._finish_ended_sessions()
 
     def _count_missed_heartbeats(self) -> None:
         """Count one more missed heartbeat for each node, and report a node as lost once it has
@@ -167,16 +182,17 @@ class KeeperReader:
                     f"its keeper has not answered for {limit * BEAT_SECONDS:g} s"
                 )
 
-    def _call_logging_errors(self, handle: Callable[[], object]) -> None:
-        """Call `handle`, and log any exception, so that the other nodes are still monitored."""
+    def _call_reporting_errors(self, handle: Callable[[], object]) -> bool:
+        """Call `handle`, and return whether it worked.  An exception only gives a warning, so that
+        the other nodes are still monitored.
+        """
         try:
             handle()
         except Exception as error:  # noqa: BLE001 - go on with the other nodes
-            # No traceback: loguru may print its variables, and with them the node's secrets.
-            logger.error(
-                "internal error: cannot update a local node's status: {!r}",
-                error,
-            )
+            self._has_failed = True
+            self._background.report(MONITORING, error)
+            return False
+        return True
 
     def _register_new_sessions(self) -> None:
         """Include newly added keepers in the reading thread's checks for heartbeats and exits."""
@@ -237,13 +253,13 @@ class KeeperReader:
         self._ended.clear()
         reap_detached_keepers()
         for session in ended:
-            self._call_logging_errors(partial(self._read_final_messages, session))
+            self._call_reporting_errors(partial(self._read_final_messages, session))
         torn = [session.directory for session in ended if not session.clean]
         left = kill_processes_of_nodes(torn, SWEEP_SECONDS) if torn else frozenset()
         for session in ended:
             code = session.keeper.process.wait()
             clean = session.directory not in left
-            self._call_logging_errors(partial(session.handle_keeper_exit, code, clean=clean))
+            self._call_reporting_errors(partial(session.handle_keeper_exit, code, clean=clean))
 
     def _read_final_messages(self, session: LocalSession) -> None:
         """Read an exited keeper's remaining messages and saved status, and disconnect from it."""

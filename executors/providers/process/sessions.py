@@ -18,6 +18,7 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     SwarmTicket,
 )
+from cluster_reconciler.executors.providers.common.background import provider_warnings
 from cluster_reconciler.executors.providers.common.reporter import swarm_member_name
 from cluster_reconciler.executors.providers.common.stop_limits import (
     NO_DEADLINE,
@@ -116,7 +117,7 @@ class KeeperSessions:
         self._stopping: dict[LocalSession, float] = {}
         """The time at which each stopping session was asked to stop."""
         self.notices: Notices = NoNotices()
-        self._reader = KeeperReader()
+        self._reader = KeeperReader(provider_warnings(kind, lambda: self.notices))
         self._closed = False
 
     def get(self, identity: AttemptIdentity) -> LocalSession | None:

@@ -249,14 +249,13 @@ class SshHosts:
         This also starts a background task that releases unneeded reservations.
         """
 
-        async def refresh_periodically() -> None:
-            while True:
-                await self.refresh_host_state(run_id)
-                await asyncio.sleep(TIDY_S)
+        async def refresh() -> float:
+            await self.refresh_host_state(run_id)
+            return TIDY_S
 
         self.placement.demand = demand
         self.gpus.watch_demand(demand)
-        self._tidying = asyncio.create_task(refresh_periodically())
+        self._tidying = self._links.repeat("the check of its hosts' reservations", refresh)
 
     async def refresh_host_state(self, run_id: RunId) -> None:
         """Clean up outdated records about the run's SSH hosts.

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import Any, TypeVar
 
@@ -11,11 +11,13 @@ from cluster_reconciler.executors.machines import Address
 from cluster_reconciler.executors.outages import HostLogin
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import AbandonedDirectoryNames
+from cluster_reconciler.executors.providers.common.background import provider_warnings
 from cluster_reconciler.executors.providers.remote.agent.link import Link, LinkSettings
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCodeUploads
-from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop
+from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop, wait_with
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
 from cluster_reconciler.executors.providers.remote.transport.channel import ReachPhase
+from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import AttemptIdentity, Disposition
 
 T = TypeVar("T")
@@ -25,6 +27,9 @@ UnreadSink = Callable[[AttemptIdentity, str, int, str], None]
 CLOSE_S = 1.2
 BOOT_S = 5.0
 """The seconds for which a new machine may be unreachable before a progress line is printed."""
+RETRY_S = 1.0
+ALIVE_S = 10.0
+"""The seconds between the signs of life that the event loop gives to the watchdog."""
 
 
 class LinkPool:
@@ -34,8 +39,12 @@ class LinkPool:
     methods must run on the event loop thread.
     """
 
-    def __init__(self, settings: LinkSettings) -> None:
+    def __init__(self, settings: LinkSettings, kind: str) -> None:
         self.notices: Notices = NoNotices()
+        self.background = BackgroundRunner(
+            provider_warnings(kind, lambda: self.notices), wait=wait_with
+        )
+        """The runner of all the provider's background work.  Any thread may use it."""
         self.unread: UnreadSink | None = None
         """A callback that saves log lines which would otherwise be lost.  It is used when a node of
         an earlier reconciler is removed before its log was read.
@@ -57,7 +66,7 @@ class LinkPool:
         self._awaited: dict[Link, ReachPhase] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread = threading.Thread(target=self._run_event_loop, name="links", daemon=True)
+        self._thread: threading.Thread | None = None
         self._is_closed = False
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -68,17 +77,57 @@ class LinkPool:
             if self._is_closed:
                 work.close()
                 raise ProviderError(CLOSED)
-            if self._loop is None:
-                self._loop = new_event_loop()
-                # The loop runs DNS lookups in these threads.  Allow many threads, so that a few
-                # slow lookups do not block the others.
-                self._loop.set_default_executor(ThreadPoolExecutor(64, "links"))
-                self._thread.start()
+            try:
+                self._loop = self._loop or self._start_event_loop()
+            except RuntimeError:
+                work.close()
+                raise
             result = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
             return result.result()
         except CancelledError:
             raise ProviderError(CLOSED, Disposition.AMBIGUOUS) from None
+
+    def _start_event_loop(self) -> asyncio.AbstractEventLoop:
+        """Return a new event loop on its own thread.  Raises RuntimeError if it gets no thread."""
+        loop = new_event_loop()
+        # The loop runs DNS lookups in these threads.  Allow many threads, so that a few slow
+        # lookups do not block the others.
+        loop.set_default_executor(ThreadPoolExecutor(64, "links"))
+        thread = threading.Thread(
+            target=self._run_event_loop, args=[loop], name="links", daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError:
+            loop.close()
+            raise
+        self._thread = thread
+        return loop
+
+    def repeat(self, name: str, step: Callable[[], Awaitable[float | None]]) -> asyncio.Task[None]:
+        """Start a task that runs `step` again and again, with a warning while it raises.
+
+        `step` returns the seconds until its next round, or None to end the task.
+        """
+
+        async def run_rounds() -> None:
+            try:
+                while True:
+                    try:
+                        pause_s = await step()
+                    except Exception as error:  # noqa: BLE001 - the next round may work
+                        self.background.report(name, error, "it is tried again")
+                        pause_s = RETRY_S
+                    else:
+                        self.background.report(name, None)
+                    if pause_s is None:
+                        return
+                    await asyncio.sleep(pause_s)
+            finally:
+                self.background.report(name, None)
+
+        return asyncio.create_task(run_rounds())
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule a call on the connections' event loop thread, without waiting.  The call is
@@ -92,7 +141,8 @@ class LinkPool:
         """Close all connections, and stop their event loop thread."""
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
-        if self._loop is not None and not was_closed:
+        self.background.close()
+        if self._loop and self._thread and not was_closed:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(CLOSE_S)
 
@@ -121,7 +171,7 @@ class LinkPool:
         Call `release` when the connection is no longer needed.
         """
         if address not in self._links:
-            self._links[address] = link = Link(address, self.settings, self._report_link_change)
+            self._links[address] = link = Link(address, self.settings, self._handle_link_change)
             # An SSH host outlasts its nodes.  Save the names of the node folders that still have to
             # be deleted there, so that a later reconciler can delete them.
             if self.settings.shares_hosts:
@@ -178,6 +228,11 @@ class LinkPool:
         for link in self._links.values():
             self._report_link_change(link)
 
+    def _handle_link_change(self, link: Link) -> None:
+        """Report the change, and keep a fault in that from ending the link's reconnection."""
+        with self.background.guarded("the report of a broken or restored connection"):
+            self._report_link_change(link)
+
     def _report_link_change(self, link: Link) -> None:
         """Notify the user and the provider that a connection has failed or recovered.
 
@@ -206,12 +261,17 @@ class LinkPool:
             if self.warns:
                 self.notices.warn(f"link {id(link)}", link.failure_message())
 
-    def _run_event_loop(self) -> None:
+    def _run_event_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the asyncio loop for all connections to machines, and close them when it stops."""
-        loop = self._loop
-        assert loop is not None, "the event loop must be created before its thread starts"
+        deadline = self.background.timed("the thread that talks to its machines")
+
+        def show_life() -> None:
+            deadline.renew()
+            loop.call_later(ALIVE_S, show_life)
+
         # Closing the runner cancels all remaining tasks.
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        with deadline, asyncio.Runner(loop_factory=lambda: loop) as runner:
+            show_life()
             loop.run_forever()
             runner.run(self._close_links())
 

@@ -26,7 +26,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
     LeaseRecords,
 )
 from cluster_reconciler.executors.providers.remote.machines.timers import max_job_seconds
-from cluster_reconciler.executors.providers.remote.pacing import run_in_background
+from cluster_reconciler.executors.support.background import NO_LIMIT
 from cluster_reconciler.messages import (
     AttemptIdentity,
     Disposition,
@@ -103,8 +103,11 @@ class CloudMachineSource:
         leases.excuse = self._reason_to_wait
         leases.believes, runner.links.broke = self._is_really_gone, self._request_poll
         self._lock = threading.Lock()
-        self._woken = threading.Event()
-        self._is_polling = False
+        self._pause_s = POLL_S
+        # Set no deadline: `fresh_listing` has its own, and may wait long for the rate limit.
+        self._poller = runner.links.background.repeat(
+            "the polling of its machines", self._poll, thread="poller", after=None, limit_s=NO_LIMIT
+        )
         self._guard = EmptyListingGuard()
         self._warning: str | None = None
         # These methods need nothing specific to clouds, so they come straight from `MachineLeases`.
@@ -241,34 +244,30 @@ class CloudMachineSource:
         """Poll the cloud's machine list now, and keep polling while any machine's state is unclear.
         Never blocks.
         """
-        with self._lock:
-            self._woken.set()
-            if not self._is_polling:
-                self._is_polling = True
-                run_in_background("poller", self._run_polling_loop)
+        self._pause_s = POLL_S
+        self._poller.wake()
 
-    def _run_polling_loop(self) -> None:
-        """Keep listing the cloud's machines while any machine is offline or may be gone."""
-        pause = POLL_S
-        while True:
-            with self._lock:
-                living = (record for record in self.records.active_records() if not record.has_died)
-                runs = {
-                    record.identity.run_id
-                    for record in living
-                    if self._guard.is_active or record.has_lost_connection or record.kept_for
-                }
-                if not runs or self._machines.closed.is_set():
-                    self._is_polling = False
-                    return
-                self._woken.clear()
-            for run_id in runs:
-                # Ignore errors, because the periodic lease check warns about failed listings.
-                with suppress(ProviderError):
-                    self._listing.fresh_listing(run_id)
-            wait_for_event(self._machines.closed, POLL_S)
-            is_woken = wait_for_event(self._woken, pause - POLL_S)
-            pause = POLL_S if is_woken else min(1.5 * pause, POLL_MAX_S)
+    def _poll(self) -> float | None:
+        """List the cloud's machines if any machine is offline or may be gone.  Return the seconds
+        until the next poll, or None if none is needed.
+        """
+        with self._lock:
+            living = (record for record in self.records.active_records() if not record.has_died)
+            runs = {
+                record.identity.run_id
+                for record in living
+                if self._guard.is_active or record.has_lost_connection or record.kept_for
+            }
+        if not runs or self._machines.closed.is_set():
+            return None
+        for run_id in runs:
+            # Ignore errors, because the periodic lease check warns about failed listings.
+            with suppress(ProviderError):
+                self._listing.fresh_listing(run_id)
+        # Spend the shortest pause here, where `_request_poll` cannot end it.
+        wait_for_event(self._machines.closed, POLL_S)
+        pause_s, self._pause_s = self._pause_s, min(1.5 * self._pause_s, POLL_MAX_S)
+        return pause_s - POLL_S
 
     def _handle_listing(self, listed: MachineListing) -> None:
         """Update each machine's state from the cloud's latest list, and report dead ones."""

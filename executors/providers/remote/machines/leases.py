@@ -27,7 +27,6 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 )
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, RemoteSession
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
-from cluster_reconciler.executors.providers.remote.clock import wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.addresses import (
     AddressResolver,
     LastAddressStore,
@@ -55,6 +54,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.providers.remote.pacing import run_in_background
+from cluster_reconciler.executors.support.background import NO_LIMIT
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -134,21 +134,25 @@ class MachineLeases(Generic[R]):
         if entry is not None:
             self.records.update_from_listing(record, entry)
         if lease_id is not None and self._machines.traits.self_destruct:
-            run_in_background("connect", partial(self._connect_with_retries, record, lease_id))
+            # Set no deadline, because a long stop of the node may hold the record's lock.
+            self._links.background.repeat(
+                f"the reconnection to the machine of {identity.node}",
+                partial(self._try_to_connect, record, lease_id),
+                thread="connect",
+                limit_s=NO_LIMIT,
+            )
 
-    def _connect_with_retries(self, record: R, machine: str) -> None:
-        """Keep trying to connect to a machine that an earlier reconciler rented.  Without a
-        connection, its self-destruct timer would not be renewed.
+    def _try_to_connect(self, record: R, machine: str) -> float | None:
+        """Try to connect to a machine that an earlier reconciler rented, so that its self-destruct
+        timer is renewed.  Return the seconds until the next try, or None if none is needed.
         """
-        while True:
-            with record.lock, suppress(ProviderError):
-                if record.is_ending or record.has_died or record.has_had_login:
-                    return
-                node = self._connect_node(record, machine, is_urgent=False)
-                if node is not None and node.link.machine:
-                    return
-            if wait_for_event(self._machines.closed, CONNECT_S):
-                return
+        with record.lock, suppress(ProviderError):
+            if record.is_ending or record.has_died or record.has_had_login:
+                return None
+            node = self._connect_node(record, machine, is_urgent=False)
+            if node is not None and node.link.machine:
+                return None
+        return CONNECT_S
 
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float

@@ -10,7 +10,9 @@ from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.providers.gpus import queue as gpu_queue
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
 from cluster_reconciler.messages import Room
+from tests.kits.clouds.machines_kit import Told
 from tests.kits.gpus.queue import Run
+from tests.kits.provider_faults import warning_while_broken
 from tests.kits.waiting import NEVER_S, until
 
 
@@ -56,6 +58,21 @@ def test_a_service_keeps_its_gpus_across_restarts_until_its_group_is_scaled_to_z
     assert first.ask(1, attempt=2) == "2,3"
     first.group = replace(first.group, count=0)
     until(lambda: second.ask() == "0,1", "the kept devices are let go")
+
+
+@pytest.mark.process
+def test_kept_gpus_are_released_although_their_cleanup_has_failed_for_a_while(run):
+    first, second, told = run("first", gpu=4), run("second", gpu=4), Told()
+    first.warn = told.warn
+    line = first.provider._gpus._line
+
+    with warning_while_broken(told, line, "drop_expired_waiters", "its GPU reservations"):
+        first.provider._gpus._janitor.start()
+
+    assert first.ask() == "0,1,2,3"
+    first.end()
+    first.group = replace(first.group, count=0)
+    until(lambda: second.ask() == "0,1,2,3", "the kept devices are let go")
 
 
 @pytest.mark.process

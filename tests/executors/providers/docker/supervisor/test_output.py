@@ -3,7 +3,9 @@
 import pytest
 
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, RENUMBERED
-from tests.kits.docker.docker_kit import Node
+from cluster_reconciler.executors.providers.docker.supervisor.output import ContainerLogForwarder
+from tests.kits.docker.docker_kit import IDLE, Node
+from tests.kits.provider_faults import warning_while_broken
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.server
@@ -27,3 +29,10 @@ def test_a_progress_bar_shows_a_whole_state_before_its_line_ends(make):
 
     assert node.lines == [f"loss={999 + 16 * 1024 // 10}{REDRAWN}"]
     node.destroy()
+
+
+def test_a_containers_log_is_read_on_after_an_exception(make, told):
+    with warning_while_broken(told, ContainerLogForwarder, "_build_logs_request", "log of web-0"):
+        node = Node(make(), f"echo heard; {IDLE}").start()
+
+    assert node.prints("heard").lines == ["heard"]

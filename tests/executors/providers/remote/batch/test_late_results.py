@@ -19,7 +19,7 @@ def test_a_result_that_appears_during_the_wait_is_read_from_the_disk(monkeypatch
     leases.expiry.read_end_from_disk = AsyncMock(return_value=end)
     monkeypatch.setattr(stored_starts, "monotonic", lambda: 1.0)
     monkeypatch.setattr(stored_starts, "life_digest", lambda _: "same")
-    monkeypatch.setattr(stored_starts, "run_in_background", lambda _, work: work())
+    leases.records.runner.links.background.repeat = lambda _name, step, **_options: step()
     starts = stored_starts.UnattendedStarts(leases, disk)
     starts.try_start_via_disk(record, Mock(life=Mock(number=1)), context)
 

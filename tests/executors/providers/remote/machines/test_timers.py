@@ -136,7 +136,7 @@ def test_a_newly_rented_machine_is_set_to_shut_down_before_the_budget_runs_out(
     paused_clock, budgets, most, least
 ):
     settings = link.LinkSettings("python3", None, None, 120, HOUR, ())
-    with closing(LinkPool(settings)) as links:
+    with closing(LinkPool(settings, "cloud")) as links:
         timers = SelfDestructTimers(links, Cloud.traits)
         timers.spending = SimpleNamespace(seconds_left=iter(budgets).__next__)
 
