@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors import EventKind
-from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.runtime.monitors.hung_calls import HungCallMonitor
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
@@ -138,10 +137,7 @@ def test_a_call_gets_no_warning_within_its_groups_own_time_limit(watched, call, 
     assert len(world.warnings_after(60)) == 1
 
 
-def test_a_start_gets_no_warning_while_its_files_are_being_copied(watched, monkeypatch):
-    # This check takes an operation whose deadline was extended for a second operation.
-    monkeypatch.setattr(InvariantGuard, "verify_change", lambda *_: None)
-    monkeypatch.setattr(InvariantGuard, "verify_plan", lambda *_: None)
+def test_a_start_gets_no_warning_while_its_files_are_being_copied(watched):
     world = watched()
     world.may_pause()
 
