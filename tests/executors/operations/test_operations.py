@@ -118,6 +118,19 @@ def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_r
     assert rig.run(create(1)) == FOUND
 
 
+def test_a_thread_that_is_refused_because_the_cluster_closes_is_not_reported(rig, monkeypatch):
+    def close_first(*_arguments):
+        rig.executors.close(timedelta(0))
+        raise RuntimeError("the run is stopping")
+
+    reported = []
+    rig.executors.report_spawn = reported.append
+    monkeypatch.setattr(rig.spawner, "spawn", close_first)
+
+    assert refuses(rig, create(1), "the run is stopping")
+    assert reported == []
+
+
 def test_executors_forget_a_finished_node_attempt_and_refuse_further_operations_for_it(rig):
     rig.run(create(1))
     for attempt in (1, 2):  # The second was never seen.
