@@ -1,7 +1,6 @@
 """The steps that a cloud and a scheduler share: ordering, reaching and destroying a machine."""
 
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Generic
@@ -53,8 +52,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 )
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
-from cluster_reconciler.executors.providers.remote.pacing import run_in_background
-from cluster_reconciler.executors.support.background import NO_LIMIT
+from cluster_reconciler.executors.support.background import NO_LIMIT, Loop
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -118,7 +116,7 @@ class MachineLeases(Generic[R]):
         """The ids of accidentally duplicated machines that are being destroyed but are not gone
         yet, by attempt.
         """
-        self._destroys: dict[str, Future[bool]] = {}
+        self._destroys: dict[str, Loop] = {}
         """The destroy calls in progress for duplicate machines of running nodes, by machine id."""
 
     # -- creating and finding machines ------------------------------------------------------------
@@ -255,9 +253,11 @@ class MachineLeases(Generic[R]):
         that duplicate is destroyed.
         """
         self.expiry.schedule_wall_time_stops(listed, may_be_lifted=may_be_lifted)
-        self._destroys = {
-            key: call for key, call in self._destroys.copy().items() if not call.done()
-        }
+        ids = {entry.id for entries in listed.machines.values() for entry in entries}
+        for extra, removal in self._destroys.copy().items():
+            if extra not in ids or not removal.is_active:
+                removal.stop()
+                self._destroys.pop(extra, None)
         for record in self.records.of_run(listed.run_id):
             if not record.was_looked_up:
                 continue
@@ -265,8 +265,15 @@ class MachineLeases(Generic[R]):
                 if extra not in self._destroys and not record.is_ending:
                     text = f"has a second machine, {extra}, which is destroyed"
                     self._links.notices.progress(f"{record.identity.node} {text}")
-                    destroy = partial(self._machines.destroy, extra)
-                    self._destroys[extra] = run_in_background("extra machine", destroy)
+                    self._destroys[extra] = self._links.background.repeat(
+                        f"the removal of {record.identity.node}'s second machine, {extra},",
+                        partial(self._destroy_duplicate, extra),
+                        thread="extra machine",
+                    )
+
+    def _destroy_duplicate(self, machine: str) -> None:
+        # Ignore the answer, because the next listing shows whether the machine is gone.
+        self._machines.destroy(machine)
 
     # -- logins -----------------------------------------------------------------------------------
 

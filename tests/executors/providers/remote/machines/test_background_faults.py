@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from contextlib import closing
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -61,6 +61,24 @@ def test_a_clouds_poller_resumes_after_an_exception(clock, told):
             provider._links.broke()
 
         assert cloud.calls["list"] > 0
+
+
+def test_a_second_machine_that_cannot_be_destroyed_is_named_until_it_is_gone(clock, told):
+    cloud = Cloud()
+    with providing(cloud, told) as provider:
+        provider.create_lease(attempt(0), spec())
+        provider._source.records[attempt(0)].was_looked_up = True
+        second = cloud.create("second", cloud.machines["m0"].tags, None)
+
+        with patch.object(cloud, "destroy", side_effect=KeyError("bug")):
+            clock.advance_until(
+                lambda: (
+                    provider.list_leases(attempt(0).run_id) and shown(told, f"machine, {second},")
+                ),
+                1,
+            )
+
+        until(lambda: [*cloud.machines] == ["m0"] and not shown(told, "second machine"))
 
 
 @pytest.mark.parametrize(
