@@ -185,19 +185,25 @@ class RunRecordWriter:
         """Save the logs of newly ended jobs beside their records, or of all jobs with `of_all`.
 
         Then update the project's `.cluster-results` folder, and return any warning about that.
-        Raises OSError.
+        If one log fails, save the others and then raise OSError.
         """
         ids = [*self._jobs] if of_all else [*self._ended]
         self._ended = set()
         in_state = record_folder_in_state_dir(self.start.project)
-        own = []
+        own, errors = [], []
         for job, home in map(self._jobs.__getitem__, ids):
             if job.start == self.start.id and home in self._files:
                 # If the records are in the state directory, skip long logs (`is_sparing`).  They
                 # would fill that directory without the user noticing.
-                save_job_log(self._store.parent, home, job, is_sparing=home == in_state)
+                try:
+                    save_job_log(self._store.parent, home, job, is_sparing=home == in_state)
+                except OSError as error:
+                    errors.append(error)
                 own.append(job)
-        return copy_records_to_project(self.start, self.start.project, None if of_all else own)
+        warning = copy_records_to_project(self.start, self.start.project, None if of_all else own)
+        if errors:
+            raise errors[0]
+        return warning
 
     def _write_package_versions(self) -> None:
         """Write the queued lists of jobs' package versions beside the job records."""

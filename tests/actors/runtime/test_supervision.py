@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cluster_reconciler import ClusterShape, DriverDied, EventKind, Group
-from cluster_reconciler.actors.records import recorder
+from cluster_reconciler.actors.records import recorder, start_files
 from cluster_reconciler.actors.records.job_records import JobRecords
 from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.records.start_files import RunRecordWriter
@@ -160,6 +160,24 @@ def test_no_result_is_lost_to_an_exception_on_its_way_to_the_disk_or_the_events(
         "g-0",
         "g-1",
     ]
+
+
+def test_a_log_that_cannot_be_saved_keeps_no_other_from_its_result(sweep, monkeypatch):
+    tried = set()
+
+    def refuse(_folder, _home, job, **_options):
+        tried.add(job.node)
+        raise PermissionError(job.node)
+
+    sweep.finish_jobs()
+    sweep.cluster.wait_finished(DEADLINE_S)
+    sweep.cluster.close()
+    monkeypatch.setattr(start_files, "save_job_log", refuse)
+
+    with pytest.raises(PermissionError):
+        sweep.cluster.internals.recorder.save_logs()
+
+    assert tried == {"g-0", "g-1"}
 
 
 def test_a_monitor_that_fails_in_the_drivers_thread_skips_no_other_and_catches_up(
