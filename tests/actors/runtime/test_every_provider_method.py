@@ -587,10 +587,9 @@ def test_a_fault_in_the_background_shows_until_it_ends_and_the_cluster_recovers(
 def test_the_same_scene_without_a_fault_gives_no_warning(rig, method):
     for _ in CASES[method].scene(rig):
         rig.await_good_call()
-    ended_at = rig.cluster.status().at
     rig.cluster.close(drain=False)
 
-    events = [event for event in rig.cluster.events(past=True) if event.at <= ended_at]
+    events = rig.cluster.events(past=True)
     assert [event.text for event in events if event.kind is EventKind.WARNING] == []
 
 
