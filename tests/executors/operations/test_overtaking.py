@@ -121,6 +121,20 @@ def test_a_hung_fetch_gets_its_whole_fetch_timeout(make_world):
     assert HOUR <= seconds <= HOUR + TIMEOUT + 60
 
 
+@pytest.mark.parametrize("call", ["accept", "stop"])
+def test_a_job_keeps_its_outputs_although_an_earlier_call_hangs(make_world, call):
+    lifecycle = Lifecycle(restart="never", outputs=("model",), outputs_to="/results")
+    world = make_world(nodes(1, BootSpec(start_swactor_command="work", lifecycle=lifecycle)))
+    hang(world, call)
+    world.run(20)
+
+    world.end_command("w-0")
+
+    world.run_until(lambda: not world.live, within=HOUR / 2)
+    assert len(world.provider.lives.fetched) == 1
+    assert world.cluster.status().nodes[0].result == "succeeded"
+
+
 def test_a_slow_fetch_that_ends_within_fetch_timeout_is_neither_overtaken_nor_repeated(make_world):
     world = make_world(nodes(1, WITH_OUTPUTS))
     hang(world, "fetch", HOUR - 100)

@@ -12,6 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS, Throttled
+from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     ListedLease,
@@ -329,6 +330,7 @@ class SchedulerMachineSource:
         The command's end is reported through `context`.  That report may be delayed until the
         scheduler has shown whether it killed the command.
         """
+        raise_if_overtaken()
         # Make sure that the record is in `self.records`.  The poller looks there for the delayed
         # report of the command's end, which `record.exit` will hold.
         record = self.records.setdefault(
