@@ -45,13 +45,15 @@ NAMED_MAX = 3
 """How many of a provider's hung calls its warning names."""
 
 
-class _Call(Struct, frozen=True):
+class _Call(Struct, eq=False):
     """A provider call that is running."""
 
     provisioner: Provisioner
     command: NodeManagerCommand
     operation: OperationId | None
     """The operation for which the driver was waiting when the call began."""
+    is_announced: bool = False
+    """Whether an event has said that a destroy overtakes the call."""
 
 
 class HungCallMonitor:
@@ -97,8 +99,10 @@ class HungCallMonitor:
         if node and type(command) is DestroyLease:
             self._announce_overtaking(provisioner, node)
         operation = node.pending.id if node and node.pending else None
-        deadline = self._deadlines.timed("a provider call", limit_s)
-        self._calls[deadline] = _Call(provisioner, command, operation)
+        call = _Call(provisioner, command, operation)
+        # Give each call its own name, so that each missed deadline wakes the loop.
+        deadline = self._deadlines.timed(str(id(call)), limit_s)
+        self._calls[deadline] = call
         try:
             with deadline:
                 yield
@@ -111,9 +115,11 @@ class HungCallMonitor:
         The machine may be gone before the lasting warning about that call would appear.
         """
         calls = self._calls.copy().values()
-        if hung := [(call, node) for call in calls if call.provisioner is provisioner]:
+        hung = [call for call in calls if call.provisioner is provisioner]
+        if hung and not hung[-1].is_announced:
+            hung[-1].is_announced = True
             topic = f"overtaken call of {provisioner.identity}"
-            cause = _describe_calls(provisioner.provider.kind, hung[-1:])
+            cause = _describe_calls(provisioner.provider.kind, [(hung[-1], node)])
             self._warn(topic, f"{cause}; the machine is now destroyed without that answer")
             self._warn(topic, None)
 
@@ -153,7 +159,10 @@ def _warning_text(kind: str, hung: Sequence[tuple[_Call, ManagedNode]]) -> str:
     cause = _describe_calls(kind, calls)
     held = [node for call, node in calls if not _is_destroyed_anyway(call, node)]
     if not held:
-        return f"{cause}; the machine of a node that fails or is removed is destroyed anyway"
+        effect = "the machine of a node that fails or is removed is destroyed anyway"
+        if any(type(call.command) is FetchOutputs for call, _ in calls):
+            effect += ", with the outputs that have not arrived"
+        return f"{cause}; {effect}"
     effect = "a machine may stay until its call returns"
     if not any(node.record.lease for node in held):
         effect = "a machine may have been made, and would stay until its call returns"

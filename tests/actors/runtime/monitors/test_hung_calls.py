@@ -96,6 +96,32 @@ def test_the_warning_about_a_call_that_is_overtaken_ends_with_the_machine(watche
     assert world.warnings_after(60) == [] and not world.live
 
 
+def test_a_hung_call_warns_although_an_overtaken_call_still_hangs(watched):
+    world = watched(provider=MemoryProvider)
+    world.slow(world.script.destroy(), HOUR)
+    world.remove_nodes()
+    world.warnings_after(TIMEOUT + 1)
+    assert world.warnings_after(60) == [] and world.monitor._loop.join(DEADLINE_S)
+
+    world.slow(world.script.create(), HOUR)
+    world.cluster.update_desired(shape(world.group, generation=3))
+    world.run(TIMEOUT + 1)
+    world.runner.advance(TIMEOUT + 1)
+
+    until(lambda: any("make its machine" in text for text in world.runner.warnings))
+
+
+def test_a_destroy_that_is_polled_says_only_once_that_it_overtakes_a_call(watched):
+    world = watched(provider=MemoryProvider, boot=BootSpec(lifecycle=Lifecycle()))
+    world.slow(world.script.stop(), HOUR)
+    world.script.destroy().play(lambda _call, _effect: False, times=5)
+    world.remove_nodes()
+
+    world.run_until(lambda: not world.live, within=HOUR)
+
+    assert sum("is now destroyed" in text for text in world.runner.published) == 1
+
+
 @pytest.mark.parametrize("provider", [MemoryProvider, OneCallAtATime])
 def test_a_hung_create_warns_for_as_long_as_it_lasts_even_if_its_node_is_removed(watched, provider):
     world = watched(provider=provider)
