@@ -104,6 +104,8 @@ class Subscriptions:
     def _distribute(self, event: ClusterEvent) -> None:
         lane = event.kind is _OUTPUT
         with self._lock:
+            if self.is_closed:
+                return
             if self._early is not None:
                 self._buffer_early_output(event, self._early)
             self._published += 1
@@ -156,7 +158,6 @@ class Subscriptions:
             self.is_closed = True
             for reader in self._live_event_buffers():
                 reader.close()
-            self._readers = []
 
     def _live_event_buffers(self) -> "list[UnreadEvents]":
         """Return the event buffers of the subscribers that have not been garbage-collected."""

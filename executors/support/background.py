@@ -418,10 +418,14 @@ class WorkQueue(Generic[Item]):
         handle: Callable[[list[Item]], None],
         *,
         thread: str,
+        limit_s: float | None = None,
     ) -> None:
+        """With `limit_s=NO_LIMIT`, the handler times each item itself."""
         self._handle = handle
         self._items: list[Item] = []
-        self._loop = runner.repeat(name, self._handle_items, thread=thread, after=None)
+        self._loop = runner.repeat(
+            name, self._handle_items, thread=thread, after=None, limit_s=limit_s
+        )
 
     def put(self, item: Item) -> None:
         """Add an item.  This never blocks."""

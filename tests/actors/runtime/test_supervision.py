@@ -21,6 +21,7 @@ from cluster_reconciler.actors.runtime.monitors.live import LiveSummaryCopier
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
+from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.support.background import LIMIT_S, BackgroundRunner
 from cluster_reconciler.messages import AttemptIdentity, Step
@@ -152,6 +153,8 @@ def test_no_result_is_lost_to_an_exception_on_its_way_to_the_disk_or_the_events(
     with failing(owner, method):
         sweep.finish_jobs()
         expect_warning(sweep.cluster, "a bug")
+        # A machine stays until its success is in the state file.
+        until(lambda: owner is StoredStateTracker or not sweep.provider.world.size)
 
     until(lambda: not warnings(sweep.cluster))
     sweep.cluster.wait_finished(DEADLINE_S)
@@ -242,6 +245,24 @@ def test_work_that_gets_no_thread_is_done_when_the_system_allows_one(
 
         until(lambda: sweep.recorded() == sweep.reported() == ["g-0", "g-1"])
         until(lambda: not warnings(sweep.cluster))
+
+
+def test_many_slow_calls_of_the_swarm_are_no_hang(watchdog):
+    retired = []
+
+    def retire_slowly(_swarm, identity):
+        for _ in range(int(LIMIT_S)):
+            watchdog.tick()
+        retired.append(identity)
+
+    with patch.object(SwarmListener, "retire", retire_slowly), started(count=5) as cluster:
+        with refusing_threads("swarm-retire"):
+            cluster.scale(g=0)
+            cluster.wait_converged(DEADLINE_S)
+        watchdog.tick()
+
+        until(lambda: len(retired) == 5)
+        assert "`retire` has been stuck" not in published(cluster)
 
 
 def test_a_blocked_receiver_has_one_warning_until_it_has_caught_up(watchdog, released):
