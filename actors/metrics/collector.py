@@ -77,7 +77,6 @@ class MetricsCollector:
         require_prometheus_client()
         self._lock = threading.Lock()
         self._runs: dict[str, tuple[Assembly, NodeCounter]] = {}
-        self._faults: dict[str, str | None] = {}
         for cluster in clusters:
             self.add(cluster)
 
@@ -109,15 +108,6 @@ class MetricsCollector:
                     f"the metrics collector already has a run named {name!r}; give another name"
                 )
             self._runs[name] = assembly, NodeCounter(assembly, why_stalled)
-            for topic, text in self._faults.items():
-                assembly.background.warn(topic, text)
-
-    def _warn(self, topic: str, text: str | None) -> None:
-        """Set or clear a warning in the status of each cluster, also of those added later."""
-        with self._lock:
-            self._faults[topic] = text
-            for assembly, _ in self._runs.values():
-                assembly.background.warn(topic, text)
 
     def _remove_closed_clusters(self) -> None:
         self._runs = {name: run for name, run in self._runs.items() if not run[0].host.news.closed}
