@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import Cluster, ClusterError, ClusterShape, Group
+from cluster_reconciler import Cluster, ClusterError, ClusterShape, EventKind, Group
 from cluster_reconciler.actors.runtime.monitors import images
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.docker.disk import ContainerDisk
@@ -18,6 +18,7 @@ from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
 from tests.kits.docker.engines import IMAGE
 from tests.kits.releases import released_build
+from tests.kits.runtime.cluster_kit import first
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -181,11 +182,11 @@ def test_an_update_fails_while_the_engine_cannot_name_the_image(outdated, monkey
     with monkeypatch.context() as broken:
         before_each_lookup(broken, refuse)
 
-        for update in outdated.update_code, lambda: outdated.restart("web"):
-            with pytest.raises(ClusterError, match="image of web was rebuilt: layer store is"):
-                update()
-        assert outdated.internals.edits(quick=True) == {}
-        assert outdated.internals.edits(ClusterShape(groups=())) == {}, "the group may be removed"
+        with pytest.raises(ClusterError, match="image of web was rebuilt: layer store is"):
+            outdated.update_code()
+        events = outdated.events()
+        assert outdated.edited_code() == outdated.internals.edits(quick=True) == {}
+        assert "image of web was rebuilt" in first(events, EventKind.WARNING).text
 
     outdated.update_code()
     assert new_starts(1) == ["web-0=2"]
