@@ -22,6 +22,8 @@ class ScalarsFollower:
 
     def __init__(self, folder: Path, recorder: Recorder, flush_logs: Callable[[], None]) -> None:
         self._folder, self._recorder, self._flush_logs = folder, recorder, flush_logs
+        self.renew_deadline: Callable[[float], None] = lambda _extra_s: None
+        """Renews the deadline of the background work that reads the logs."""
         self._lock = threading.Lock()
         self._running_due = monotonic() + RUNNING_POLL_S
         self._read: dict[str, object] = {}
@@ -69,6 +71,8 @@ class ScalarsFollower:
                 if self._read.get(job.id) == state and not (again if is_over else with_running):
                     continue
                 read[job.id] = state
+                # Give each log its own time, however short `operation_timeout` is.
+                self.renew_deadline(LIMIT_S)
                 log = node_log_folder(self._folder, job.node)
                 printed = read_printed_metrics(
                     log,

@@ -24,6 +24,8 @@ from cluster_reconciler.executors.support.watchdog import TICK_S, WATCHDOG, Watc
 LIMIT_S = 120.0
 """The deadline of work that does not know the cluster's `operation_timeout`."""
 RETRY_MIN_S, RETRY_MAX_S = 0.5, 30.0
+SETTLED_S = 5.0
+"""How long a round without a deadline must last to end the warning about an earlier failure."""
 OVERLAP_MAX = 4
 """How many rounds of one loop may run at once, if they may overlap at all."""
 CAUSE_LENGTH_MAX = 300
@@ -113,10 +115,12 @@ class BackgroundRunner:
         return Deadline(self, name, limit_s, advice)
 
     @contextmanager
-    def guarded(self, name: str, advice: str = RESTART) -> Iterator[None]:
+    def guarded(
+        self, name: str, advice: str = RESTART, limit_s: float | None = None
+    ) -> Iterator[None]:
         """Time the block, and turn its exception into a warning until such a block succeeds."""
         try:
-            with self.timed(name, advice=advice):
+            with self.timed(name, limit_s, advice):
                 yield
         except KeyboardInterrupt:
             raise
@@ -152,8 +156,7 @@ class BackgroundRunner:
             for deadline in [*self._deadlines]:
                 deadline._tick()
             for loop in [*self._loops]:
-                loop._start_thread_if_needed()
-            self._unwatch_if_idle()
+                loop._tick()
 
     def _unwatch_if_idle(self) -> None:
         if not (self._deadlines or self._loops):
@@ -198,6 +201,7 @@ class Deadline:
     def __exit__(self, *_exception: object) -> None:
         with self._runner._lock:
             self._runner._deadlines.discard(self)
+            self._runner._unwatch_if_idle()
             self.renew()
 
     def renew(self, extra_s: float = 0.0) -> None:
@@ -252,6 +256,11 @@ class Loop:
     def is_active(self) -> bool:
         """Return whether the loop has a thread, or waits for one."""
         return self in self._runner._loops
+
+    @property
+    def has_fault(self) -> bool:
+        """Return whether a warning about this work is being shown."""
+        return self._name in self._runner._faults
 
     @property
     def is_calling(self) -> bool:
@@ -316,6 +325,14 @@ class Loop:
                 self._deadline.__exit__()
             if self._thread is None:
                 self._end()
+
+    def _tick(self) -> None:
+        # A round without a deadline may never end, so let it succeed by lasting.
+        has_lasted = self._deadline is not None and self._deadline._ticks * TICK_S > SETTLED_S
+        if has_lasted and self._backoff_s and self._limit_s == NO_LIMIT:
+            self._backoff_s = 0.0
+            self._clear_faults()
+        self._start_thread_if_needed()
 
     def _start_thread_if_needed(self) -> None:
         """Start a thread if the loop has none, or if its round hangs and may be overlapped."""

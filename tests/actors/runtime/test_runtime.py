@@ -3,6 +3,7 @@
 import re
 import sys
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -15,9 +16,12 @@ from cluster_reconciler.actors import (
     NotConverged,
     RunLocked,
 )
+from cluster_reconciler.actors.runtime import assembly
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
+from cluster_reconciler.executors.support.background import BackgroundRunner
+from cluster_reconciler.executors.support.watchdog import Watchdog
 from cluster_reconciler.messages import (
     BootSpec,
     ContentChanged,
@@ -160,6 +164,15 @@ def test_a_hanging_call_to_create_a_machine_does_not_delay_other_nodes():
         assert (left.certain, left.lease_id, left.identity) == expected
         hang.release()
         assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 5
+
+
+def test_closing_a_cluster_leaves_nothing_for_the_watchdog(monkeypatch):
+    watchdog = Watchdog()
+    monkeypatch.setattr(assembly, "BackgroundRunner", partial(BackgroundRunner, watchdog=watchdog))
+
+    started().close()
+
+    assert watchdog._thread is None
 
 
 def test_a_cluster_method_raises_the_driver_died_error_if_the_driver_exits_while_handling_the_call(

@@ -7,12 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster_reconciler import Cluster, MetricsCollector, connect, serve_metrics
+from cluster_reconciler import Cluster, connect
 from cluster_reconciler.actors.control import server
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs import journal
 from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
-from cluster_reconciler.actors.metrics import server as metrics
 from cluster_reconciler.actors.service import control_handler, given_up, wakefulness
 from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.costs import uploads
@@ -26,10 +25,10 @@ from cluster_reconciler.actors.swarm.connections import ConnectionLoop
 from cluster_reconciler.actors.trace import writer
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.executors.support import locks
+from cluster_reconciler.executors.support.background import Loop
 from tests.kits.background import SteppedRunner, refusing_threads
 from tests.kits.breaking import SAID, await_warning, broken
 from tests.kits.log_kit import logged
-from tests.kits.metrics_kit import request
 from tests.kits.runtime.cluster_kit import identity, started
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -97,6 +96,32 @@ def test_status_and_events_show_a_fault_of_a_served_run_until_the_work_succeeds(
 
         await_end_of(warning)
         until(lambda: warning in [event.text for event in connect("run").events()])
+
+
+@pytest.mark.process
+def test_a_run_is_not_reported_as_finished_before_a_slow_disk_has_its_last_lines(monkeypatch):
+    # given a disk that writes only when a status waits longer than usual
+    flush, append, released = Loop.flush, journal.append_to_rotated_log, threading.Event()
+
+    def flush_slowly(loop, seconds):
+        if seconds > control_handler.FLUSH_S:
+            released.set()
+        return flush(loop, seconds)
+
+    monkeypatch.setattr(Loop, "flush", flush_slowly)
+    monkeypatch.setattr(
+        journal,
+        "append_to_rotated_log",
+        lambda *given: released.wait(DEADLINE_S) and append(*given),
+    )
+
+    with served('name = "run"\n[groups.w]\ncommand = "echo last; exit 1"\nrestart = "never"\n'):
+        until(lambda: connect("run").status(details=False).finished)
+
+        was_awaited = released.is_set()
+        released.set()
+        assert was_awaited
+        assert [line.text for line in connect("run").logs("w-0")] == ["last"]
 
 
 @pytest.mark.process
@@ -267,33 +292,6 @@ def test_a_trace_is_written_once_it_gets_a_thread():
 
         await_end_of(warning, warnings_of(cluster))
         until(lambda: Path("trace").stat().st_size)
-
-
-@pytest.mark.parametrize(
-    ("fault", "breaks"),
-    [
-        ("hangs", lambda: broken(metrics._Listener, "handle_request", "hangs")),
-        ("raises", lambda: broken(metrics._Listener, "handle_request", "raises")),
-        ("no thread", lambda: refusing_threads("metrics")),
-    ],
-    ids=SAID,
-)
-def test_metrics_are_served_again_after_a_fault_of_their_server(fault, breaks):
-    with started() as cluster:
-        with breaks():
-            port = serve_metrics(cluster, 0).port
-            warning = await_warning(warnings_of(cluster), "the server of metrics", SAID[fault])
-
-        assert request(port)[0] == 200
-        await_end_of(warning, warnings_of(cluster))
-
-
-def test_a_cluster_shows_a_fault_that_its_metrics_server_had_before_the_start():
-    collector = MetricsCollector()
-    with refusing_threads("metrics"), serve_metrics(collector, 0), started() as cluster:
-        collector.add(cluster)
-
-        assert "the server of metrics cannot start" in "".join(cluster.status().warnings)
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -6,7 +6,13 @@ from queue import SimpleQueue
 
 import pytest
 
-from cluster_reconciler.executors.support.background import OVERLAP_MAX, UNTIL_WOKEN, WorkQueue
+from cluster_reconciler.executors.support.background import (
+    NO_LIMIT,
+    OVERLAP_MAX,
+    SETTLED_S,
+    UNTIL_WOKEN,
+    WorkQueue,
+)
 from tests.kits.background import SteppedRunner, refusing_threads
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -135,6 +141,18 @@ def test_a_failing_round_is_tried_again_with_a_backoff_until_it_works():
 
     assert loop.join(DEADLINE_S)
     assert pauses == [0.5, 1, 2, 4, 8, 16, 30, 30]
+    assert runner.warnings == []
+
+
+def test_a_round_without_a_deadline_ends_an_earlier_failures_warning_by_lasting(runner, work):
+    runner.repeat("the work", work, thread="work", limit_s=NO_LIMIT)
+    work.round(1).put(KeyError())
+    work.round(2)
+
+    runner.advance(SETTLED_S)
+    assert len(runner.warnings) == 1
+    runner.advance()
+
     assert runner.warnings == []
 
 
