@@ -1,5 +1,6 @@
 """Detects which optional methods a provider implements.  No other module tests for them."""
 
+import inspect
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -169,7 +170,7 @@ class Capabilities(Struct, frozen=True):
             why_never_starts_unwatched=getattr(provider, "why_never_starts_unwatched", None),
             withdraw_start=getattr(provider, "withdraw_start", None),
             work_on_login=getattr(provider, "work_on_login", None),
-            destroys_at_any_time=getattr(provider, "destroys_at_any_time", False) is True,
+            destroys_at_any_time=_declares(provider, "destroys_at_any_time"),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),
@@ -221,6 +222,15 @@ _implemented: dict[int, list[str]] = {}
 
 The key is the provider's `id`, since it may be unhashable and must not be kept alive.
 """
+
+
+def _declares(provider: object, flag: str) -> bool:
+    """Return whether the provider itself sets this flag.
+
+    A wrapper that forwards all attributes does not count, because its own methods may not comply.
+    """
+    is_set = getattr(provider, flag, False) is True
+    return is_set and inspect.getattr_static(provider, flag, None) is not None
 
 
 def _implemented_protocols(provider: object) -> list[str]:

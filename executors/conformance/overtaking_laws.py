@@ -9,7 +9,7 @@ from cluster_reconciler.executors.conformance.calls import CallRaised, TimedCall
 from cluster_reconciler.executors.conformance.subject import require
 from cluster_reconciler.executors.conformance.trial import SLEEP_COMMAND, Lease, Trial, skip_unless
 from cluster_reconciler.executors.operations.overtaking import run_overtakable
-from cluster_reconciler.messages import Lifecycle, LifeSpec
+from cluster_reconciler.messages import Lifecycle, LifeSpec, SwactorId
 
 
 def law_an_overtaken_call_creates_nothing(trial: Trial) -> None:
@@ -22,13 +22,14 @@ def law_an_overtaken_call_creates_nothing(trial: Trial) -> None:
             job = Lifecycle("never", outputs=("out",), outputs_to=home)
             command = f"echo new > out; echo started; {SLEEP_COMMAND}"
             lease = trial.create_reusable_machine(command, job)
-            trial.wait_for_line(trial.start(lease, life=LifeSpec(1)), "started")
+            trial.wait_for_line(node := trial.start(lease, life=LifeSpec(1)), "started")
             stop: tuple[str, tuple[object, ...]] = "stop_command", (lease.facts, 1)
             del trial.lives[lease.identity]
         else:
             lease = trial.create_and_find()
-            stop = "cancel_bootstrap", (trial.start(lease).session,)
+            stop = "cancel_bootstrap", ((node := trial.start(lease)).session,)
         calls = [stop, ("lookup_endpoint", (lease.facts,)), ("find_bootstrap", ())]
+        calls.append(("accept_convergence", (node.session, SwactorId(lease.identity.node))))
         if has_outputs:
             calls.append(("fetch_outputs", (lease.facts, ("out",), str(folder))))
         beside = trial.start_call(stop[0], lease.identity, *stop[1])

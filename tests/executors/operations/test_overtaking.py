@@ -298,6 +298,14 @@ def test_a_call_that_times_out_in_a_suspension_gets_another_timeout_before_it_is
     assert seen == [([1, 2], 1), ([1, 2, 5], 0)]
 
 
+def test_a_wrapper_does_not_get_the_flag_of_the_provider_that_it_forwards_to():
+    class Wrapper:
+        def __getattr__(self, name):
+            return getattr(MemoryProvider(), name)
+
+    assert not Capabilities.of(Wrapper()).destroys_at_any_time
+
+
 def test_a_provider_from_a_shape_file_keeps_its_flag():
     wrapped = [wrap_plug_in(kind(), "mine", []) for kind in (MemoryProvider, OneCallAtATime)]
 
