@@ -14,6 +14,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     look_up_folder_setting,
     output_entries,
 )
+from cluster_reconciler.actors.shapes.checks.searching import search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, requirements_path_of
@@ -436,11 +437,7 @@ def _warn_of_outside_symlinks(document: Document, sources: dict[str, Path]) -> N
             with suppress(OSError):
                 outside.extend(links_outside(source, stop))
 
-    searching = threading.Thread(
-        target=collect_outside_symlinks, name="search of inputs", daemon=True
-    )
-    searching.start()
-    searching.join(SEARCH_S)
+    search_briefly("search of inputs", collect_outside_symlinks, SEARCH_S)
     stop.set()
     for source, key_path in sources.items():
         if outside := links[source].copy():

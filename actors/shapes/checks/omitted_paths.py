@@ -66,18 +66,25 @@ def check_omitted_paths(
 
 @contextmanager
 def _timeout_event(seconds: float | None) -> Iterator[Event | None]:
-    """Yield an event that is set after `seconds`, or yield None if there is no time limit."""
+    """Yield an event that is set after `seconds`, or yield None if there is no time limit.
+
+    If the system refuses a thread, the event is set at once.
+    """
     if seconds is None:
         yield None
         return
     stop = Event()
     timer = Timer(seconds, stop.set)
-    timer.start()
+    try:
+        timer.start()
+    except RuntimeError:
+        stop.set()
     try:
         yield stop
     finally:
         timer.cancel()
-        timer.join()
+        if timer.is_alive():
+            timer.join()
 
 
 def _uncopied_command_inputs(

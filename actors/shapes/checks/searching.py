@@ -1,0 +1,17 @@
+"""Searches the user's files for the checks that only give notices."""
+
+import threading
+from collections.abc import Callable
+
+
+def search_briefly(name: str, search: Callable[[], None], seconds: float | None) -> None:
+    """Run `search` on a thread, and wait at most `seconds` for it, since a disk may hang.
+
+    Without a thread nothing is searched, because `status` must still load the shape file.
+    """
+    thread = threading.Thread(target=search, name=name, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:
+        return
+    thread.join(seconds)
