@@ -16,7 +16,7 @@ import msgspec
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.protocol import Answer, Failed, Request
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.executors.support.background import BackgroundRunner
+from cluster_reconciler.executors.support.background import BackgroundRunner, no_thread_text
 from cluster_reconciler.messages import ShapeRefused
 
 CLIENTS_MAX = 64
@@ -28,6 +28,7 @@ ACCEPT_S = 2.0
 """The longest wait for a client in one round, after which an earlier fault's warning ends."""
 
 _SERVING = "the serving of commands such as `status`"
+_THREAD = "a thread for commands such as `status`"
 
 
 class Server:
@@ -74,6 +75,7 @@ class Server:
         try:
             client, _ = self._socket.accept()
         except (TimeoutError, ConnectionError):
+            self._background.warn(_THREAD, None)
             self._background.report(_SERVING, None)
             return 0.0
         except OSError as error:
@@ -86,12 +88,13 @@ class Server:
         self._clients[client] = False
         try:
             threading.Thread(target=self._serve_client, args=[client], daemon=True).start()
-        except RuntimeError as error:
+        except RuntimeError:
             # Answer on this thread, so that `status` can show the warning and `down` still works.
-            self._background.report(_SERVING, error, "raise the limit on processes")
+            self._background.warn(_THREAD, no_thread_text(_THREAD))
             self._serve_client(client)
         else:
-            self._background.report(_SERVING, None)
+            self._background.warn(_THREAD, None)
+        self._background.report(_SERVING, None)
         return 0.0
 
     def _serve_client(self, client: socket.socket) -> None:

@@ -156,7 +156,8 @@ class StoreWriter:
         if not self._done.wait_for(
             lambda: self._written >= version or self._is_failing, WRITE_TIMEOUT_S
         ):
-            self._report_failure(f"the disk has not answered within {WRITE_TIMEOUT_S:g} s")
+            late = "its writer" if self._loop.has_fault else "the disk"
+            self._report_failure(f"{late} has not answered within {WRITE_TIMEOUT_S:g} s")
 
     def _report_failure(self, why: str) -> None:
         """Warn that the state file cannot be written, and wake the threads that wait for it."""

@@ -8,6 +8,7 @@ watchdog.
 """
 
 import math
+import os
 import threading
 import traceback
 from collections.abc import Callable, Iterator
@@ -32,6 +33,7 @@ CAUSE_LENGTH_MAX = 300
 UNTIL_WOKEN = NO_LIMIT = math.inf
 
 RESTART = "if this lasts, restart the reconciler"
+CHECK_MACHINE = "check that the provider and its machines answer"
 
 Warn = Callable[[str, str | None], None]
 """Shows a text as the warning on a topic, or clears that warning for None.  It never blocks."""
@@ -40,6 +42,14 @@ Round = Callable[[], float | None]
 Wait = Callable[[Callable[[float], bool], float], bool]
 """Waits for some seconds with a function like `Event.wait`.  A fake clock can shorten the wait."""
 Item = TypeVar("Item")
+
+
+def no_thread_text(name: str) -> str:
+    """Return the warning that the system has refused a thread for this work."""
+    return (
+        f"{name} cannot start, because the system refuses a new thread; "
+        f"free some memory, or raise the limit on processes for process {os.getpid()}"
+    )
 
 
 def log_warning(_topic: str, text: str | None) -> None:
@@ -62,6 +72,8 @@ class BackgroundRunner:
         """`limit_s` is the deadline of work that states no other."""
         self.warn, self._limit_s = warn, limit_s
         self._root = self
+        self.mask_secrets: Callable[[str], str] = str
+        """Hides the secrets in an exception's text.  It also applies to separate runners."""
         self._wait, self._watchdog = wait, watchdog
         self._lock = threading.RLock()
         """The lock of the runner, its loops and its deadlines.  No work runs under it."""
@@ -95,6 +107,7 @@ class BackgroundRunner:
         after: float | None = 0.0,
         limit_s: float | None = None,
         overlaps: bool = False,
+        advice: str = RESTART,
     ) -> "Loop":
         """Run `step` again and again on a thread of its own, with a backoff after an exception.
 
@@ -104,8 +117,9 @@ class BackgroundRunner:
             limit_s: the deadline of a round.  A step that waits for its own work has `NO_LIMIT`,
                 and does that work in a `timed` block.
             overlaps: whether a new round may begin beside one that has missed its deadline.
+            advice: what the user can do about a round that hangs.
         """
-        loop = Loop(self, name, step, thread, limit_s, overlaps=overlaps)
+        loop = Loop(self, name, step, thread, limit_s, overlaps=overlaps, advice=advice)
         if after is not None:
             loop.start(after)
         return loop
@@ -131,7 +145,7 @@ class BackgroundRunner:
 
     def report(self, name: str, error: BaseException | None, advice: str = RESTART) -> None:
         """Warn that the work has failed, or end that warning if `error` is None."""
-        text = None if error is None else f"{name} failed: {_log_cause(name, error)}; {advice}"
+        text = None if error is None else f"{name} failed: {self._log_cause(name, error)}; {advice}"
         self._set_fault(name, self, text)
 
     def close(self) -> None:
@@ -161,6 +175,14 @@ class BackgroundRunner:
     def _unwatch_if_idle(self) -> None:
         if not (self._deadlines or self._loops):
             self._watchdog.discard(self._tick)
+
+    def _log_cause(self, name: str, error: BaseException) -> str:
+        """Log where the exception was raised, and return its type and message as one short line."""
+        logger.debug("{} failed at:\n{}", name, "".join(traceback.format_tb(error.__traceback__)))
+        # Use `traceback`, which survives an exception whose `__str__` raises.
+        words = self._root.mask_secrets("".join(traceback.format_exception_only(error))).split()
+        without_module = words[0].rpartition(".")[2]
+        return printable(shortened(" ".join([without_module, *words[1:]]), CAUSE_LENGTH_MAX))
 
     def _set_fault(self, name: str, owner: object, text: str | None) -> None:
         """Set or clear one fault.  The faults of one name share a warning.
@@ -238,8 +260,9 @@ class Loop:
         limit_s: float | None,
         *,
         overlaps: bool,
+        advice: str,
     ) -> None:
-        self._runner, self._name, self._step = runner, name, step
+        self._runner, self._name, self._step, self._advice = runner, name, step, advice
         self._thread_name, self._limit_s, self._overlaps = thread_name, limit_s, overlaps
         self._due, self._done = threading.Condition(runner._lock), threading.Condition(runner._lock)
         self._thread: threading.Thread | None = None
@@ -347,10 +370,7 @@ class Loop:
         try:
             thread.start()
         except (RuntimeError, MemoryError):
-            text = (
-                f"{self._name} cannot start, because the system refuses a new thread; "
-                "free some memory, or raise the limit on processes"
-            )
+            text = no_thread_text(self._name)
         else:
             self._thread = thread
         self._runner._set_fault(self._name, (self, "thread"), text)
@@ -364,7 +384,8 @@ class Loop:
             try:
                 pause_s = self._step()
             except BaseException as error:  # noqa: BLE001 - the next round may work
-                fault = f"{self._name} failed, and is tried again: {_log_cause(self._name, error)}"
+                cause = self._runner._log_cause(self._name, error)
+                fault = f"{self._name} failed, and is tried again: {cause}"
             if not self._end_round(deadline, pause_s, fault):
                 return
 
@@ -377,7 +398,7 @@ class Loop:
                 self._end()
                 return None
             self._begun, self._is_woken = self._begun + 1, False
-            self._deadline = self._runner.timed(self._name, self._limit_s).__enter__()
+            self._deadline = self._runner.timed(self._name, self._limit_s, self._advice).__enter__()
             return self._deadline
 
     def _wait_until_due(self, seconds: float) -> bool:
@@ -458,12 +479,3 @@ class WorkQueue(Generic[Item]):
             self._handle(batch)
             del self._items[: len(batch)]
         return UNTIL_WOKEN
-
-
-def _log_cause(name: str, error: BaseException) -> str:
-    """Log where the exception was raised, and return its type and message as one short line."""
-    logger.debug("{} failed at:\n{}", name, "".join(traceback.format_tb(error.__traceback__)))
-    # Use `traceback`, which survives an exception whose `__str__` raises.
-    words = "".join(traceback.format_exception_only(error)).split()
-    without_module = words[0].rpartition(".")[2]
-    return printable(shortened(" ".join([without_module, *words[1:]]), CAUSE_LENGTH_MAX))

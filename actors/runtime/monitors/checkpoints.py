@@ -24,7 +24,7 @@ from cluster_reconciler.executors.checkpoints import CopiesCheckpoints, CopyOrde
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.executors.operations.checked_provider import user_facing_error_text
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.support.background import BackgroundRunner
+from cluster_reconciler.executors.support.background import CHECK_MACHINE, BackgroundRunner
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeObservation
 from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
@@ -115,6 +115,7 @@ class _CheckpointFollower:
             f"the download of {name}'s checkpoints",
             self.download_if_due,
             thread=f"checkpoints-{name}",
+            advice=CHECK_MACHINE,
             after=None,
         )
 

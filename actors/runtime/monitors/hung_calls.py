@@ -8,7 +8,6 @@ does not count the time in which the process is suspended.
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 
 from msgspec import Struct
 
@@ -28,7 +27,12 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.decider.stop_order import STOPS
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.operations.provisioner import Provisioner
-from cluster_reconciler.executors.support.background import RESTART, BackgroundRunner, Deadline
+from cluster_reconciler.executors.support.background import (
+    RESTART,
+    BackgroundRunner,
+    Deadline,
+    no_thread_text,
+)
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.executors.support.watchdog import TICK_S
 from cluster_reconciler.messages import (
@@ -65,7 +69,7 @@ class HungCallMonitor:
     def __init__(
         self, view: DriverView, executors: Executors, background: BackgroundRunner
     ) -> None:
-        self._view, self._warn = view, background.warn
+        self._view, self._executors, self._warn = view, executors, background.warn
         self._calls: dict[Deadline, _Call] = {}
         self._warned: set[str] = set()
         self._loop = background.repeat(
@@ -76,11 +80,8 @@ class HungCallMonitor:
         )
         self._deadlines = background.separate(lambda _topic, _text: self._loop.wake())
         executors.is_timeout_punctual = self._is_timeout_punctual
-        executors.report_spawn = partial(
-            background.report,
-            "the start of a thread for a provider call",
-            advice="free some memory, or raise the limit on processes",
-        )
+        executors.report_spawn = self._report_spawn
+        self._lacks_thread = False
 
     def close(self) -> None:
         """Stop timing calls."""
@@ -109,6 +110,12 @@ class HungCallMonitor:
         finally:
             del self._calls[deadline]
 
+    def _report_spawn(self, error: Exception | None) -> None:
+        """Warn that a call got no thread, or end that warning if `error` is None."""
+        if error or self._lacks_thread:
+            self._lacks_thread = error is not None
+            self._warn("thread of a call", no_thread_text("a provider call") if error else None)
+
     def _announce_overtaking(self, provisioner: Provisioner, node: ManagedNode) -> None:
         """Publish a warning if the destroy that begins now overtakes a call.
 
@@ -120,7 +127,7 @@ class HungCallMonitor:
             hung[-1].is_announced = True
             topic = f"overtaken call of {provisioner.identity}"
             cause = _describe_calls(provisioner.provider.kind, [(hung[-1], node)])
-            self._warn(topic, f"{cause}; the machine is now destroyed without that answer")
+            self._warn(topic, f"{cause}; the provider is now asked to destroy the machine anyway")
             self._warn(topic, None)
 
     def _node_of(self, identity: AttemptIdentity) -> ManagedNode | None:
@@ -139,17 +146,20 @@ class HungCallMonitor:
     def _update_warnings(self) -> float | None:
         """Set or clear each provider's warning, and return the pause if a call is still late."""
         hung: dict[str, list[tuple[_Call, ManagedNode]]] = defaultdict(list)
-        is_any_late = False
+        kinds, is_any_late = set[str](), False
         for deadline, call in self._calls.copy().items():
+            kind = call.provisioner.provider.kind
+            kinds.add(kind)
             if deadline.is_missed and (node := self._node_of(call.provisioner.identity)):
                 is_any_late = True
                 if node.pending is None or node.pending.id != call.operation:
-                    hung[call.provisioner.provider.kind].append((call, node))
-        for kind in self._warned | hung.keys():
-            text = _warning_text(kind, hung[kind]) if kind in hung else None
-            self._warn(f"hung calls of {kind}", text)
-        self._warned = set(hung)
-        return TICK_S if is_any_late else None
+                    hung[kind].append((call, node))
+        texts = {name: text for name in kinds if (text := self._executors.why_no_machines(name))}
+        texts |= {name: _warning_text(name, calls) for name, calls in hung.items()}
+        for name in self._warned | texts.keys():
+            self._warn(f"hung calls of {name}", texts.get(name))
+        self._warned = set(texts)
+        return TICK_S if is_any_late or texts else None
 
 
 def _warning_text(kind: str, hung: Sequence[tuple[_Call, ManagedNode]]) -> str:

@@ -30,7 +30,7 @@ from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.origins import Listing, names_in
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.common.outputs import download_folders_pattern
-from cluster_reconciler.executors.support.background import BackgroundRunner, Loop
+from cluster_reconciler.executors.support.background import CHECK_MACHINE, BackgroundRunner, Loop
 from cluster_reconciler.messages import Fetched, LogicalNodeId
 from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.lifecycle import output_folder_name
@@ -153,6 +153,7 @@ class LiveSummaryCopier:
             f"the download of a summary from provider {node.record.desired.provider}",
             partial(self._copy_and_reschedule, job),
             thread="live",
+            advice=CHECK_MACHINE,
             after=None,
         )
         return job

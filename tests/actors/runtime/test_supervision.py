@@ -296,6 +296,18 @@ def test_a_receiver_that_raises_has_a_warning_until_it_works():
         until(lambda: not warnings(cluster))
 
 
+def test_a_warning_hides_the_nodes_secrets(monkeypatch):
+    class Measured(MemoryProvider):
+        def measure_nodes(self, _identities):
+            raise RuntimeError("ssh TOKEN=hunter2hunter2 failed")
+
+    monkeypatch.setenv("TOKEN", "hunter2hunter2")
+    group = Group("g", command="serve", provider="memory", env={"TOKEN": "env:TOKEN"})
+
+    with started(Measured(), shape=ClusterShape(groups=[group])) as cluster:
+        expect_warning(cluster, "ssh TOKEN=*** failed")
+
+
 def test_the_events_say_that_the_driver_is_stuck(watchdog, released):
     with started() as cluster:
         driver, hung = cluster.internals.assembly.driver, threading.Event()

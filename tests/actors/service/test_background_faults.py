@@ -137,6 +137,19 @@ def test_work_of_a_served_run_that_gets_no_thread_starts_later(thread):
 
 
 @pytest.mark.process
+def test_a_detailed_status_of_a_run_with_files_needs_no_new_thread():
+    Path("data").mkdir()
+    keys = 'command = "exec sleep 600"\nrestart = "never"\ncopy = "."\ninputs = { data = "data" }'
+    with served(f'name = "run"\n[groups.w]\n{keys}\n') as cluster:
+        cluster.wait_converged(timeout=DEADLINE_S)
+
+        with refusing_threads():
+            warnings = connect("run").status().warnings
+
+    assert "the system refuses a new thread" in "".join(warnings)
+
+
+@pytest.mark.process
 def test_status_is_answered_with_a_warning_when_its_client_gets_no_thread():
     with served():
         with refusing_threads("Thread-"):

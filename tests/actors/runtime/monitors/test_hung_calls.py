@@ -9,6 +9,7 @@ from cluster_reconciler.actors import EventKind
 from cluster_reconciler.actors.runtime.monitors.hung_calls import HungCallMonitor
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.executors.operations import executor
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.support.watchdog import TICK_S
 from cluster_reconciler.messages import (
@@ -111,6 +112,20 @@ def test_a_hung_call_warns_although_an_overtaken_call_still_hangs(watched):
     until(lambda: any("make its machine" in text for text in world.runner.warnings))
 
 
+def test_a_provider_that_gets_no_more_creates_has_a_warning_until_a_call_returns(
+    watched, monkeypatch
+):
+    monkeypatch.setattr(executor, "ABANDONED_PER_PROVIDER", 1)
+    world = watched(provider=MemoryProvider)
+    world.slow(world.script.destroy(), HOUR)
+    world.remove_nodes()
+
+    [warning] = world.warnings_after(HOUR - 10)
+
+    assert "provider memory is asked for no more machines" in warning and not world.live
+    assert world.warnings_after(20) == []
+
+
 def test_a_destroy_that_is_polled_says_only_once_that_it_overtakes_a_call(watched):
     world = watched(provider=MemoryProvider, boot=BootSpec(lifecycle=Lifecycle()))
     world.slow(world.script.stop(), HOUR)
@@ -119,7 +134,7 @@ def test_a_destroy_that_is_polled_says_only_once_that_it_overtakes_a_call(watche
 
     world.run_until(lambda: not world.live, within=HOUR)
 
-    assert sum("is now destroyed" in text for text in world.runner.published) == 1
+    assert sum("is now asked to destroy" in text for text in world.runner.published) == 1
 
 
 @pytest.mark.parametrize("provider", [MemoryProvider, OneCallAtATime])
@@ -215,7 +230,7 @@ def test_a_real_cluster_destroys_the_machine_of_a_hung_cancel_and_says_so(tmp_pa
 
         cluster.wait_converged(timeout=DEADLINE_S)
         assert provider.world.size == 0
-        named = "g-0 on machine memory-7-g-0-1 (stop its command); the machine is now destroyed"
+        named = "g-0 on machine memory-7-g-0-1 (stop its command); the provider is now asked"
         until(lambda: any(e.kind is EventKind.WARNING and named in e.text for e in events))
         until(lambda: not cluster.status().warnings)
         hang.release()
@@ -228,6 +243,6 @@ def test_a_provider_call_that_gets_no_thread_warns_until_one_starts():
             cluster.update_desired(nodes(1, generation=2))
             [warning] = until(lambda: cluster.status(details=False).warnings)
 
-        assert warning.startswith("the start of a thread for a provider call failed")
+        assert warning.startswith("a provider call cannot start, because the system refuses")
         cluster.wait_converged(timeout=DEADLINE_S)
         assert not cluster.status().warnings
