@@ -11,6 +11,7 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.operations import executor
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.executors.support.background import NO_LIMIT
 from cluster_reconciler.executors.support.watchdog import TICK_S
 from cluster_reconciler.messages import (
     BootSpec,
@@ -41,7 +42,7 @@ class Watched(SteppingWorld):
         self.group = replace(group("w", count), boot=boot or BootSpec())
         made = lambda now: [provider(now=now, **options)]
         super().__init__(shape(self.group), providers=made, retry=RETRY)
-        self.runner, self.script = SteppedRunner(), self.provider.script
+        self.runner, self.script = SteppedRunner(NO_LIMIT), self.provider.script
         self.monitor = HungCallMonitor(self.cluster.view, self.executors, self.runner)
         self.executors.carry_out = self.carry_out
 
