@@ -125,6 +125,20 @@ def test_a_run_is_not_reported_as_finished_before_a_slow_disk_has_its_last_lines
 
 
 @pytest.mark.process
+def test_a_finished_run_says_that_a_hung_disk_lacks_its_last_lines(monkeypatch):
+    monkeypatch.setattr(control_handler, "LAST_FLUSH_S", 0.05)
+    text = 'name = "run"\n[groups.w]\ncommand = "echo last; exit 1"\nrestart = "never"\n'
+
+    with ExitStack() as stack:
+        with broken(journal, "append_to_rotated_log", "hangs"):
+            stack.enter_context(served(text))
+            status = until(lambda: (seen := connect("run").status(details=False)).finished and seen)
+
+        assert "last lines and metrics are not written yet" in "".join(status.warnings)
+        until(lambda: not status_warnings())
+
+
+@pytest.mark.process
 @pytest.mark.parametrize("thread", ["journal", "notify", "control"])
 def test_work_of_a_served_run_that_gets_no_thread_starts_later(thread):
     with ExitStack() as stack:
