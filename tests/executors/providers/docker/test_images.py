@@ -192,6 +192,15 @@ def test_an_update_fails_while_the_engine_cannot_name_the_image(outdated, monkey
     assert new_starts(1) == ["web-0=2"]
 
 
+def test_an_update_gets_the_image_as_soon_as_the_engine_is_back(outdated):
+    [provider] = outdated.internals.providers
+    provider._update_engine_fault("the engine does not answer")
+
+    outdated.update_code()
+
+    assert new_starts(1) == ["web-0=2"]
+
+
 def test_an_unreadable_stopped_container_is_listed_as_live(make, engine, monkeypatch):
     # given a stopped container whose files the engine cannot read
     def refuse(*_arguments):
