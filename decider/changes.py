@@ -28,12 +28,14 @@ from cluster_reconciler.decider.state import (
     TRIAL_TIME,
     ClusterState,
     ManagedNode,
+    is_asked_to_move,
     is_asked_to_restart,
     is_evicted,
     is_lost,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.addresses import address_references_to_groups
+from cluster_reconciler.messages.spec_changes import COPY
 
 
 def decide_rolling_update(
@@ -44,7 +46,9 @@ def decide_rolling_update(
     outdated = must_node_restart(node, observed, desired)
     if outdated and record.stage is DESTROYED:
         spec = desired.nodes[node_id]
-        return NodeDecision(Restart(node_id, node.attempt, UNASSIGNED, spec, "change"))
+        restart = Restart(node_id, node.attempt, UNASSIGNED, spec, "change")
+        is_new = may_get_new_code(node, observed, desired)
+        return NodeDecision(replace(restart, may_get_new_code=is_new))
     if may_await_update(node, observed, desired):
         if not is_steady(node, record.desired):
             if _has_unknown_peer_addresses(node, desired):
@@ -100,6 +104,23 @@ def _has_unknown_peer_addresses(node: ManagedNode, desired: ExpandedShape) -> bo
     if node.addresses or not (env := node.record.desired.boot.env):
         return False
     return bool(address_references_to_groups(env, desired.shape.group_ids()))
+
+
+def may_get_new_code(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    """Return whether the outdated node may get other code or files, which `max_unavailable` must
+    keep from the rest of the group until they have proved to work.
+    """
+    group, shape = node.record.group_id, desired.shape
+    if not (observed.rules.tries_new_code and group in desired.max_unavailable):
+        return False
+    # The decider knows neither a plain service's code nor the image behind a tag.  A new machine
+    # gets the latest of both.
+    options = node.record.desired.shape.options
+    if node.life is None:
+        return bool(options.get(COPY) or options.get("image"))
+    if is_evicted(node, shape) or (is_asked_to_move(node, shape) and options.get("image")):
+        return True
+    return node.life.code not in {"", shape.code.get(group, "")}
 
 
 def min_healthy_time_end(

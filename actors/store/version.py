@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-VERSION = 10
+VERSION = 11
 """The newest format version of the state file that this release can read.  Each file is written
 with the lowest version that can express its content.
 """
