@@ -33,6 +33,7 @@ from cluster_reconciler.decider.state import (
     awaits_replacement,
     is_asked_to_move,
     is_live,
+    life_of,
 )
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -292,6 +293,7 @@ def _shape_after_request(
         for node_id, attempt in shape.restarts.items()
         if (node := state.nodes.get(node_id))
         and (node.attempt == attempt or is_unavailable(node, state, desired, now))
+        and not (node_id in order.kept and _can_keep_machine(node, shape))
     }
     lives = dict(shape.restart_lives)
     replaced = nodes_to_replace(order.names, desired) if order.new_machine else set()
@@ -307,6 +309,12 @@ def _shape_after_request(
     exempt = (*shape.exempt, *(shape.pruned.keys() - cancelled))
     shape = replace(shape, cancelled=tuple(cancelled), exempt=exempt)
     return expand_shape(shape, desired)
+
+
+def _can_keep_machine(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Return whether the node runs the latest code, and only waits for its turn to be replaced."""
+    has_latest_code = life_of(node).code in {"", shape.code.get(node.record.group_id)}
+    return has_latest_code and node.record.ready and awaits_replacement(node, shape)
 
 
 def nodes_to_replace(names: tuple[str, ...], desired: ExpandedShape) -> set[LogicalNodeId]:

@@ -241,6 +241,42 @@ def test_a_service_is_given_a_new_model_as_the_guide_shows(user, provider):
 
 @pytest.mark.server
 @pytest.mark.parametrize("provider", ["ssh"], indirect=True)
+def test_undoing_a_broken_model_leaves_the_healthy_replica_alone(user, provider):
+    # given two replicas, and an update to a broken model that has stalled after the first
+    Path("model.pt").write_text("good")
+    Path("cluster.toml").write_text(
+        '[groups.api]\ncount = 2\nmax_unavailable = 1\nmin_healthy_time = "1s"\n'
+        'command = "grep good model.pt && sleep 300"\nready.output = "good"\n'
+        f'inputs = {{ "model.pt" = "model.pt" }}\n{provider}\nslots = 2'
+    )
+    user("up -d --trace trace.jsonl")
+    user("exec api-1 -- touch cache")
+    Path("model.pt").write_text("broken")
+    shown = user("restart --new-machine api", code=4) + user("status")
+
+    # then the advice is about the broken replica only
+    assert "restore the file and run `restart --new-machine api-0`" in shown
+    assert "outdated inputs" not in shown
+
+    # when the broken replica is replaced without the restored file, then the update stays pending
+    user("restart --new-machine api-0", code=4)
+    assert user.json("status")["stalled"]
+
+    # when the user follows the advice
+    Path("model.pt").write_text("good")
+    assert "outdated inputs on api-0: " in user("status")
+    user("restart --new-machine api-0")
+
+    # then the update is over, and the healthy replica still has its files
+    status = user.json("status")
+    assert status["converged"] and not status["outdated_inputs"]
+    user("exec api-1 -- test -e cache")
+    user("down")
+    assert "EQUAL" in user("replay trace.jsonl")
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
 def test_a_new_reconciler_names_only_the_replica_from_before_a_link_was_changed(user, provider):
     # given two replicas that got different folders through one link
     Path("latest").symlink_to("code/data")

@@ -118,6 +118,21 @@ def test_a_request_for_new_machines_outlasts_a_later_order(later):
     assert [is_asked_to_move(node, desired.shape) for node in nodes] == [True, True]
 
 
+@pytest.mark.parametrize(("code", "is_replaced"), [("old", False), ("edited", True)])
+def test_a_kept_node_loses_its_pending_replacement_unless_its_code_is_old(code, is_replaced):
+    # given two nodes with the same code, which wait for new machines
+    situation = situation_of(World(service(count=2)))
+    nodes = situation.state.nodes
+    for name, node in nodes.items():
+        nodes[name] = replace(node, life=replace(node.life, code="old"))
+    asked = situation._replace(desired=apply_node_request(situation, NEW_MACHINES).offer.desired)
+
+    order = OrderNodes("restart", ("g-0",), {"g": code}, new_machine=True, kept=("g-1",))
+    desired = apply_node_request(asked, order).offer.desired
+
+    assert [is_asked_to_move(node, desired.shape) for node in nodes.values()] == [True, is_replaced]
+
+
 def test_a_request_for_new_machines_is_refused_for_a_job():
     with pytest.raises(ShapeError, match="only for services, and g-0 belongs to a job"):
         apply_node_request(situation_of(World(job())), NEW_MACHINES)
