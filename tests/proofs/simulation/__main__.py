@@ -35,6 +35,8 @@ from tests.proofs.simulation.nights.laws import SEEN
 from tests.proofs.simulation.nights.schedule import Night, draw_night
 from tests.proofs.simulation.running import Mode, run, shrink
 from tests.proofs.simulation.schedule import draw
+from tests.proofs.simulation.updates import laws as update_laws
+from tests.proofs.simulation.updates.schedule import Updated, draw_updated
 
 COMMAND = "python -m tests.proofs.simulation"
 ENOUGH = 1_000
@@ -49,6 +51,9 @@ def main(arguments=None):
     if asked.services and (asked.pools or not asked.lists):
         _parser().error("--services goes with --lists alone")
     asked.jobs |= asked.budget or asked.nights or asked.pools or asked.lists
+    if asked.updates and (asked.jobs or asked.kills):
+        _parser().error("--updates draws its own services, kills and budgets; use it alone")
+    asked.jobs |= asked.updates
     if asked.pools and asked.nights:
         _parser().error("the machines of --nights take no turns; leave out --pools")
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
@@ -93,6 +98,7 @@ def _parser():
     add("--pools", action="store_true", help="as --jobs, --budget or --lists, with reuse")
     add("--lists", action="store_true", help="jobs list providers; with kills, budgets and edits")
     add("--services", action="store_true", help="with --lists: a service has the list")
+    add("--updates", action="store_true", help="rolling updates that meet a second event")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -113,6 +119,8 @@ def _live(asked, keep, seed_and_mode):
     options = {"moves": keep, "faults": keep, "plans_alone": asked.plans_alone}
     if not asked.jobs:
         life = draw(seed, asked.nodes)
+    elif asked.updates:
+        life = draw_updated(seed)
     elif asked.services:
         life = draw_service(seed)
     elif asked.lists and asked.pools:
@@ -127,6 +135,8 @@ def _live(asked, keep, seed_and_mode):
 
 
 def _must_be_seen(asked):
+    if asked.updates:
+        return update_laws.SEEN
     if asked.services:
         return service_laws.SEEN
     if asked.lists:
@@ -217,7 +227,7 @@ def replay_command(outcome, keep=None, nodes=None):
     size += " --pools" * (isinstance(outcome.life, Scenario) and outcome.life.is_pooled)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     lists = {Listed: " --lists", Service: " --lists --services", Reusing: " --lists --pools"}
-    size = lists.get(type(outcome.life), size)
+    size = (lists | {Updated: " --updates"}).get(type(outcome.life), size)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"
 

@@ -39,6 +39,10 @@ class Watched:
         self.lives.start = watched_start
         return self
 
+    def start_bootstrap(self, session, context):
+        super().start_bootstrap(session, context)
+        self._simulated.connected(self, context.identity, session)
+
     def _create_machine(self, identity, spec):
         self._laws.asked(self.kind, identity)
         if self.kind != QUEUE and self.world.size >= self.slots:

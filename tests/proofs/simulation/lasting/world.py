@@ -24,6 +24,8 @@ class LastingWorld(World):
 
     host_judges = False
     is_down = False
+    code = None
+    """The first snapshot of the group's code, as in `ClusterShape.code`."""
 
     def __init__(self, life, keep=None, *, plans_alone=False):
         """`keep`: only faults of these names.  `plans_alone`: the invariants are off."""
@@ -37,7 +39,7 @@ class LastingWorld(World):
         self._plans_alone = plans_alone
         SteppingWorld.__init__(
             self,
-            replace(shape(self.group(life.count)), budget=life.budget),
+            replace(shape(self.group(life.count)), budget=life.budget, code=self.code or {}),
             retry=life.retry,
             providers=lambda now: [provider_at(site, now, self) for site in life.providers],
             membership="host" if self.host_judges else "nodes",
@@ -63,6 +65,9 @@ class LastingWorld(World):
     def new_driver(self, shape, retry, first_attempt):
         options = {"check_invariants": True, "host_judges": self.host_judges}
         return self._prepare(Driver(shape, retry, first_attempt=first_attempt, **options))
+
+    def connected(self, provider, identity, session):
+        """Note that the reconciler has started a node, or has attached to it after a takeover."""
 
     def check(self):
         if not self._plans_alone:

@@ -1,0 +1,141 @@
+"""Draws from a seed a service, its updates, and the events that disturb them."""
+
+from datetime import timedelta
+from enum import Enum, StrEnum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.messages import Budget
+from tests.proofs.simulation.faults import Chance
+from tests.proofs.simulation.kills import KILL
+from tests.proofs.simulation.lasting.schedule import Lasting, Row, Site
+from tests.proofs.simulation.schedule import Move
+
+START_S = 2
+"""How long a command takes to become ready."""
+SPOT_PRICE = 0.35
+DEMAND_PRICE = 1.2
+GAPS = (0, 1, 3, 3, 6, 10, 30, 30, 70, 150)
+SECOND_EVENTS = (
+    *("crash",) * 4,
+    *("update", "undo", KILL) * 2,
+    *("vanish", "evict", "drain", "undrain", "scale", "remove", "stop", "start"),
+)
+
+
+class Style(StrEnum):
+    SAME_MACHINE = "same-machine"
+    NEW_MACHINE = "new-machine"
+    """The service has `inputs`, and so a lifecycle, but each restart is on a new machine."""
+    PLAIN = "plain"
+
+
+class Part(StrEnum):
+    """What an update changes."""
+
+    COMMAND = auto()
+    CODE = auto()
+    INPUTS = auto()
+
+
+class Bug(Enum):
+    """What is wrong with a version.  The value is the seconds from its start to its crash."""
+
+    CRASHES_AT_ONCE = 1
+    CRASHES_SOON = START_S + 2
+    CRASHES_AFTER_MIN_HEALTHY_TIME = START_S + 30
+    CRASHES_AFTER_STABLE_AFTER = START_S + 100
+    NEVER_READY = None
+
+    def __repr__(self):
+        return self.name
+
+
+class Edition(Struct, frozen=True):
+    """One state of the command, the code or the inputs."""
+
+    name: str
+    bug: Bug | None = None
+
+
+class Updated(Lasting, frozen=True):
+    style: Style = Style.SAME_MACHINE
+    first_bug: Bug | None = None
+    """The bug of the command with which the service starts."""
+
+    @property
+    def retry(self):
+        return replace(super().retry, join_timeout=timedelta(seconds=60))
+
+    @property
+    def is_listed(self):
+        return len(self.rows) > 1
+
+
+def draw_updated(seed):
+    chance = Chance(f"updates {seed}")
+    style = chance.pick("style", (*Style, Style.SAME_MACHINE, Style.SAME_MACHINE, Style.PLAIN))
+    is_listed = style is not Style.PLAIN and chance.hit("is listed", 250)
+    count = chance.pick("count", (3, 4, 4) if is_listed else (2, 2, 2, 3, 3, 4))
+    keys = {
+        "max_unavailable": chance.pick("max unavailable", (1, 1, 2)) if count > 2 else 1,
+        "min_healthy_time": chance.pick("min healthy time", (None, None, timedelta(seconds=20))),
+    }
+    return Updated(
+        seed,
+        **(_two_clouds(chance) if is_listed else _one_lab()),
+        count=count,
+        keys=keys,
+        moves=tuple(_moves(chance, style, is_listed)),
+        lost_replies=0,
+        style=style,
+        first_bug=chance.pick("first bug", (*Bug, *[None] * 35)),
+    )
+
+
+def _site(kind, slots, boot=0, price=0.0):
+    return Site(kind, slots, boot, is_blind=False, sells_out=False, price=price)
+
+
+def _one_lab():
+    return {"providers": (_site("lab", 9),), "rows": (Row("lab", None, 0),), "budget": None}
+
+
+def _two_clouds(chance):
+    """Return a cheap provider that is often sold out, an expensive one, and a budget."""
+    spot = _site("spot", chance.pick("spot slots", (0, 0, 1, 9)), 0, SPOT_PRICE)
+    demand = _site("demand", 9, chance.pick("boot", (0, 30)), DEMAND_PRICE)
+    return {
+        "providers": (spot, demand),
+        "rows": (Row("spot", 4, 0), Row("demand", 4, 0, stay=chance.pick("stay", (120, 300)))),
+        "budget": Budget(chance.pick("per hour", (1.3, 2.5, 2.5, 2.5, 9.0))),
+    }
+
+
+def _moves(chance, style, is_listed):
+    at = chance.pick("first move", (10, 100, 100))
+    kinds = (*SECOND_EVENTS, *("room", "room", "outage") * is_listed)
+    yield Move("m0", at, "update", _values(chance, "m0", "update", style))
+    for number in range(1, 1 + chance.pick("moves", (1, 1, 2, 3, 4))):
+        name = f"m{number}"
+        at += chance.pick(f"{name}/gap", GAPS)
+        kind = chance.pick(f"{name}/kind", kinds)
+        yield Move(name, at, kind, _values(chance, name, kind, style))
+
+
+def _values(chance, name, kind, style):
+    def pick(what, *options):
+        return chance.pick(f"{name}/{what}", options)
+
+    parts = (Part.COMMAND, Part.CODE) if style is Style.PLAIN else Part
+    nth = chance.below(f"{name}/nth", 12)
+    return {
+        "update": (pick("part", *parts), Edition(name, pick("bug", *Bug, None, None, None))),
+        "crash": (nth, pick("nodes", 1, 1, 4)),
+        "scale": (pick("count", 1, 2, 3, 4),),
+        "room": ("spot", pick("slots", 1, 9)),
+        "outage": ("spot",),
+        KILL: (pick("rounds", 0, 0, 1, 2, 3), pick("down", 0, 2, 100), True),
+        **dict.fromkeys(("undo", "undrain", "start"), ()),
+    }.get(kind, (nth,))

@@ -1,0 +1,246 @@
+"""Runs the versions of a service on simulated machines, and plays the user and the accidents."""
+
+from functools import partial
+
+from msgspec.structs import astuple, replace
+
+from cluster_reconciler.messages import OrderNodes
+from tests.kits.decider.listed_services import entry, workers
+from tests.kits.decider.lives_kit import service
+from tests.proofs.simulation.kills import KILL
+from tests.proofs.simulation.lasting.world import LastingWorld
+from tests.proofs.simulation.schedule import Move
+from tests.proofs.simulation.updates.laws import Process, UpdateLaws, Version
+from tests.proofs.simulation.updates.schedule import (
+    SPOT_PRICE,
+    START_S,
+    Bug,
+    Edition,
+    Part,
+    Style,
+)
+
+NOTICE_S = 300
+"""Enough for a replica to fail three times, also if it waits for `join_timeout` each time."""
+WATCH_S = 70
+FINISH_S = 2400
+"""Enough for a `stay`, and for each node to move back and to be updated."""
+FIRST = Edition("first")
+
+
+class UpdateWorld(LastingWorld):
+    laws_type = UpdateLaws
+
+    def __init__(self, life, keep=None, *, plans_alone=False):
+        self.latest = Version(Edition("run", life.first_bug), FIRST, FIRST)
+        """What is in the user's shape file, folder and input file."""
+        self._editions = {one.name: one for one in (self.latest.command, FIRST)}
+        self._undos = []
+        self._copied_inputs = {}
+        self.code = {} if life.style is Style.PLAIN else {"g": FIRST.name}
+        super().__init__(life, keep, plans_alone=plans_alone)
+        for provider in self.providers:
+            provider.auto_join = False
+
+    def group(self, count):
+        life = self.life
+        keys = {"command": self.command, "inputs": {"model": "/model"}}
+        if life.style is not Style.PLAIN:
+            keys["restart_on"] = life.style.value
+        if life.is_listed:
+            new = workers(count, *(entry(*astuple(row)) for row in self.rows), **keys)
+        else:
+            new = replace(service(count=count, **keys), provider="lab")
+        if life.style is Style.PLAIN:
+            new = replace(new, boot=replace(new.boot, lifecycle=None))
+        if not hasattr(self, "cluster"):
+            return replace(new, **life.keys)
+        [old] = self.cluster.desired.groups  # It knows the nodes that were removed.
+        return replace(old, providers=new.providers, boot=new.boot)
+
+    # -- what the machines do ---------------------------------------------------------------------
+
+    def began(self, provider, life):
+        self._run(provider, life.identity, life.session, self._editions[life.session.life.code])
+
+    def connected(self, provider, identity, session):
+        process = self.laws.processes.get(identity.node)
+        if process is None or process.identity != identity:
+            if session.life is None:  # A plain service gets the folder as it is now.
+                self._run(provider, identity, session, self.latest.code)
+        elif process.is_ready:
+            provider.join(identity)
+        elif process.has_crashed and session.life is None:
+            provider.end_session(identity, "exited with code 1")
+
+    def _run(self, provider, identity, session, code):
+        inputs = self._copied_inputs.setdefault(identity, self.latest.inputs)
+        version = Version(self._editions[session.boot.start_swactor_command], code, inputs)
+        process = Process(identity, provider, version)
+        self.laws.began(process)
+        if version.bug is not Bug.NEVER_READY:
+            self.after(START_S, partial(self._become_ready, process))
+        if version.bug and version.bug.value:
+            self.after(version.bug.value, partial(self._crash, process))
+
+    def _become_ready(self, process):
+        if process.runs:
+            process.ready_at = self.laws.now
+            process.provider.join(process.identity)
+
+    def _crash(self, process):
+        if not process.runs:
+            return
+        self.laws.crashed(process)
+        provider, identity = process.provider, process.identity
+        if self.life.style is not Style.PLAIN:
+            provider.exit(identity, 1)
+        elif not provider.end_session(identity, "exited with code 1"):
+            provider.lose(identity, "exited with code 1")
+
+    def report_lost(self, identity):
+        self.lose(identity.node)
+
+    # -- moves ------------------------------------------------------------------------------------
+
+    def do_update(self, part, edition):
+        self._undos.append((part, getattr(self.latest, part)))
+        self._send(part, edition, ("g",))
+
+    def do_undo(self):
+        """Restore what the last update has changed, and name only the replicas that have it."""
+        if self._undos:
+            part, edition = self._undos.pop()
+            self._send(part, edition, self._replicas_without(part, edition))
+
+    def _replicas_without(self, part, edition):
+        replicas = self.laws.replicas()
+        return tuple(one.node for one in replicas if getattr(one.version, part) != edition)
+
+    def _send(self, part, edition, names):
+        """Send what `apply` sends for a command or code, or `restart --new-machine` for inputs."""
+        self._editions[edition.name] = edition
+        self.latest = replace(self.latest, **{part: edition})
+        self.laws.updated(part)
+        code = {"g": self.latest.code.name}
+        if part is Part.COMMAND:
+            self.do_command(edition.name)
+        elif part is Part.INPUTS:
+            self._order("restart", names, code=code, new_machine=True)
+        elif self.life.style is Style.PLAIN:
+            self._order("restart", self._replicas_without(part, edition))
+        else:
+            self._order("update", ("g",), code=code)
+
+    def _order(self, verb, names, **more):
+        if names:
+            self.cluster._ask(OrderNodes(verb, tuple(names), **more))
+
+    def _running(self, nth, nodes=1):
+        """Return so many of the running replicas.  An even `nth` prefers those without a bug."""
+        running = [one for one in self.laws.replicas() if one.runs]
+        if nth % 2 == 0:
+            running = [one for one in running if not one.version.bug] or running
+        first = nth // 2 % (len(running) or 1)
+        return (running[first:] + running[:first])[:nodes]
+
+    def do_crash(self, nth, nodes):
+        for process in self._running(nth, nodes):
+            self._crash(process)
+
+    def do_evict(self, nth):
+        for process in self._running(nth):
+            self.laws.leaving.add(process.identity)
+            self._order("evict", [process.node])
+
+    def do_drain(self, nth):
+        """Drain the host of one replica, which then moves in its turn."""
+        self.laws.drained = {process.identity for process in self._running(nth)}
+        self._order("move", [identity.node for identity in self.laws.drained])
+
+    def do_undrain(self):
+        self.laws.drained = set()
+        self.cluster._ask(OrderNodes("move", ()))
+
+    def do_scale(self, count):
+        self.cluster.scale(g=count)
+        self.laws.edited()
+
+    def _one_of_several(self, nth):
+        names = sorted(self.wanted.nodes)
+        return [names[nth % len(names)]] if len(names) > 1 else []
+
+    def do_remove(self, nth):
+        self._order("remove", self._one_of_several(nth))
+
+    def do_stop(self, nth):
+        self._order("stop", self._one_of_several(nth))
+
+    def do_start(self):
+        self._order("start", ["g"])
+        self.laws.edited()
+
+    # -- the end ----------------------------------------------------------------------------------
+
+    def show(self):
+        """Wait for a warning while the update cannot finish.  Then remove the causes."""
+        if self.life.is_listed and not self.latest.bug:
+            self._show_wait_for_money()
+        for provider in self.providers:
+            provider.slots = 9
+        fits = not self.life.budget or len(self.wanted.nodes) * SPOT_PRICE <= self._per_hour_max
+        if self.latest.bug not in (None, Bug.CRASHES_AFTER_STABLE_AFTER) or not fits:
+            self._show_warning("keeps failing" if fits else "exceeds the budget")
+        for part in Part:
+            if getattr(self.latest, part).bug:
+                self.do_update(part, Edition(f"fixed {part}"))
+                self.settle()
+        if not fits:
+            self.do_scale(int(self._per_hour_max / SPOT_PRICE))
+        found = self.reach(self._is_finished, FINISH_S, "a good update never finishes")
+        self.reach(self._is_silent, NOTICE_S, "a warning outlasts its cause")
+        self.show_drain()
+        return found
+
+    @property
+    def _per_hour_max(self):
+        return self.life.budget.per_hour
+
+    def _is_finished(self):
+        current = [one for one in self.laws.replicas() if one.version == self.latest]
+        is_whole = sum(one.is_ready for one in current) == len(self.wanted.nodes)
+        return is_whole and self.cluster.converged
+
+    def _is_silent(self):
+        status = self.status()
+        return not (status.warnings or status.stalled)
+
+    def _show_wait_for_money(self):
+        """An update that a sold-out provider and the budget hold up must say so."""
+        self.run(NOTICE_S)
+        replicas = [one for one in self.laws.replicas() if one.runs]
+        is_outdated = any(one.is_ready and one.version != self.latest for one in replicas)
+        free = [one.site.price for one in self.providers if one.world.size < one.slots]
+        is_unpaid = self.per_hour + min(free) > self._per_hour_max
+        absent = len(self.wanted.nodes) - len(self.live)
+        if is_outdated and is_unpaid and absent >= self.life.keys["max_unavailable"]:
+            self.laws.seen["law: an update that waits for money says so"] += 1
+            assert not self._is_silent(), "nothing says that the update waits for money"
+
+    def _show_warning(self, cause):
+        """Whenever the service has not converged, its status must warn, also after a takeover."""
+        self.run(NOTICE_S * (1 + self.life.is_listed))
+        self._watch(f"the service {cause}, and nothing says so")
+        if self.chance.hit("last takeover", 300):
+            self.kill(None, Move("last", 0, KILL, (0, 2, True)))
+            self._watch(f"a takeover hides that the service {cause}")
+        self.laws.seen[f"law: a service that {cause} says so"] += 1
+
+    def _watch(self, breach):
+        end = self.laws.now + WATCH_S
+        self.after(WATCH_S, lambda: None)
+        while self.laws.now < end:
+            assert self.cluster.converged or not self._is_silent(), (
+                f"{breach}, at {self.laws.now:g} s"
+            )
+            self.run_to_next()
