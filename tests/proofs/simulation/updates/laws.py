@@ -40,6 +40,10 @@ class Process(Struct, eq=False):
     ready_at: float | None = None
     ended_at: float | None = None
     has_crashed: bool = False
+    is_inherited: bool = False
+
+    def __str__(self):
+        return f"{self.node} with {self.version}"
 
     @property
     def node(self):
@@ -69,13 +73,12 @@ class UpdateLaws(Laws):
         self.drained = set()
         self._lasted = set()
         """The versions that have stayed ready for `min_healthy_time` somewhere."""
+        self._tried = set()
         self._failed = set()
         self._healthy = set()
         """The attempts of the healthy replicas."""
         self._taken = {}
-        """For each last healthy replica that the reconciler has taken down: the versions that had
-        lasted by then, those that had failed, and whether the replica was ready.
-        """
+        """For each last healthy replica that is being updated, why it must not get some versions."""
         self._awaited = {}
         """The part that an update has changed, for each replica that was in a crash loop then."""
 
@@ -118,6 +121,11 @@ class UpdateLaws(Laws):
             is_changed = getattr(process.version, part) != getattr(self.world.latest, part)
             if process.version.bug and is_changed and not self.world.latest.bug:
                 self._awaited[process.node] = part
+
+    def killed(self, down, has_file):
+        super().killed(down, has_file)
+        for process in self.processes.values():
+            process.is_inherited = True
 
     def crashed(self, process):
         self._note_lasting()
@@ -164,7 +172,11 @@ class UpdateLaws(Laws):
         wanted = self.world.wanted.nodes
         if process.node in wanted and self._is_last_healthy(process):
             if len(wanted) > self.world.life.keys["max_unavailable"]:
-                self._taken[process.node] = {*self._lasted}, {*self._failed}, process.is_ready
+                on_trial = self._tried - self._lasted if process.is_ready else ()
+                self._taken[process.node] = {
+                    **dict.fromkeys(on_trial, "a version has yet to last for min_healthy_time"),
+                    **dict.fromkeys(self._failed - self._lasted, "a version has only failed"),
+                }
             else:
                 self.seen["exception: the user leaves no other replica"] += 1
         self._healthy.discard(process.identity)
@@ -179,20 +191,13 @@ class UpdateLaws(Laws):
         self.processes[process.node] = process
         if process.version.bug is Bug.NEVER_READY:
             self._failed.add(process.version)
-        self._check_last_healthy(process)
+        self._tried.add(process.version)
+        flaw = self._taken.pop(process.node, {}).get(process.version)
+        self.require(not flaw, f"{flaw}, but the last healthy replica gets it: {process}")
         if part := self._awaited.pop(process.node, None):
             is_fixed = getattr(process.version, part) == getattr(self.world.latest, part)
             self.require(is_fixed, f"the fix is delayed: {process.node} restarts without it")
             self.seen["law: a replica in a crash loop gets the next version at once"] += 1
-
-    def _check_last_healthy(self, process):
-        if process.node not in self._taken:
-            return
-        lasted, failed, was_ready = self._taken.pop(process.node)
-        if process.version not in lasted:
-            gets = f"the last healthy replica, {process.node}, gets {process.version}"
-            self.require(process.version not in failed, f"a version has only failed, but {gets}")
-            self.require(not was_ready, f"no replica has lasted for min_healthy_time, but {gets}")
 
     def at_rest(self):
         super().at_rest()
@@ -201,5 +206,8 @@ class UpdateLaws(Laws):
             self._taken.pop(node, None)
             self._awaited.pop(node, None)
             self._healthy.discard(self.processes.pop(node).identity)
-        if not self.world.life.is_listed:  # Otherwise, a machine may take a while.
-            self.require(not self._awaited, f"the fix is delayed: {[*self._awaited]} must wait")
+        # A cloud may lack a machine.  And after a takeover, the reconciler first waits to hear
+        # whether a command that still runs is ready.
+        for process in map(self.processes.get, () if self.world.life.is_listed else self._awaited):
+            is_unheard = process.is_inherited and process.runs
+            self.require(is_unheard, f"the fix is delayed: {process} stays down")

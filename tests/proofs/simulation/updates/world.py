@@ -5,6 +5,7 @@ from functools import partial
 from msgspec.structs import astuple, replace
 
 from cluster_reconciler.messages import OrderNodes
+from cluster_reconciler.messages.spec_changes import COPY
 from tests.kits.decider.listed_services import entry, workers
 from tests.kits.decider.lives_kit import service
 from tests.proofs.simulation.kills import KILL
@@ -52,7 +53,8 @@ class UpdateWorld(LastingWorld):
         else:
             new = replace(service(count=count, **keys), provider="lab")
         if life.style is Style.PLAIN:
-            new = replace(new, boot=replace(new.boot, lifecycle=None))
+            copies = replace(new.shape, options={COPY: "/code"})
+            new = replace(new, shape=copies, boot=replace(new.boot, lifecycle=None))
         if not hasattr(self, "cluster"):
             return replace(new, **life.keys)
         [old] = self.cluster.desired.groups  # It knows the nodes that were removed.
