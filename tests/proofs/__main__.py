@@ -117,6 +117,10 @@ PROOFS = {
         """tests.proofs.simulation --lists --services --seeds 2000 --first SEED --workers N
         tests.proofs.simulation --lists --pools --seeds 2000 --first SEED --workers N""",
     ),
+    "updates": Proof(
+        "rolling updates of services that meet crashes, removals, takeovers and tight budgets",
+        "tests.proofs.simulation --updates --seeds 2000 --first SEED --workers N",
+    ),
     "release-traces": Proof(
         "simulated lives that 0.7.0, 0.8.0 and 0.9.0 have recorded replay as equal",
         """tests.proofs.release_traces --release 70417f11 --workers N

@@ -5,6 +5,7 @@ from functools import partial
 from msgspec.structs import astuple, replace
 
 from cluster_reconciler.messages import OrderNodes
+from cluster_reconciler.messages.shape import REPLACED
 from cluster_reconciler.messages.spec_changes import COPY
 from tests.kits.decider.listed_services import entry, workers
 from tests.kits.decider.lives_kit import service
@@ -128,11 +129,17 @@ class UpdateWorld(LastingWorld):
         if part is Part.COMMAND:
             self.do_command(edition.name)
         elif part is Part.INPUTS:
-            self._order("restart", names, code=code, new_machine=True)
+            self._order("restart", names, code=code, new_machine=True, kept=self._kept(names))
         elif self.life.style is Style.PLAIN:
             self._order("restart", self._replicas_without(part, edition))
         else:
             self._order("update", ("g",), code=code)
+
+    def _kept(self, names):
+        """Return the replicas that await a new machine only because of inputs that were undone."""
+        waiting = (n for n, life in self.cluster.desired.restart_lives.items() if life == REPLACED)
+        restored = {one.node for one in self.laws.replicas()} - {*names}
+        return () if "g" in names else tuple(sorted(restored.intersection(waiting)))
 
     def _order(self, verb, names, **more):
         if names:
