@@ -19,13 +19,12 @@ _SERVICE = """
 count = {count}
 command = {command}
 restart_on = "same-machine"  # a command that ends starts again where its files are
-{place}{software}{inputs}{outputs}
+{pace}{place}{software}{inputs}{outputs}
 env = {{ GREETING = "hello" }}
 # Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
 # ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
 # stop_time = "10s"              # how long it may take to end after TERM, before it is killed
-# max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
 # min_healthy_time = "5s"        # a change goes on only when a new node has stayed ready so long
 
 # These nodes run until you stop them.  For work that ends, such as a training, remove this file
@@ -76,11 +75,14 @@ def shape_file_text(
         ('provider = "ssh"', "runs on the hosts above"),
         ('copy = "."', "each node gets a copy of this folder, without what Git ignores"),
     ]
+    count = len(options.hosts) or 2
+    pace = [("max_unavailable = 1", "a change replaces so many nodes at a time, not all at once")]
     workdir = _WORKDIR.format(parallel=_ONE_AT_A_TIME if options.job and options.outputs else "")
     return (_HEAD + (_JOB if options.job else _SERVICE)).format(
         name=name,
         command=_toml_value(command),
-        count=len(options.hosts) or 2,
+        count=count,
+        pace=_format_toml_lines(pace, is_active=count > 1),
         provider=_format_toml_lines(provider, is_active=is_remote),
         place=("" if is_remote else workdir) + _format_toml_lines(place, is_active=is_remote),
         # For a local run, write `requirements` and `install` as comments, because the command may

@@ -150,10 +150,20 @@ def test_without_a_host_the_same_lines_are_comments(kind):
 
     init(kind)
 
-    assert {*group()} <= {"command", "restart", "workdir", "count", "restart_on", "env"}
+    service_keys = {"count", "restart_on", "max_unavailable", "env"}
+    assert {*group()} <= {"command", "restart", "workdir", *service_keys}
     keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs|require_outputs) ="
     edited = re.sub(rf"(?m)^# (?={keys})|^workdir.*", "", FILE.read_text())
-    assert tomllib.loads(edited.replace("count = 2", "count = 1")) == remote
+    one_node = edited.replace("count = 2", "count = 1").replace("max_unavailable = 1", "")
+    assert tomllib.loads(one_node) == remote
+
+
+@pytest.mark.parametrize(("hosts", "most"), [("", 1), ("--host a --host b", 1), ("--host a", None)])
+def test_a_service_with_several_nodes_is_updated_one_node_at_a_time(hosts, most):
+    init(hosts)
+
+    assert (group().get("max_unavailable"), group()["restart_on"]) == (most, "same-machine")
+    assert main(["validate", "--strict"]) == 0
 
 
 @pytest.mark.parametrize("hosts", ["", "--host me@a:2222 --host 'gpu[1-2]'"])
