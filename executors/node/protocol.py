@@ -366,6 +366,10 @@ class _OptionalStateFields(TypedDict, total=False):
     """Whether this node is still waiting for the other nodes that must start together with it.  The
     field is absent until the node's own setup is done.
     """
+    not_ready: str
+    """Why the starting node has failed its latest `ready` check."""
+    not_ready_for: float
+    """The seconds for which that check had been failing by then."""
 
 
 class State(_OptionalStateFields):

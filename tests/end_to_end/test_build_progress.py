@@ -12,6 +12,7 @@ from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.common.reporter import (
     KeeperReporter,
     environment_build_status,
+    startup_status,
 )
 from cluster_reconciler.messages import AttemptIdentity, WaitKind
 from tests.kits.cli.in_process import printed_by
@@ -105,6 +106,23 @@ def test_progress_does_not_reach_the_driver():
         keeper.handle_report(state_after(seconds))
 
     assert len(reports) == 1
+
+
+def test_answers_of_a_failing_check_become_events_and_do_not_reach_the_driver():
+    reports, events = [], []
+    keeper = KeeperReporter(SimpleNamespace(session_id=1, report=reports.append))
+    notices = ProviderNotices(SimpleNamespace(now=lambda: datetime.now(UTC)), print, events.append)
+    running = {"t": "state", "stage": "running", "lines": {"stdout": 0, "stderr": 0}}
+
+    for seconds, answer in (1, "connection refused"), (10, "500 Internal Server Error"):
+        state = running | {"not_ready": f"`ready.http`: {answer}", "not_ready_for": seconds}
+        keeper.handle_report(state)
+        notices.waits(AttemptIdentity(1, "w-0", 1), startup_status(state))
+
+    assert len(reports) == 1
+    assert [event.text for event in events] == [
+        "waits for its `ready` check to pass (last check: 500 Internal Server Error)"
+    ]
 
 
 def test_the_last_line_is_short_and_has_no_control_characters():

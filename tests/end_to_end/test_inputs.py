@@ -276,6 +276,33 @@ def test_undoing_a_broken_model_leaves_the_healthy_replica_alone(user, provider)
 
 
 @pytest.mark.server
+@pytest.mark.parametrize("provider", ["process", "ssh", "docker"], indirect=True)
+def test_the_wait_for_a_service_names_the_last_answer_of_its_check(user, provider):
+    # given a service whose check fails
+    Path("cluster.toml").write_text(
+        '[groups.api]\ncommand = "echo loading >answer; sleep 300"\n'
+        f'ready.command = "cat answer; grep -q fine answer"\n{provider}'
+    )
+    user("up -d --no-wait")
+
+    def waits():
+        return str(user.json("status")["nodes"][0]["waits_for"])
+
+    # then the wait names each new answer
+    until(lambda: waits().endswith(": loading)"), waits)
+    assert waits().startswith("its ready command to succeed (last check: exited with code 1")
+    user("exec api-0 -- sh -c 'echo broken >answer'")
+    until(lambda: waits().endswith(": broken)"), waits)
+    assert ": broken)" in user("wait --timeout 1s", code=4)
+
+    # when the check passes, then no answer is left
+    user("exec api-0 -- sh -c 'echo fine >answer'")
+    user("wait")
+    until(lambda: "last check" not in user("status"), waits)
+    user("down")
+
+
+@pytest.mark.server
 @pytest.mark.parametrize("provider", ["ssh"], indirect=True)
 def test_a_new_reconciler_names_only_the_replica_from_before_a_link_was_changed(user, provider):
     # given two replicas that got different folders through one link

@@ -149,6 +149,8 @@ class ProviderNotices:
             if key not in waits or node.node in lent:
                 return node
             (wait, since), until = waits[key], node.until
+            if wait.detail:
+                return replace(node, waits_for=node.waits_for and f"{node.waits_for} {wait.detail}")
             # Hide `until`, which here is the time of the next poll and not the end of the wait.
             if node.wait_kind is WaitKind.POLL:
                 until = None

@@ -490,7 +490,9 @@ class Keeper:
     def _await_readiness(self) -> None:
         if self._readiness is None:
             self._wait_until(lambda: False, self._spec["ready_after"])
-        elif late := self._readiness.wait_until_ready(self._logs.note, self._warn):
+        elif late := self._readiness.wait_until_ready(
+            self._logs.note, self._warn, self.attachment.send_state
+        ):
             self._raise_node_failure(late)
         self._enter_stage("ready")
         if self._spec["swarm"] is not None:
@@ -922,6 +924,8 @@ class Keeper:
             state["built_for"], state["build_line"] = build.run_seconds(), build.latest_line()
             if self._installs:
                 state["installs"] = True
+        if self._stage == "running" and self._readiness and self._readiness.shown_fault:
+            state["not_ready"], state["not_ready_for"] = self._readiness.shown_fault
         if self._awaits_gang is not None:
             state["awaits_gang"] = self._awaits_gang
         if self._end is not None:

@@ -31,10 +31,13 @@ COLOURS_BYTES = 256
 """The allowance in bytes for colour codes inside the text that a readiness check looks for.  That
 much more of the previous read is kept, in case the text spans two reads.
 """
-REPORT_AFTER_S = 10.0
+SHOW_AFTER_S, REPORT_AFTER_S = 1.0, 10.0
+"""How long a starting node fails its check before the status shows why, and before the log does."""
 NOT_RUN = (126, 127)
 """The shell's exit codes for a program that it cannot run or find."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
+PASSES = "the node's `ready` check passes now"
+"""Follows a logged failure, which the dashboard would otherwise show as the node's latest line."""
 OWN_PORTS = "set ready.port_step = 1, and let the command listen on $CLUSTER_RECONCILER_PORT"
 
 
@@ -43,6 +46,21 @@ def next_check_delay(seconds: float) -> float:
     far.
     """
     return min(max(seconds / 10, PAUSE_MIN_S), PAUSE_MAX_S)
+
+
+def is_fault_news(
+    ready: ReadinessSettings, shown: tuple[str, float] | None, fault: str, age: float
+) -> bool:
+    """Return whether to show the `fault` of a check that has been failing for `age` seconds.
+
+    `shown` has the fault and the age that were shown last.  A check of a port or of the output can
+    fail in only one way, so its fault says nothing new.
+    """
+    if not (ready.get("http") or ready["command"]) or age < SHOW_AFTER_S:
+        return False
+    if shown is None or shown[1] < REPORT_AFTER_S <= age:
+        return True
+    return fault != shown[0] and age >= shown[1] + SHOW_AFTER_S
 
 
 def is_port_open(port: int) -> bool:
@@ -105,6 +123,8 @@ class ReadinessChecker:
         """The latest exit code of the node's `ready.command`, used to warn at once if the shell
         cannot find or run that command.
         """
+        self.shown_fault: tuple[str, float] | None = None
+        """Why the starting node is not ready, and for how many seconds the check had failed."""
 
     def port_conflict(self) -> str | None:
         """Return an error message if the port of the node's readiness check is already in use, or
@@ -144,23 +164,29 @@ class ReadinessChecker:
             lines.raw.append(search_output)
 
     def wait_until_ready(
-        self, note: Callable[[str], None], warn: Callable[[str], None]
+        self, note: Callable[[str], None], warn: Callable[[str], None], show: Callable[[], None]
     ) -> str | None:
         """Poll the node's readiness check.  Return None as soon as it passes, or an error message
         if time runs out.
 
         At most one "not ready yet" message is logged meanwhile.  It goes to `warn` if the check's
-        command cannot be run at all, or to `note` if the wait is merely long.
+        command cannot be run at all, or to `note` if the wait is merely long.  `show` is called
+        after each change of `shown_fault`.
         """
         timeout, begun = self._ready["timeout"], time.monotonic()
         fault, is_reported = None, False
         while (left := begun + timeout - time.monotonic()) > 0 or fault is None:
             latest = self._check(max(left, 0.0))
             if latest is None:
+                if is_reported:
+                    note(PASSES)
                 return None
             # If the time limit cut the last check short, keep the previous error, which says more.
             fault = latest if time.monotonic() < begun + timeout else fault or latest
             age = time.monotonic() - begun
+            if is_fault_news(self._ready, self.shown_fault, fault, age):
+                self.shown_fault = fault, age
+                show()
             mistyped = self._code in NOT_RUN
             if not is_reported and (mistyped or age >= REPORT_AFTER_S):
                 (warn if mistyped else note)(f"not ready yet: {fault}")
@@ -176,6 +202,8 @@ class ReadinessChecker:
         while True:
             self._wait(lambda: False, every)
             fault = self._check(self._ready["check_time"])
+            if failures and fault is None:
+                note(PASSES)
             failures = 0 if fault is None else failures + 1
             if fault is not None and failures >= limit:
                 return readiness_lost_message(limit, fault)

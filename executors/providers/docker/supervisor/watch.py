@@ -152,7 +152,7 @@ class SingleUseContainerWatch:
         """Have the background thread start the command that `session` describes, or just monitor it
         if it is already running.
         """
-        self.contact.session = session
+        self.contact.session, session.show_wait = session, self.contact.waits
         self.contact.wake.set()
 
     def flush_logs(self) -> None:
@@ -225,6 +225,7 @@ class ReusedContainerWatch:
         if necessary.
         """
         self.stop_supervising()
+        session.show_wait = self.contact.waits
         self.contact.session, self.life = session, LifeSession(session)
         self.contact.wake.set()
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Group, ShapeFileError
 from cluster_reconciler.executors.node.keeper.http_check import check_url, open_tcp_connection
+from cluster_reconciler.executors.node.keeper.readiness import PASSES
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import ClusterShape, ReadyCheck, ShapeError
 from tests.kits.process import web_server
@@ -128,6 +129,31 @@ def test_a_node_is_in_the_cluster_only_while_its_http_readiness_check_passes(gro
     (node.directory / "work" / "status").unlink()
     reason = "its check failed 2 times: `ready.http`: 503 Service Unavailable"
     assert node.wait_lost().startswith(reason)
+
+
+@pytest.mark.process
+@one_containment
+def test_a_logged_failure_of_the_check_is_not_the_last_line_of_a_healthy_node(
+    keeper_clock, ground, port
+):
+    # Given a server that is still loading, for so long that its log says so
+    url = f"http://localhost:{port}/file"
+    ready = ReadyCheck(http=url, timeout=NEVER, every=SHORT, failures=10**6)
+    node = ground.start(serve(port), ready=ready)
+    until(lambda: node.said, "a request")
+    keeper_clock.advance_until(lambda: "not ready yet" in str(node.lines), step=1)
+    status = node.directory / "work" / "status"
+
+    # When it becomes healthy, then the log says so
+    status.write_text("200")
+    keeper_clock.advance_until(lambda: str(node.lines).count(PASSES) == 1, step=1)
+
+    # When it fails a later check and recovers, then the log says so again
+    status.unlink()
+    keeper_clock.advance_until(lambda: "check failed (1 of" in str(node.lines), step=1)
+    status.write_text("200")
+    keeper_clock.advance_until(lambda: str(node.lines).count(PASSES) == 2, step=1)
+    assert PASSES in str(node.lines).rpartition("[keeper]")[2]
 
 
 @pytest.mark.process
