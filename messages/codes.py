@@ -109,3 +109,5 @@ class Step(StrEnum):
     """A node leaves its provider for another in its group's list.  No try is used up."""
     DRIVER_DIED = auto()
     """The cluster has crashed, and manages its machines no longer.  No event follows."""
+    OUTAGE_RISK = auto()
+    """A removal or stop of nodes may leave a service without a healthy node."""

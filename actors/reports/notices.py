@@ -3,6 +3,7 @@
 from datetime import datetime
 from typing import assert_never
 
+from cluster_reconciler.actors.reports.changes import outage_warning
 from cluster_reconciler.actors.reports.event_kinds import EventDraft, EventKind
 from cluster_reconciler.actors.reports.events import ClusterEvent, wanted_nodes_text
 from cluster_reconciler.actors.reports.gangs import gang_event
@@ -49,6 +50,9 @@ def cluster_events(notice: notices.ClusterNotice, at: datetime) -> list[ClusterE
 
     `notice` is the decider's report of that decision.  Some notices need no event.
     """
+    if isinstance(notice, notices.OutageNotice):
+        text = outage_warning(notice)
+        return [ClusterEvent(at, EventKind.WARNING, None, None, text, step=Step.OUTAGE_RISK)]
     if isinstance(notice, notices.ShapeNotice):
         news: EventDraft | None = EventDraft(EventKind.GENERATION, _why_shape_changed(notice))
     else:

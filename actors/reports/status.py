@@ -17,6 +17,7 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import (
     RolloutProgress,
     StuckRollout,
+    failing_service_warnings,
     healthy_time_deadlines,
 )
 from cluster_reconciler.actors.reports.life_status import JobStatusBuilder
@@ -359,6 +360,9 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         note, count, code = failures.get(node_id), restarts.get(node_id, 0), exit_codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
+    def last_failure(node_id: LogicalNodeId) -> str | None:
+        return failures[node_id].reason if node_id in failures else None
+
     trials, nodes = healthy_time_deadlines(state, desired, now), tuple(map(status_of, shown))
     nodes = _with_healthy_time_waits(_with_progress_and_stop_details(nodes, lives, desired), trials)
     return ClusterStatus(
@@ -371,7 +375,8 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         nodes=nodes,
         requeue_at=requeue_at,
         warnings=warnings
-        + _rollout_and_failure_warnings(changes, listed_state, desired, provider_errors),
+        + _rollout_and_failure_warnings(changes, listed_state, desired, provider_errors)
+        + (*failing_service_warnings(changes.stalled, last_failure, state, desired, now),),
         stalled=changes.stalled,
         finished=lives.groups.have_all_jobs_finished(desired),
         failure=lives.describe_first_failure(),
