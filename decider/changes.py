@@ -32,6 +32,7 @@ from cluster_reconciler.decider.state import (
     is_asked_to_restart,
     is_evicted,
     is_lost,
+    may_prove_ready,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.addresses import address_references_to_groups
@@ -84,7 +85,7 @@ def _has_old_spec_or_address(
 
 def may_await_update(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Return whether an outdated node may keep running until a rolling update reaches it."""
-    may_run = node.attach_until is not None and not steps.holds_nothing(node)
+    may_run = may_prove_ready(node) and not steps.holds_nothing(node)
     if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
     if desired.is_unfunded(node.record.desired):
@@ -107,19 +108,19 @@ def _has_unknown_peer_addresses(node: ManagedNode, desired: ExpandedShape) -> bo
 
 
 def may_get_new_code(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether the outdated node may get other code or files, which `max_unavailable` must
-    keep from the rest of the group until they have proved to work.
+    """Return whether the node's restart may bring other code or files, which `max_unavailable`
+    must keep from the rest of the group until they have proved to work.
     """
     group, shape = node.record.group_id, desired.shape
     if not (observed.rules.tries_new_code and group in desired.max_unavailable):
         return False
     # The decider knows neither a plain service's code nor the image behind a tag.  A new machine
-    # gets the latest of both.
-    options = node.record.desired.shape.options
-    if node.life is None:
-        return bool(options.get(COPY) or options.get("image"))
-    if is_evicted(node, shape) or (is_asked_to_move(node, shape) and options.get("image")):
+    # gets the latest of both.  A move may also have cut short the wait for the node's last change.
+    if is_evicted(node, shape) or is_asked_to_move(node, shape):
         return True
+    if node.life is None:
+        machine = node.record.desired.shape
+        return bool(machine.options.get(COPY) or machine.image)
     return node.life.code not in {"", shape.code.get(group, "")}
 
 

@@ -22,6 +22,7 @@ from cluster_reconciler.decider.state import (
     is_live,
     life_of,
     lifecycle_of,
+    may_prove_ready,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
@@ -38,7 +39,7 @@ def keeps_failing(
         is_unstable = ready_long_enough_at(node, node.trial_time, state, desired, now) is not None
         is_looping = node.failures_before_ready >= FAILURES_IN_A_LOOP
         return is_unstable and is_looping and has_crashed_early(node)
-    if node.attach_until is not None or must_node_restart(node, state, desired):
+    if may_prove_ready(node) or must_node_restart(node, state, desired):
         return False
     # A takeover keeps the number of failed tries, but forgets how many came in a row.
     is_forgotten = is_live(node) and retry.last_error is None and node.trial_time and life.tries

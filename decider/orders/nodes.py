@@ -288,12 +288,14 @@ def _shape_after_request(
             asked |= _machines_with_failed_setup(nodes, state, desired)
             if order.verb == "update":
                 asked |= nodes.intersection(jobs_with_old_settings(state.nodes, shape))
+    reverted = _nodes_with_reverted_code(order, state, desired)
     restarts = {
         node_id: attempt
         for node_id, attempt in shape.restarts.items()
         if (node := state.nodes.get(node_id))
         and (node.attempt == attempt or is_unavailable(node, state, desired, now))
         and not (node_id in order.kept and _can_keep_machine(node, shape))
+        and node_id not in reverted
     }
     lives = dict(shape.restart_lives)
     replaced = nodes_to_replace(order.names, desired) if order.new_machine else set()
@@ -309,6 +311,23 @@ def _shape_after_request(
     exempt = (*shape.exempt, *(shape.pruned.keys() - cancelled))
     shape = replace(shape, cancelled=tuple(cancelled), exempt=exempt)
     return expand_shape(shape, desired)
+
+
+def _nodes_with_reverted_code(
+    order: OrderNodes, state: ClusterState, desired: ExpandedShape
+) -> set[LogicalNodeId]:
+    """Return the nodes that wait for new code or a new image, which the "update" takes back."""
+    if order.verb != "update" or not state.rules.keeps_old_version:
+        return set()
+    shape, reverted = desired.shape, set()
+    for name in desired.paced.keys() & state.nodes.keys() - {*order.unfit}:
+        node, group = state.nodes[name], desired.paced[name]
+        code, before = life_of(node).code, shape.code.get(group, "")
+        was_outdated = code not in {"", before} or is_asked_to_move(node, shape)
+        is_current = code in {"", order.code.get(group, before)}
+        if group in order.names and was_outdated and is_current and node.record.ready:
+            reverted.add(name)
+    return {name for name in reverted if not awaits_replacement(state.nodes[name], shape)}
 
 
 def _can_keep_machine(node: ManagedNode, shape: ClusterShape) -> bool:
@@ -365,8 +384,13 @@ def _request_moves(
     if new:
         desired = _shape_after_request(OrderNodes("restart", new), state, desired, now)
     shape = desired.shape
-    restarts = {node: attempt for node, attempt in shape.restarts.items() if node not in staying}
-    lives = shape.restart_lives | dict.fromkeys(new, ALL_LIVES)
+    # A move may have overwritten a request to restart in place.  That request outlasts the move.
+    owed = {
+        name: life.number for name in staying if (life := life_of(state.nodes[name])).owes_restart
+    }
+    cancelled = {*staying} - owed.keys()
+    restarts = {node: attempt for node, attempt in shape.restarts.items() if node not in cancelled}
+    lives = shape.restart_lives | owed | dict.fromkeys(new, ALL_LIVES)
     lives = {node: life for node, life in lives.items() if node in restarts}
     shape = replace(shape, restarts=restarts, restart_lives=lives)
     return revision_with_shape(expand_shape(shape, desired), MovesOrdered(new, staying))

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.resume.state_file import read_stored_state
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.snapshots import (
     CodeOrImageChange,
     find_edits_of_stored_run,
@@ -170,6 +171,8 @@ def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]
     cluster, warnings = desired.cluster, []
     for group in (group for group in cluster.shape.groups if group.group_id in edited):
         name, edit = group.group_id, edited[group.group_id]
+        if edit.nodes and all(_is_restart_pending(cluster, node) for node in edit.nodes):
+            continue
         tasks = (
             cluster.shape.tasks_of(group) if edit.of_files and name in cluster.shape.code else {}
         )
@@ -182,6 +185,12 @@ def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]
             text += f"; {hint(folder, 'apply', anywhere=True)} gives them the new code"
         warnings.append(text)
     return warnings
+
+
+def _is_restart_pending(cluster: RunningCluster, name: LogicalNodeId) -> bool:
+    """Return whether the node only waits for its turn in a rolling update."""
+    node, desired = cluster.internals.node(name), cluster.internals.view.desired
+    return name in desired.paced and node is not None and is_asked_to_restart(node, desired.shape)
 
 
 class ShapeFileCheck:

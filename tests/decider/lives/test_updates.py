@@ -60,6 +60,11 @@ def crash(world, node, then=MINUTE):
     world.run(then)
 
 
+def report_ready(world, node):
+    world.cluster.tell(OrderNodes("ready", (node,), attempt=world.node(node).attempt))
+    world.settle()
+
+
 def outage_warnings(world):
     return [event.text for event in world.cluster.events if event.step is Step.OUTAGE_RISK]
 
@@ -204,10 +209,12 @@ def test_new_code_that_crashes_soon_after_it_is_ready_reaches_one_replica(restar
     assert versions(stalled("code", restart_on=restart_on), "g-1") == ["good"]
 
 
-@pytest.mark.parametrize(("options", "waits"), [({"copy": "."}, 5), ({"image": "a"}, 5), ({}, 0)])
-def test_a_restart_of_a_plain_service_waits_if_it_may_bring_new_code(options, waits):
+@pytest.mark.parametrize(
+    ("keys", "waits"), [({"options": {"copy": "."}}, 5), ({"image": "a"}, 5), ({"image": ""}, 0)]
+)
+def test_a_restart_of_a_plain_service_waits_if_it_may_bring_new_code(keys, waits):
     plain = replace(group("g", 2), max_unavailable=1)
-    world = World(replace(plain, shape=replace(plain.shape, options=options)))
+    world = World(replace(plain, shape=replace(plain.shape, **keys)))
 
     world.order("restart", "g")
 
@@ -222,6 +229,39 @@ def test_a_replica_that_is_evicted_during_a_code_update_gets_the_new_code():
     world.run(MINUTE)
 
     assert versions(world, "g-2") == ["good", "new"]
+
+
+def test_a_cancelled_move_leaves_the_code_update_pending():
+    world = World(api(count=3), code={"g": "good"})
+    world.order("update", "g", code={"g": "new"})
+
+    world.order("move", "g-2")
+    world.order("move")
+    world.run(MINUTE)
+
+    assert versions(world, "g-2") == ["good", "new"]
+
+
+@pytest.mark.parametrize("verb", ["evict", "move"])
+def test_a_new_replica_that_leaves_its_machine_must_still_stay_ready(verb):
+    world = World(api())
+    world.change(api("new"))
+    world.run(1)
+
+    world.order(verb, "g-0")
+
+    assert world.run_until(lambda: "new" in versions(world, "g-1"), HOUR) >= 4
+
+
+def test_reverting_the_code_leaves_the_good_replica_running():
+    world = stalled("code")
+    crash(world, "g-1")
+
+    world.order("update", "g", code={"g": "good"})
+    world.run(MINUTE)
+
+    assert (versions(world, "g-1"), world.cluster.converged) == (["good"] * 2, True)
+    assert required_format_version(world.stored()) < 11
 
 
 # -- money ----------------------------------------------------------------------------------------
@@ -248,7 +288,7 @@ def short_of_money(command):
 def test_outdated_workers_move_to_cheaper_machines_so_that_the_update_can_be_paid_for():
     world = short_of_money("new")
     (warning,) = world.status().warnings
-    assert warning.startswith("the change of g waits for g-2, which needs enough budget.per_hour")
+    assert warning.startswith("g cannot start g-2, g-3 without enough budget.per_hour")
 
     world.at["spot"].slots = 4
     world.run(2 * HOUR)
@@ -358,6 +398,21 @@ def test_the_warning_names_the_cause():
     assert world.status().warnings == (
         "g keeps failing on g-0: exited with code 1; see `logs g-0`",
     )
+
+
+def test_after_a_takeover_a_fix_reaches_a_replica_that_never_becomes_ready():
+    world = World(api(), membership="host")
+    for node in ("g-0", "g-1"):
+        report_ready(world, node)
+    world.change(api("never ready"))
+    world.take_over()
+    world.take_over()
+    report_ready(world, "g-1")
+
+    world.change(api("new"))
+
+    assert versions(world, "g-0")[-1] == "new"
+    assert versions(world, "g-1") == ["good"]
 
 
 def test_a_stall_has_a_warning_right_after_a_takeover():
