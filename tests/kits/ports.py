@@ -8,8 +8,8 @@ import socket
 from pathlib import Path
 
 BLOCK_SIZE = 100
-# Ray uses the ports from 10 000 to 20 000, and PyTorch and Kubernetes those above 29 000.
-BLOCK_STARTS = (*range(20_000, 29_000, BLOCK_SIZE), *range(2_000, 10_000, BLOCK_SIZE))
+# Ray uses the ports from 10 000 to 20 000, and a gang's MASTER_PORT is any from 20 000 to 30 000.
+BLOCK_STARTS = (*range(30_000, 32_700, BLOCK_SIZE), *range(2_000, 10_000, BLOCK_SIZE))
 
 _unused = []
 
