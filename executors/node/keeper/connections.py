@@ -320,10 +320,12 @@ class ReconcilerLink:
         reconciler connects.
 
         If a reconciler is connected and up to date, nothing needs saving, and the result is empty.
+        If it is connected but behind, it gets all lines that are in memory.
         """
-        if self._attached is not None and self._attached.is_open and not self._owes_state:
+        if self._attached is None or not self._attached.is_open:
+            self._output.drop_oldest_lines()
+        elif not self._is_sending():
             return b""
-        self._output.drop_oldest_lines()
         reports, position = [], 0
         while (piece := self._output.next_chunk(position)) is not None:
             reports.append(encode_json_line(output_report(piece)))

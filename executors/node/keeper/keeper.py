@@ -599,7 +599,8 @@ class Keeper:
         )
         self._enter_stage("ended")
         self.attachment.flush()
-        may_be_read = self._life is not None or self.attachment.orphan_after > 0
+        is_attached = self.attachment.alone_since == NEVER
+        may_be_read = is_attached or self._life is not None or self.attachment.orphan_after > 0
         if may_be_read and (unread := self.attachment.unsent_output_as_json()):
             try_write_atomically(UNREAD_FILE, unread)
 

@@ -1,8 +1,10 @@
 """A burst of output is kept whole, and whatever is missing is counted."""
 
 import json
+import os
 import re
 import shutil
+import signal
 import tracemalloc
 from datetime import UTC, datetime, timedelta
 
@@ -68,13 +70,19 @@ def up(user, place, command, count=1):
 
 def logs(last, node="w-0", streams=("stdout",)):
     """The lines of each stream, once this one has come on all."""
-    reader, seen = OutputReader(find_run(None).path), set()
+    run = find_run(None).path
+    reader, seen = OutputReader(run), set()
 
     def has_come():
         seen.update(line.stream for line in reader.read(node) if line.text == last)
         return seen == {*streams}
 
-    until(has_come, lambda: seen)
+    def describe():
+        ends = {(line.attempt, line.stream): line.number for line in OutputReader(run).read(node)}
+        events = [f"{e.at:%T} {e.node} {e.text:.80}" for e in EventReader(run).read()]
+        return "\n".join([f"the log of {node} ends at the lines {ends}", *events])
+
+    until(has_come, describe)
     lines = list(connect().logs(node))
     return [[line.text for line in lines if line.stream == stream] for stream in streams]
 
@@ -90,6 +98,25 @@ def test_output_bursts_on_stdout_and_stderr_are_kept_in_full_even_if_the_command
 
     for node in ("w-0", "w-1"):
         assert logs("20000", node, ("stdout", "stderr")) == [seq(20000)] * 2
+    user("down")
+
+
+@pytest.mark.process
+def test_a_service_log_is_complete_even_if_its_keeper_exits_before_the_reconciler_reads_it(user):
+    # given a burst that is larger than a socket's buffer, and that no restart repeats
+    wait = f"until [ -e {user.folder}/go ]; do sleep 0.05; done; rm {user.folder}/go"
+    up(user, "", f"{wait}; seq -f %0999g 250; seq -f %0999g 250 >&2")
+    reconciler = find_run(None).pid()
+
+    # when the reconciler reads nothing until the keeper has stopped waiting for it
+    os.kill(reconciler, signal.SIGSTOP)
+    (user.folder / "go").touch()
+    until(lambda: user.processes() <= {reconciler}, user.processes)
+    os.kill(reconciler, signal.SIGCONT)
+
+    # then
+    lines = [line.zfill(999) for line in seq(250)]
+    assert logs(lines[-1], "w-0", ("stdout", "stderr")) == [lines] * 2
     user("down")
 
 

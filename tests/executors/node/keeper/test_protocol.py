@@ -260,6 +260,19 @@ def test_a_job_neither_blocks_nor_loses_output_when_its_output_is_read_slowly(ho
     assert [*map(int, printed(node.reports))] == [*range(1, 20001)]
 
 
+def test_output_that_a_connected_reconciler_has_not_read_is_saved_when_the_keeper_exits(host):
+    node = host.start(f"seq 30000; touch printed; {SLEEP}")
+    until((host.folder / "work" / "printed").exists, "the end of the output")
+
+    node.send(STOP)
+    host.last_state()
+
+    *whole, _cut_off = node.reads.read().split(b"\n")
+    sent = printed(map(json.loads, filter(None, whole)))
+    saved = printed(unread_output(str(host.folder), len(sent)))
+    assert saved and [*map(int, sent + saved)] == [*range(1, 30001)]
+
+
 def test_huge_job_output_keeps_its_first_and_last_lines_while_memory_and_disk_use_stay_bounded(
     host,
 ):
