@@ -15,7 +15,13 @@ from msgspec.structs import replace
 from cluster_reconciler.decider import steps
 from cluster_reconciler.decider.node import reconcile_node
 from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, NodeDecision
-from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_lost
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    ClusterState,
+    ManagedNode,
+    is_fallback_down,
+    is_lost,
+)
 from cluster_reconciler.messages import (
     HostEndpoint,
     LocalEndpoint,
@@ -23,7 +29,13 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     NodeRecord,
 )
-from cluster_reconciler.messages.addresses import LOOPBACK, Addresses, References, referenced_port
+from cluster_reconciler.messages.addresses import (
+    LOOPBACK,
+    Addresses,
+    References,
+    address_references_to_groups,
+    referenced_port,
+)
 
 
 def host_of(record: NodeRecord) -> str:
@@ -144,9 +156,16 @@ def _env_address_references(node: ManagedNode, desired: ExpandedShape) -> Refere
     empty if this node is being deleted or replaced.
     """
     record = node.record
-    spec = desired.spec_for(record.logical_node_id, node)
-    stays = node.intent is ACTIVE and record.desired == spec
-    return desired.references.get(record.group_id, ()) if stays else ()
+    if node.intent is not ACTIVE:
+        return ()
+    if record.desired == desired.spec_for(record.logical_node_id, node):
+        return desired.references.get(record.group_id, ())
+    return own_address_references(node, desired) if is_fallback_down(node) else ()
+
+
+def own_address_references(node: ManagedNode, desired: ExpandedShape) -> References:
+    """Return the `address:` references of the spec that the node runs, which may be outdated."""
+    return address_references_to_groups(node.record.desired.boot.env, desired.shape.group_ids())
 
 
 def _needed_address_references(node: ManagedNode, desired: ExpandedShape) -> References:

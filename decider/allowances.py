@@ -13,6 +13,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     ProgressDeadline,
     lifecycle_of,
+    may_prove_ready,
     starts_without_reconciler,
 )
 from cluster_reconciler.messages import BootstrapStage, RetryPolicy
@@ -68,6 +69,6 @@ def join_deadline(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Progr
     deadline = deadline_after(now, retry.join_timeout, retry)
     if more := extra_startup_timeout(node):
         deadline = later(deadline, more)
-    if node.attach_until is not None:
+    if node.attach_until is not None and may_prove_ready(node):
         deadline = max(deadline, node.attach_until)
     return ProgressDeadline(JOIN, deadline)

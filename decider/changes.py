@@ -12,7 +12,11 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import steps
-from cluster_reconciler.decider.addresses import decide_with_addresses, why_replaced
+from cluster_reconciler.decider.addresses import (
+    decide_with_addresses,
+    own_address_references,
+    why_replaced,
+)
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.plan import (
     UNASSIGNED,
@@ -35,7 +39,6 @@ from cluster_reconciler.decider.state import (
     may_prove_ready,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
-from cluster_reconciler.messages.addresses import address_references_to_groups
 from cluster_reconciler.messages.spec_changes import COPY
 
 
@@ -48,8 +51,7 @@ def decide_rolling_update(
     if outdated and record.stage is DESTROYED:
         spec = desired.nodes[node_id]
         restart = Restart(node_id, node.attempt, UNASSIGNED, spec, "change")
-        is_new = may_get_new_code(node, observed, desired)
-        return NodeDecision(replace(restart, may_get_new_code=is_new))
+        return NodeDecision(replace(restart, needs_trial=needs_trial(node, observed, desired)))
     if may_await_update(node, observed, desired):
         if not is_steady(node, record.desired):
             if _has_unknown_peer_addresses(node, desired):
@@ -102,24 +104,24 @@ def _has_unknown_peer_addresses(node: ManagedNode, desired: ExpandedShape) -> bo
     That happens if the reconciler had no record of the node, and found it in a provider's list of
     machines.  The result is False for a node that needs no addresses.
     """
-    if node.addresses or not (env := node.record.desired.boot.env):
+    if node.addresses or not node.record.desired.boot.env:
         return False
-    return bool(address_references_to_groups(env, desired.shape.group_ids()))
+    return bool(own_address_references(node, desired))
 
 
-def may_get_new_code(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+def needs_trial(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Return whether the node's restart may bring other code or files, which `max_unavailable`
     must keep from the rest of the group until they have proved to work.
     """
     group, shape = node.record.group_id, desired.shape
     if not (observed.rules.tries_new_code and group in desired.max_unavailable):
         return False
-    # The decider knows neither a plain service's code nor the image behind a tag.  A new machine
-    # gets the latest of both.  A move may also have cut short the wait for the node's last change.
-    if is_evicted(node, shape) or is_asked_to_move(node, shape):
+    # The decider knows neither a plain service's code, nor the files in a `workdir`, nor the image
+    # behind a tag.  A move may also have cut short the trial of the node's last change.
+    machine = node.record.desired.shape
+    if is_evicted(node, shape) or is_asked_to_move(node, shape) or machine.options.get("workdir"):
         return True
     if node.life is None:
-        machine = node.record.desired.shape
         return bool(machine.options.get(COPY) or machine.image)
     return node.life.code not in {"", shape.code.get(group, "")}
 

@@ -1,12 +1,13 @@
 """Finds the risks to a service about which the user gets a warning.
 
-These are nodes that keep failing, and a removal or stop of nodes that may take the service down.
-Such a request is carried out all the same, so that it never blocks a script.
+These are nodes that keep failing or lack money, and a removal or stop of nodes that may take the
+service down.  Such a request is carried out all the same, so that it never blocks a script.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 
+from cluster_reconciler.decider.account import to_microdollars
 from cluster_reconciler.decider.changes import (
     has_crashed_early,
     is_unavailable,
@@ -14,12 +15,14 @@ from cluster_reconciler.decider.changes import (
     must_node_restart,
     ready_long_enough_at,
 )
+from cluster_reconciler.decider.fallbacks import restarts_old_version
 from cluster_reconciler.decider.notices import HealthyNodesLeave, OutageNotice, UnprovenUpdateGoesOn
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
+    DELETING,
     ClusterState,
     ManagedNode,
-    is_live,
+    is_fallback_down,
     life_of,
     lifecycle_of,
     may_prove_ready,
@@ -27,28 +30,48 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 FAILURES_IN_A_LOOP = 3
-"""The number of failures in a row from which a node that was not just changed keeps failing."""
+"""The number of failures from which a node that was not just changed keeps failing."""
 
 
 def keeps_failing(
-    node: ManagedNode, state: ClusterState, desired: ExpandedShape, now: datetime
+    node: ManagedNode, restarts: int, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
-    """Return whether a service's node crashes again and again, or does not become ready."""
-    retry, life = node.retry, life_of(node)
+    """Return whether a service's node crashes again and again, or does not become ready.
+
+    `restarts` counts all its restarts.  Unlike the failures in a row, that survives a takeover.
+    """
+    retry = node.retry
+    is_replaced = must_node_restart(node, state, desired) and not is_fallback_down(node)
+    if is_replaced or may_prove_ready(node):
+        return False
     if node.record.ready:
         is_unstable = ready_long_enough_at(node, node.trial_time, state, desired, now) is not None
-        is_looping = node.failures_before_ready >= FAILURES_IN_A_LOOP
-        return is_unstable and is_looping and has_crashed_early(node)
-    if may_prove_ready(node) or must_node_restart(node, state, desired):
-        return False
-    # A takeover keeps the number of failed tries, but forgets how many came in a row.
-    is_forgotten = is_live(node) and retry.last_error is None and node.trial_time and life.tries
-    has_ended = life.tries > 0 or retry.last_error_attempt not in {None, node.attempt}
-    has_ended = has_ended or node.record.failed_at is not None
+        return is_unstable and has_crashed_early(node) and restarts >= FAILURES_IN_A_LOOP
+    if has_crashed_early(node):
+        is_moving = node.intent is DELETING and retry.last_error is None
+        return restarts >= FAILURES_IN_A_LOOP and not is_moving
+    has_failed = life_of(node).tries > 0 or node.record.failed_at is not None
+    has_failed = has_failed or retry.last_error_attempt not in {None, node.attempt}
     # A changed node that has never been ready stalls an update with its first failure.
-    is_unproven = bool(node.trial_time) and not has_crashed_early(node) and node.ready_at is None
-    least = 1 if is_unproven else FAILURES_IN_A_LOOP
-    return bool(is_forgotten) or (has_ended and retry.consecutive_failures >= least)
+    is_unproven = bool(node.trial_time) and node.ready_at is None
+    return has_failed and (is_unproven or retry.consecutive_failures >= FAILURES_IN_A_LOOP)
+
+
+def unaffordable_price(
+    group: NodeGroupId, nodes: Sequence[ManagedNode], state: ClusterState, desired: ExpandedShape
+) -> float | None:
+    """Return the price of a machine that the service needs and `budget.per_hour` forbids."""
+    limit = desired.shape.budget.per_hour if desired.shape.budget else None
+    waiting = [node for node in nodes if not (node.bill or node.record.lease)]
+    if limit is None or not waiting:
+        return None
+    prices = [node.quote.price for node in waiting if node.quote]
+    # A node has no quote while it asks a sold-out provider again.  The machines that the service
+    # already rents show what the node would have to pay elsewhere.
+    if not prices and group in state.backlogs and state.backlogs[group].rests:
+        prices = [node.bill.price for node in nodes if node.bill]
+    left = to_microdollars(limit) - state.account.prices
+    return min((price for price in prices if to_microdollars(price) > left), default=None)
 
 
 def outage_notices(
@@ -73,9 +96,11 @@ def _outage_notice(
     }
     if nodes.keys() <= new.nodes.keys() or nodes.keys().isdisjoint(new.nodes):
         return None
-    healthy = [name for name, node in nodes.items() if not is_unavailable(node, state, old, now)]
+    kept = {name for name, node in nodes.items() if restarts_old_version(node, state, old, now)}
+    healthy = [n for n in nodes if n in kept or not is_unavailable(nodes[n], state, old, now)]
     updated = [name for name, node in nodes.items() if not must_node_restart(node, state, old)]
-    waiting = [n for n in healthy if n in old.paced and may_await_update(nodes[n], state, old)]
+    paced = (name for name in healthy if name in old.paced)
+    waiting = [name for name in paced if name in kept or may_await_update(nodes[name], state, old)]
     is_unproven = bool(waiting) and {*updated}.isdisjoint(healthy)
     if (
         healthy

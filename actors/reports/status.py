@@ -376,7 +376,9 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         requeue_at=requeue_at,
         warnings=warnings
         + _rollout_and_failure_warnings(changes, listed_state, desired, provider_errors)
-        + (*failing_service_warnings(changes.stalled, last_failure, state, desired, now),),
+        + (
+            *failing_service_warnings(changes.stalled, last_failure, restarts, state, desired, now),
+        ),
         stalled=changes.stalled,
         finished=lives.groups.have_all_jobs_finished(desired),
         failure=lives.describe_first_failure(),

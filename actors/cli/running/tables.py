@@ -271,7 +271,7 @@ def status_lines(
         yield from power_off_advice_lines(status) if verbose else power_off_advice_summary(status)
         yield from map(printable, open_matrix_lines(status))
         yield from map(printable, _unapplied_change_lines(status))
-        yield from warning_lines(status)
+        yield from _warning_lines_beside_table(status)
         yield from _idle_node_warning_lines(status.nodes)
         yield from _group_and_provider_tables(status)
         yield from _node_tables(status, width)
@@ -590,6 +590,15 @@ def warning_lines(status: RunStatus) -> Iterator[str]:
     return (printable(f"warning: {text}") for text in status.warnings)
 
 
+def _warning_lines_beside_table(status: RunStatus) -> Iterator[str]:
+    """Yield the warnings, without the cause of a failure that the table of nodes shows too."""
+    failing = [node for node in status.nodes if node.is_service and node.error]
+    for line in warning_lines(status):
+        shown = (printable(f": {node.error}; see `logs {node.node}`") for node in failing)
+        ending = next(filter(line.endswith, shown), "")
+        yield line.removesuffix(ending) + ending[ending.rfind("; see") :]
+
+
 def highlight_loss_and_cost_lines(
     text: str, status: RunStatus, complete: Callable[[str], str]
 ) -> str:
@@ -597,7 +606,8 @@ def highlight_loss_and_cost_lines(
 
     `complete` adds the run's name to suggested commands, as has already been done in `text`.
     """
-    urgent = {*warning_lines(status), *idle_machine_lines(status)}
+    urgent = {*warning_lines(status), *_warning_lines_beside_table(status)}
+    urgent.update(idle_machine_lines(status))
     urgent.update(map(printable, (*status.unfetched, *status.outdated_inputs)))
     if is_power_off_risky(status):
         urgent.update(power_off_advice_summary(status))

@@ -1,7 +1,7 @@
 """Reports edits of the shape file and the code that have not been applied yet."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -105,7 +105,8 @@ def with_old_code_notes(
         # The `copy` folder is gone.  Add no note, because the status already reports that as an
         # error in the shape file.
         return status
-    return _with_code_edit_notes(status, edited, folder)
+    applied = {group for group, edit in edited.items() if _is_rolling_out(desired.cluster, edit)}
+    return _with_code_edit_notes(status, edited, folder, applied)
 
 
 def with_unapplied_edit_notes(status: RunStatus, folder: RunFolder) -> RunStatus:
@@ -137,9 +138,14 @@ def with_unapplied_edit_notes(status: RunStatus, folder: RunFolder) -> RunStatus
 
 
 def _with_code_edit_notes(
-    status: RunStatus, edited: Mapping[NodeGroupId, CodeOrImageChange], folder: RunFolder
+    status: RunStatus,
+    edited: Mapping[NodeGroupId, CodeOrImageChange],
+    folder: RunFolder,
+    applied: Collection[NodeGroupId] = (),
 ) -> RunStatus:
-    """Return `status` with notes on the `edited` groups, and nodes with old code marked."""
+    """Return `status` with nodes with old code marked, and with notes on the `edited` groups whose
+    edit is not `applied` yet.
+    """
     old = {node for edit in edited.values() for node in edit.nodes}
     apply = hint(folder, "apply", anywhere=True)
     begun = (node for node in status.nodes if node.state in {"setup", "starting", "running"})
@@ -156,6 +162,7 @@ def _with_code_edit_notes(
     texts = dict.fromkeys(
         edit.describe(f"the files that {group} copies were edited") + advice_to_apply(edit)
         for group, edit in edited.items()
+        if group not in applied
     )
     nodes = (replace(n, has_old_code=True) if n.node in old else n for n in status.nodes)
     return replace(status, nodes=tuple(nodes), differences=(*status.differences, *texts))
@@ -171,7 +178,7 @@ def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]
     cluster, warnings = desired.cluster, []
     for group in (group for group in cluster.shape.groups if group.group_id in edited):
         name, edit = group.group_id, edited[group.group_id]
-        if edit.nodes and all(_is_restart_pending(cluster, node) for node in edit.nodes):
+        if _is_rolling_out(cluster, edit):
             continue
         tasks = (
             cluster.shape.tasks_of(group) if edit.of_files and name in cluster.shape.code else {}
@@ -187,10 +194,11 @@ def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]
     return warnings
 
 
-def _is_restart_pending(cluster: RunningCluster, name: LogicalNodeId) -> bool:
-    """Return whether the node only waits for its turn in a rolling update."""
-    node, desired = cluster.internals.node(name), cluster.internals.view.desired
-    return name in desired.paced and node is not None and is_asked_to_restart(node, desired.shape)
+def _is_rolling_out(cluster: RunningCluster, edit: CodeOrImageChange) -> bool:
+    """Return whether the edit was applied, and the nodes with old code only wait for their turn."""
+    desired, nodes = cluster.internals.view.desired, map(cluster.internals.node, edit.nodes)
+    is_paced = bool(edit.nodes) and desired.paced.keys() >= {*edit.nodes}
+    return is_paced and all(node and is_asked_to_restart(node, desired.shape) for node in nodes)
 
 
 class ShapeFileCheck:

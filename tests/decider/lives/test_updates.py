@@ -12,6 +12,8 @@ from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, wor
 from tests.kits.decider.lives_kit import World, service
 from tests.kits.decider.older_rules import follow_rules
 
+DB = {"DB": "address:db-0"}
+
 
 def api(command="good", count=2, restart_on="same-machine", **keys):
     return service(count=count, command=command, restart_on=restart_on, max_unavailable=1, **keys)
@@ -170,6 +172,43 @@ def test_an_edit_that_restarts_nothing_does_not_expose_a_replica_that_is_restart
     assert versions(world, "g-1") == ["good"] * 2
 
 
+def test_applying_the_same_code_again_does_not_expose_a_replica_that_is_restarting():
+    world = stalled("code")
+    crash(world, "g-1", then=0)
+
+    world.order("update", "g", code={"g": "bad"})
+    world.run(MINUTE)
+
+    assert versions(world, "g-1") == ["good"] * 2
+
+
+@pytest.mark.parametrize(("before", "after"), [(DB, None), (None, DB), (DB, DB)])
+def test_the_old_version_gets_the_addresses_that_it_names_once_they_are_known(before, after):
+    world = World(api(env=before), service("db"))
+    crash_broken_versions(world)
+    world.change(api("bad", env=after), service("db"))
+    world.run(MINUTE)
+
+    world.lose("db-0")
+    crash(world, "g-1")
+
+    assert {*versions(world, "g-1")} == {"good"}
+    assert [name for name, _ in world.node("g-1").addresses] == [*(before or ())]
+
+
+def test_a_crash_loop_that_begins_while_the_update_waits_for_capacity_gets_the_fix():
+    world = Workers(replace(api(count=3), provider="lab"), lab=2)
+    world.run(MINUTE)
+    world.change(replace(api("new", count=3), provider="lab"))
+
+    for _ in range(3):
+        world.end_command("g-1", 1)
+        world.run(10)
+
+    started = (life for life in world.at["lab"].lives.started if life.identity.node == "g-1")
+    assert [version_of(life.session) for life in started] == ["good"] * 3 + ["new"]
+
+
 def test_a_replica_that_gets_a_new_machine_at_each_crash_gets_the_new_version():
     world = stalled(restart_on="new-machine")
 
@@ -210,7 +249,13 @@ def test_new_code_that_crashes_soon_after_it_is_ready_reaches_one_replica(restar
 
 
 @pytest.mark.parametrize(
-    ("keys", "waits"), [({"options": {"copy": "."}}, 5), ({"image": "a"}, 5), ({"image": ""}, 0)]
+    ("keys", "waits"),
+    [
+        ({"options": {"copy": "."}}, 5),
+        ({"options": {"workdir": "."}}, 5),
+        ({"image": "a"}, 5),
+        ({"image": ""}, 0),
+    ],
 )
 def test_a_restart_of_a_plain_service_waits_if_it_may_bring_new_code(keys, waits):
     plain = replace(group("g", 2), max_unavailable=1)
@@ -287,8 +332,10 @@ def short_of_money(command):
 
 def test_outdated_workers_move_to_cheaper_machines_so_that_the_update_can_be_paid_for():
     world = short_of_money("new")
-    (warning,) = world.status().warnings
-    assert warning.startswith("g cannot start g-2, g-3 without enough budget.per_hour")
+    for _ in range(20):
+        world.run(MINUTE)
+        (warning,) = world.status().warnings
+        assert warning.startswith("g cannot start g-2, g-3, because budget.per_hour does not leave")
 
     world.at["spot"].slots = 4
     world.run(2 * HOUR)
@@ -319,7 +366,7 @@ def test_a_lower_count_that_removes_the_only_healthy_replica_warns():
     assert outage_warnings(world) == [
         (
             "the lower count leaves g no healthy node, because it removes g-1; to avoid that, "
-            "undo the stalled change first, and use `scale g=1 --remove g-0`"
+            "undo the change first, and use `scale g=1 --remove g-0`"
         )
     ]
     assert world.status().warnings[0].startswith("g keeps failing on g-0: ")
@@ -339,6 +386,15 @@ def test_a_lower_count_warns_without_an_update_too():
     ]
 
 
+def test_a_lower_count_also_warns_while_the_good_replica_is_restarting():
+    world = stalled()
+    crash(world, "g-1", then=0)
+
+    world.change(api("bad", count=1))
+
+    assert len(outage_warnings(world)) == 1
+
+
 @pytest.mark.parametrize("verb", ["stop", "remove"])
 def test_taking_the_broken_replica_away_lets_the_update_go_on_with_a_warning(verb):
     world = stalled()
@@ -349,7 +405,8 @@ def test_taking_the_broken_replica_away_lets_the_update_go_on_with_a_warning(ver
     assert outage_warnings(world) == [
         (
             "the new version of g has not worked on any node, and without g-0 the change goes on to "
-            "g-1; to keep the old version, undo the change first"
+            "g-1; to avoid an outage, undo the change first; "
+            "undoing it now also brings the old version back"
         )
     ]
 

@@ -121,3 +121,15 @@ def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out()
 
     _, table, more = (call.args[0] for call in output.data.call_args_list)
     assert table.splitlines()[1].startswith("t-30 ") and more == "and 11 more"
+
+
+@pytest.mark.parametrize("error", ["exited with code 1", None])
+def test_the_cause_of_a_crash_loop_stands_either_in_the_table_or_in_the_warning(error):
+    warning = "api keeps failing on api-0: exited with code 1; see `logs api-0`"
+    node = NodeView("api-0", "api", "local", "restarting", error=error)
+    status = replace(sweep(), nodes=(node,), warnings=(warning,))
+
+    text = "\n".join(tables.status_lines(status))
+
+    assert text.count("exited with code 1") == 1
+    assert "warning: api keeps failing on api-0" in text and "; see `logs api-0`" in text
