@@ -363,6 +363,8 @@ class Agent:
         - "attach": the command is already running.
         - "wait": ask again, because a supervisor is just starting or exiting.
         - A dict: the command has already ended, and this says how.
+
+        If the command has ended, the output that the reconciler has missed precedes the reply.
         """
         name = request["name"]
         directories = self._directories
@@ -385,6 +387,10 @@ class Agent:
                 if isinstance(verdict, dict) and verdict["cause"] != "outdated":
                     record = read_life_record(folder)
                     has_ended = record is not None and record["number"] == verdict["life"]
+            elif keeper is None:
+                # Send a service's saved output only to the session that started or followed the
+                # service.  For any other session, that output belongs to an earlier command.
+                has_ended = bool(request.get("was_heard")) or start.get("key") == request["key"]
             is_known = start.get("protocol", 1) <= request["protocol"]
             # Attach to the keeper only if it runs the requested command.  The reports of a
             # different command would wrongly make the node look ready.

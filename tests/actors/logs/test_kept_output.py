@@ -121,6 +121,33 @@ def test_a_service_log_is_complete_even_if_its_keeper_exits_before_the_reconcile
 
 
 @pytest.mark.server
+@pytest.mark.parametrize("place", ["ssh"], indirect=True)
+def test_a_remote_service_log_has_its_last_lines_if_its_keeper_exits_first(user, place):
+    import psutil  # It does not load under the stand-in for macOS.
+
+    # given output that is slow enough to be sent whole, but larger than all buffers on the way
+    wait = f"until [ -e {user.folder}/go ]; do sleep 0.05; done; rm {user.folder}/go"
+    part = "printf '%999s\\n' $(seq $i $((i + 99))); sleep 0.05"
+    up(user, place, f"{wait}; for i in $(seq 1 100 4000); do {part}; done")
+    reconciler = find_run(None).pid()
+    shells = (one for one in psutil.process_iter(["cmdline"]) if wait in str(one.info["cmdline"]))
+    keeper = min(shells, key=psutil.Process.create_time).parent()
+
+    # when the reconciler reads nothing until the keeper has exited
+    os.kill(reconciler, signal.SIGSTOP)
+    (user.folder / "go").touch()
+    until(lambda: not keeper.is_running(), keeper)
+    os.kill(reconciler, signal.SIGCONT)
+
+    # then
+    (texts,) = logs("4000".rjust(999))
+    kept = seq(4000, 4000 - DOCUMENTED // 1000 + 2)
+    assert [text.strip() for text in texts[-len(kept) :]] == kept
+    assert accounted(texts) == 4000
+    user("down")
+
+
+@pytest.mark.server
 def test_a_node_log_over_the_size_limit_keeps_its_newest_lines_across_a_reconciler_restart(
     user, place
 ):
