@@ -182,9 +182,11 @@ def is_unavailable(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
     """Return whether a rolling update counts the node as down: it is absent, not ready, possibly
-    lost, or only just restarted.
+    lost, evicted, or only just restarted.
     """
     if node is None or not node.record.ready or node.missing is not None:
+        return True
+    if observed.rules.tries_new_code and is_evicted(node, desired.shape):
         return True
     return min_healthy_time_end(node, observed, desired, now) is not None
 

@@ -119,8 +119,9 @@ def apply_command_end(
     failures = failures_in_a_row(node, now, retry) + 1
     # A node that crashed soon after becoming ready might do so again.  Set `trial_time`, so that a
     # rolling update waits until the node has stayed ready for `stable_after`.
-    # `decider/transitions.py` has the same rule for a new attempt.
-    if node.ready_at is not None:
+    # `decider/transitions.py` has the same rule for a new attempt.  A fallback is exempt, so that
+    # undoing the update does not wait for the node that has the good version.
+    if node.ready_at is not None and life.fallback_tries is None:
         is_early = now < later(node.ready_at, retry.stable_after)
         node = replace(node, trial_time=retry.stable_after if is_early else None)
     node = with_failure_count(node, failures, reason)

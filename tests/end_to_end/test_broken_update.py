@@ -16,6 +16,7 @@ from cluster_reconciler.executors.sources.snapshot_store import is_intact
 from tests.kits.docker.engines import need
 from tests.kits.docker.fixtures import engine
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.wheels import UV, write_requirements
 
@@ -210,7 +211,9 @@ def is_settled(user):
         ("ssh", "model"),
         ("docker", "model"),
         ("ssh", "code+keys+library"),
-        ("docker", "code+keys"),
+        ("docker", "code"),
+        ("docker", "library"),
+        *proofs(("ssh", "code"), ("docker", "code+keys")),
     ],
 )
 def test_a_broken_update_never_reaches_the_good_replica_despite_crashes_and_a_takeover(

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
-from cluster_reconciler.messages import Budget, OrderNodes, Step
+from cluster_reconciler.messages import BootSpec, Budget, OrderNodes, Step
 from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
 from tests.kits.decider.lives_kit import World, service
 from tests.kits.decider.older_rules import follow_rules
@@ -296,6 +296,32 @@ def test_a_new_replica_that_leaves_its_machine_must_still_stay_ready(verb):
     world.order(verb, "g-0")
 
     assert world.run_until(lambda: "new" in versions(world, "g-1"), HOUR) >= 4
+
+
+def test_evicting_a_new_replica_frees_no_turn():
+    def plain(command):
+        return replace(
+            group("g", 3), max_unavailable=2, boot=BootSpec(start_swactor_command=command)
+        )
+
+    world = World(plain("good"))
+    world.change(plain("new"))
+    attempt = world.node("g-2").attempt
+
+    world.order("evict", "g-1")
+
+    assert world.node("g-2").attempt == attempt
+
+
+def test_an_undo_replaces_the_broken_replica_although_the_good_one_has_just_crashed():
+    world = stalled("code")
+    crash(world, "g-1", then=5)
+    crash(world, "g-1", then=5)
+    world.run_until(lambda: "g-0" in world.ready, MINUTE)
+
+    world.order("update", "g", code={"g": "good"})
+
+    assert (versions(world, "g-0")[-1], world.status().stalled) == ("good", ())
 
 
 def test_reverting_the_code_leaves_the_good_replica_running():
