@@ -40,7 +40,6 @@ class Process(Struct, eq=False):
     ready_at: float | None = None
     ended_at: float | None = None
     has_crashed: bool = False
-    is_inherited: bool = False
 
     def __str__(self):
         return f"{self.node} with {self.version}"
@@ -122,11 +121,6 @@ class UpdateLaws(Laws):
             if process.version.bug and is_changed and not self.world.latest.bug:
                 self._awaited[process.node] = part
 
-    def killed(self, down, has_file):
-        super().killed(down, has_file)
-        for process in self.processes.values():
-            process.is_inherited = True
-
     def crashed(self, process):
         self._note_lasting()
         self._failed.add(process.version)
@@ -206,8 +200,5 @@ class UpdateLaws(Laws):
             self._taken.pop(node, None)
             self._awaited.pop(node, None)
             self._healthy.discard(self.processes.pop(node).identity)
-        # A cloud may lack a machine.  And after a takeover, the reconciler first waits to hear
-        # whether a command that still runs is ready.
-        for process in map(self.processes.get, () if self.world.life.is_listed else self._awaited):
-            is_unheard = process.is_inherited and process.runs
-            self.require(is_unheard, f"the fix is delayed: {process} stays down")
+        if not self.world.life.is_listed:  # Otherwise, a machine may take a while.
+            self.require(not self._awaited, f"the fix is delayed: {[*self._awaited]} stay down")
