@@ -18,11 +18,11 @@ def give_a_crashed_replica_the_latest_version(put):
 
 
 def give_new_code_no_trial(put):
-    put(rules, "may_get_new_code", lambda *_: False)
+    put(rules, "needs_trial", lambda *_: False)
 
 
 def give_the_new_code_of_a_plain_service_no_trial(put):
-    put(changes, "may_get_new_code", lambda *_: False)
+    put(changes, "needs_trial", lambda *_: False)
 
 
 def keep_the_version_of_a_replica_that_is_down(put):
