@@ -5,17 +5,16 @@ service down.  Such a request is carried out all the same, so that it never bloc
 """
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from cluster_reconciler.decider.account import to_microdollars
 from cluster_reconciler.decider.changes import (
     has_crashed_early,
-    is_unavailable,
     may_await_update,
     must_node_restart,
     ready_long_enough_at,
 )
-from cluster_reconciler.decider.fallbacks import restarts_old_version
+from cluster_reconciler.decider.fallbacks import FallbackRules
 from cluster_reconciler.decider.notices import HealthyNodesLeave, OutageNotice, UnprovenUpdateGoesOn
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
@@ -31,6 +30,8 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 FAILURES_IN_A_LOOP = 3
 """The number of failures from which a node that was not just changed keeps failing."""
+LONG_WAIT = timedelta(minutes=1)
+"""How long a service with a list of providers may lack a machine before the budget is blamed."""
 
 
 def keeps_failing(
@@ -45,20 +46,37 @@ def keeps_failing(
     if is_replaced or may_prove_ready(node):
         return False
     if node.record.ready:
-        is_unstable = ready_long_enough_at(node, node.trial_time, state, desired, now) is not None
-        return is_unstable and has_crashed_early(node) and restarts >= FAILURES_IN_A_LOOP
+        return _is_unstable(node, state, desired, now) and restarts >= FAILURES_IN_A_LOOP
     if has_crashed_early(node):
         is_moving = node.intent is DELETING and retry.last_error is None
         return restarts >= FAILURES_IN_A_LOOP and not is_moving
-    has_failed = life_of(node).tries > 0 or node.record.failed_at is not None
-    has_failed = has_failed or retry.last_error_attempt not in {None, node.attempt}
+    has_failed = life_of(node).tries > 0 or has_failed_attempt(node)
     # A changed node that has never been ready stalls an update with its first failure.
     is_unproven = bool(node.trial_time) and node.ready_at is None
-    return has_failed and (is_unproven or retry.consecutive_failures >= FAILURES_IN_A_LOOP)
+    failures = restarts if node.had_failed else retry.consecutive_failures
+    return has_failed and (is_unproven or failures >= FAILURES_IN_A_LOOP)
+
+
+def has_failed_attempt(node: ManagedNode) -> bool:
+    """Return whether this attempt or an earlier one has failed since the node was last ready."""
+    has_failed = node.had_failed or node.record.failed_at is not None
+    return has_failed or node.retry.last_error_attempt not in {None, node.attempt}
+
+
+def _is_unstable(
+    node: ManagedNode, state: ClusterState, desired: ExpandedShape, now: datetime
+) -> bool:
+    """Return whether the ready node has crashed early, and has not run stably since."""
+    is_on_trial = ready_long_enough_at(node, node.trial_time, state, desired, now) is not None
+    return is_on_trial and has_crashed_early(node)
 
 
 def unaffordable_price(
-    group: NodeGroupId, nodes: Sequence[ManagedNode], state: ClusterState, desired: ExpandedShape
+    group: NodeGroupId,
+    nodes: Sequence[ManagedNode],
+    state: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
 ) -> float | None:
     """Return the price of a machine that the service needs and `budget.per_hour` forbids."""
     limit = desired.shape.budget.per_hour if desired.shape.budget else None
@@ -66,10 +84,11 @@ def unaffordable_price(
     if limit is None or not waiting:
         return None
     prices = [node.quote.price for node in waiting if node.quote]
-    # A node has no quote while it asks a sold-out provider again.  The machines that the service
-    # already rents show what the node would have to pay elsewhere.
-    if not prices and group in state.backlogs and state.backlogs[group].rests:
-        prices = [node.bill.price for node in nodes if node.bill]
+    # A node has no such quote while it asks a sold-out provider again.  The machines that the
+    # service already rents show what the node would have to pay elsewhere.
+    since = state.backlogs[group].since if group in state.backlogs else None
+    if since is not None and now - since >= LONG_WAIT:
+        prices += (node.bill.price for node in nodes if node.bill)
     left = to_microdollars(limit) - state.account.prices
     return min((price for price in prices if to_microdollars(price) > left), default=None)
 
@@ -96,8 +115,12 @@ def _outage_notice(
     }
     if nodes.keys() <= new.nodes.keys() or nodes.keys().isdisjoint(new.nodes):
         return None
-    kept = {name for name, node in nodes.items() if restarts_old_version(node, state, old, now)}
-    healthy = [n for n in nodes if n in kept or not is_unavailable(nodes[n], state, old, now)]
+    fallbacks = FallbackRules(state, old, now)
+    kept = {name for name, node in nodes.items() if fallbacks.restarts_old_version(node)}
+    ready = {
+        n for n in nodes if nodes[n].record.ready and not _is_unstable(nodes[n], state, old, now)
+    }
+    healthy = [name for name in nodes if name in kept or name in ready]
     updated = [name for name, node in nodes.items() if not must_node_restart(node, state, old)]
     paced = (name for name in healthy if name in old.paced)
     waiting = [name for name in paced if name in kept or may_await_update(nodes[name], state, old)]

@@ -155,6 +155,7 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
         attach_until=None,
         failures_before_ready=node.retry.consecutive_failures,
         under_repair=False,
+        had_failed=False,
         failed_rentals=node.failed_rentals if node.life and node.life.is_setup else 0,
     )
 

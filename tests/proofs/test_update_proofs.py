@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 def give_a_crashed_replica_the_latest_version(put):
-    put(rules, "restarts_old_version", lambda *_: False)
+    put(rules.FallbackRules, "restarts_old_version", lambda *_: False)
 
 
 def give_new_code_no_trial(put):
@@ -26,7 +26,7 @@ def give_the_new_code_of_a_plain_service_no_trial(put):
 
 
 def keep_the_version_of_a_replica_that_is_down(put):
-    put(rules, "restarts_old_version", lambda node, *_: node.life.tries > 0)
+    put(rules.FallbackRules, "restarts_old_version", lambda _, node: node.life.tries > 0)
 
 
 def cancel_an_update_by_a_restart_in_place(put):
@@ -57,8 +57,11 @@ FAULTS = {
 }
 """What the law says of each, and a seed that is known to find it.  If it does not, others follow."""
 
+TAKEOVERS = {3, 6, 20, 199, 278, 1010}
+"""Seeds in which a takeover must neither hide a warning nor delay a fix."""
 
-@pytest.mark.parametrize("seed", sorted({seed for _, seed in FAULTS.values()}))
+
+@pytest.mark.parametrize("seed", sorted({seed for _, seed in FAULTS.values()} | TAKEOVERS))
 def test_a_simulated_rolling_update_keeps_the_laws(seed):
     outcome = run(draw_updated(seed), Mode.LIVENESS)
 

@@ -209,6 +209,19 @@ def test_a_crash_loop_that_begins_while_the_update_waits_for_capacity_gets_the_f
     assert [version_of(life.session) for life in started] == ["good"] * 3 + ["new"]
 
 
+def test_the_good_replica_keeps_its_version_while_the_new_one_never_becomes_ready():
+    world = World(api(), membership="host")
+    for node in ("g-0", "g-1"):
+        report_ready(world, node)
+    world.change(api("never ready"))
+
+    for _ in range(4):
+        crash(world, "g-1", then=20)
+        report_ready(world, "g-1")
+
+    assert versions(world, "g-1") == ["good"] * 5
+
+
 def test_a_replica_that_gets_a_new_machine_at_each_crash_gets_the_new_version():
     world = stalled(restart_on="new-machine")
 
@@ -481,21 +494,6 @@ def test_the_warning_names_the_cause():
     assert world.status().warnings == (
         "g keeps failing on g-0: exited with code 1; see `logs g-0`",
     )
-
-
-def test_after_a_takeover_a_fix_reaches_a_replica_that_never_becomes_ready():
-    world = World(api(), membership="host")
-    for node in ("g-0", "g-1"):
-        report_ready(world, node)
-    world.change(api("never ready"))
-    world.take_over()
-    world.take_over()
-    report_ready(world, "g-1")
-
-    world.change(api("new"))
-
-    assert versions(world, "g-0")[-1] == "new"
-    assert versions(world, "g-1") == ["good"]
 
 
 def test_a_stall_has_a_warning_right_after_a_takeover():

@@ -1,0 +1,89 @@
+"""Marks the nodes that keep their old version during a rolling update.  See `fallbacks.py`."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.changes import may_await_update, must_node_restart
+from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.notices import Ordered, ShapeNotice
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.revision import Situation
+from cluster_reconciler.decider.state import (
+    ClusterState,
+    ManagedNode,
+    awaits_replacement,
+    is_asked_to_move,
+    is_asked_to_restart,
+    is_evicted,
+    life_of,
+    lifecycle_of,
+)
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.boot import NO_TIME
+from cluster_reconciler.messages.spec_changes import SpecChange, classify_spec_change
+
+CRASHES_WITHOUT_LOOP = 2
+"""How often a stable node may crash while it waits, before that counts as a crash loop."""
+
+
+def mark_fallbacks(
+    situation: Situation, new: ExpandedShape, causes: Sequence[ShapeNotice]
+) -> Iterator[ManagedNode]:
+    """Yield the nodes whose part in a rolling update changes when `new` becomes the shape."""
+    state, old = situation.state, situation.desired
+    if not state.rules.keeps_old_version:
+        return
+    orders = (cause.order for cause in causes if type(cause) is Ordered)
+    named = {name for one in orders if one.verb == "restart" for name in one.names}
+    for name in sorted(
+        (old.paced.keys() | new.paced.keys()) & new.nodes.keys() & state.nodes.keys()
+    ):
+        node = state.nodes[name]
+        if (life := node.life) is None:
+            continue
+        if {name, node.record.group_id} & named or _gets_another_version(node, state, old, new):
+            life = as_fallback(node, situation._replace(desired=new))
+        life = replace(life, owes_restart=_owes_restart(node, old.shape, new.shape))
+        if life != node.life:
+            yield replace(node, life=life)
+
+
+def as_fallback(node: ManagedNode, situation: Situation) -> Life:
+    """Return the node's life, marked as a fallback if the node runs and waits for its turn."""
+    life, group = life_of(node), node.record.group_id
+    desired, now = situation.desired, situation.now
+    restarts_in_place = lifecycle_of(node).restart_on == "same-machine"
+    is_guarded = group in desired.max_unavailable or awaits_replacement(node, desired.shape)
+    if not (restarts_in_place and is_guarded and may_await_update(node, situation.state, desired)):
+        return replace(life, fallback_tries=None)
+    needed = max(situation.retry.stable_after, desired.min_healthy_time.get(group, NO_TIME))
+    is_looping = life.tries > 0 and now < later(node.ready_at or now, needed)
+    return replace(life, fallback_tries=0 if is_looping else life.tries + CRASHES_WITHOUT_LOOP)
+
+
+def _owes_restart(node: ManagedNode, old: ClusterShape, new: ClusterShape) -> bool:
+    """Return whether the node's pending restart must be remembered outside the shape `new`.
+
+    An eviction or a move overwrites the request, which may have brought new code.
+    """
+    is_overwritten = is_evicted(node, new) or (
+        is_asked_to_move(node, new) and not is_asked_to_move(node, old)
+    )
+    is_pending = is_asked_to_restart(node, old) and node.record.logical_node_id in new.restarts
+    return is_pending and (is_overwritten or life_of(node).owes_restart)
+
+
+def _gets_another_version(
+    node: ManagedNode, state: ClusterState, old: ExpandedShape, new: ExpandedShape
+) -> bool:
+    """Return whether `new` begins a change of the node, or replaces the one that it waits for."""
+    name = node.record.logical_node_id
+    if name not in old.paced or not must_node_restart(node, state, old):
+        return True
+    group = node.record.group_id
+    if old.shape.code.get(group) != new.shape.code.get(group):
+        return True
+    change = classify_spec_change(old.nodes[name], new.nodes[name])
+    return change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}
