@@ -11,6 +11,7 @@ from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.revision import Situation
 from cluster_reconciler.decider.state import (
+    TRIAL_TIME,
     ClusterState,
     ManagedNode,
     awaits_replacement,
@@ -46,8 +47,11 @@ def mark_fallbacks(
         if {name, node.record.group_id} & named or _gets_another_version(node, state, old, new):
             life = as_fallback(node, situation._replace(desired=new))
         life = replace(life, owes_restart=_owes_restart(node, old.shape, new.shape))
-        if life != node.life:
-            yield replace(node, life=life)
+        marked = replace(node, life=life)
+        if _will_start_with_new_code(node, state, old, new):
+            marked = replace(marked, trial_time=min(TRIAL_TIME, situation.retry.stable_after))
+        if marked != node:
+            yield marked
 
 
 def as_fallback(node: ManagedNode, situation: Situation) -> Life:
@@ -61,6 +65,18 @@ def as_fallback(node: ManagedNode, situation: Situation) -> Life:
     needed = max(situation.retry.stable_after, desired.min_healthy_time.get(group, NO_TIME))
     is_looping = life.tries > 0 and now < later(node.ready_at or now, needed)
     return replace(life, fallback_tries=0 if is_looping else life.tries + CRASHES_WITHOUT_LOOP)
+
+
+def _will_start_with_new_code(
+    node: ManagedNode, state: ClusterState, old: ExpandedShape, new: ExpandedShape
+) -> bool:
+    """Return whether the node has no code yet, and so gets the new code without a restart, which
+    would have given it a trial.
+    """
+    group = node.record.group_id
+    is_guarded = state.rules.tries_new_code and group in new.max_unavailable
+    has_new_code = old.shape.code.get(group) != new.shape.code.get(group)
+    return is_guarded and has_new_code and not (life_of(node).code or node.trial_time)
 
 
 def _owes_restart(node: ManagedNode, old: ClusterShape, new: ClusterShape) -> bool:

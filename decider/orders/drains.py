@@ -26,6 +26,7 @@ from cluster_reconciler.decider.state import (
     Backlog,
     ClusterState,
     ManagedNode,
+    awaits_replacement,
     is_evicted,
     is_live,
     life_of,
@@ -143,8 +144,10 @@ def choose_moves_off_hosts(
     displaced = {name for name in prospects if group_of(name) in state.backlogs}
     if displaced != _displaced_nodes(state.backlogs):
         requests.append(OrderNodes("displace", tuple(sorted(displaced))))
-    if going != asked:
-        requests.append(OrderNodes("move", tuple(sorted(going))))
+    # A node that the user has asked to replace leaves its host anyway.
+    moves = {name for name in going if not awaits_replacement(state.nodes[name], desired.shape)}
+    if moves != asked:
+        requests.append(OrderNodes("move", tuple(sorted(moves))))
     staying: dict[str, tuple[LogicalNodeId, ...]] = {}
     may_go = going | {name for name in prospects if prospects[name] is not MoveProspect.NONE}
     for name in sorted(services.keys() - may_go):

@@ -379,6 +379,9 @@ def _request_moves(
     """Mark the nodes named in `order` to move to other machines, and cancel all other moves."""
     before = nodes_asked_to_move(state, desired.shape)
     names = {*map(LogicalNodeId, order.names)}
+    if state.rules.keeps_old_version:
+        # Do not overwrite the user's request for a new machine, which must outlast the move.
+        names -= {n for n, node in state.nodes.items() if awaits_replacement(node, desired.shape)}
     new = tuple(sorted(names - before))
     staying = tuple(sorted(before - names))
     if new:

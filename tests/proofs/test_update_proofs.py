@@ -57,11 +57,11 @@ FAULTS = {
 }
 """What the law says of each, and a seed that is known to find it.  If it does not, others follow."""
 
-TAKEOVERS = {3, 6, 20, 199, 278, 1010}
-"""Seeds in which a takeover must neither hide a warning nor delay a fix."""
+RARE_CASES = {3, 6, 20, 199, 278, 1010, 1320, 1341, 1438, 1612}
+"""Seeds with rare combinations, such as a takeover while a new replica is starting."""
 
 
-@pytest.mark.parametrize("seed", sorted({seed for _, seed in FAULTS.values()} | TAKEOVERS))
+@pytest.mark.parametrize("seed", sorted({seed for _, seed in FAULTS.values()} | RARE_CASES))
 def test_a_simulated_rolling_update_keeps_the_laws(seed):
     outcome = run(draw_updated(seed), Mode.LIVENESS)
 

@@ -300,6 +300,19 @@ def test_a_cancelled_move_leaves_the_code_update_pending():
     assert versions(world, "g-2") == ["good", "new"]
 
 
+@pytest.mark.parametrize(("is_current", "attempts"), [(True, 2), (False, 1)])
+def test_a_cancelled_move_no_longer_cancels_the_request_for_a_new_machine(is_current, attempts):
+    world = World(api())
+    follow_rules(world, keeps_old_version=is_current)
+    world.cluster.tell(OrderNodes("restart", ("g",), new_machine=True))
+
+    world.order("move", "g-1")
+    world.order("move")
+    world.run(MINUTE)
+
+    assert len({attempt for attempt, _ in world.commands("g-1")}) == attempts
+
+
 @pytest.mark.parametrize("verb", ["evict", "move"])
 def test_a_new_replica_that_leaves_its_machine_must_still_stay_ready(verb):
     world = World(api())

@@ -86,6 +86,9 @@ class UpdateLaws(Laws):
         wanted = self.world.wanted.nodes
         return [process for node, process in sorted(self.processes.items()) if node in wanted]
 
+    def has_tried_latest(self):
+        return self.world.latest in self._tried
+
     def _note_lasting(self):
         written = self.world.life.keys["min_healthy_time"]
         least = written.total_seconds() if written else DEFAULT_HEALTHY_S

@@ -238,6 +238,8 @@ class UpdateWorld(LastingWorld):
 
     def _show_warning(self, cause):
         """Whenever the service has not converged, its status must warn, also after a takeover."""
+        if cause == "keeps failing":  # The first try may have to wait for a `stay` to end.
+            self.reach(self.laws.has_tried_latest, FINISH_S, "the update is never tried")
         self.run(NOTICE_S * (1 + self.life.is_listed))
         self._watch(f"the service {cause}, and nothing says so")
         if self.chance.hit("last takeover", 300):
