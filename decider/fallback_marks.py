@@ -48,6 +48,8 @@ def mark_fallbacks(
             life = as_fallback(node, situation._replace(desired=new))
         life = replace(life, owes_restart=_owes_restart(node, old.shape, new.shape))
         marked = replace(node, life=life)
+        if not must_node_restart(marked, state, new):
+            marked = replace(node, life=replace(life, fallback_tries=None))
         if _will_start_with_new_code(node, state, old, new):
             marked = replace(marked, trial_time=min(TRIAL_TIME, situation.retry.stable_after))
         if marked != node:
@@ -70,8 +72,8 @@ def as_fallback(node: ManagedNode, situation: Situation) -> Life:
 def _will_start_with_new_code(
     node: ManagedNode, state: ClusterState, old: ExpandedShape, new: ExpandedShape
 ) -> bool:
-    """Return whether the node has no code yet, and so gets the new code without a restart, which
-    would have given it a trial.
+    """Return whether the node's first start will use the new code.  Such a node needs a trial,
+    although it does not restart.
     """
     group = node.record.group_id
     is_guarded = state.rules.tries_new_code and group in new.max_unavailable

@@ -7,10 +7,12 @@ service down.  Such a request is carried out all the same, so that it never bloc
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
+from msgspec import Struct
+
 from cluster_reconciler.decider.account import to_microdollars
 from cluster_reconciler.decider.changes import (
     has_crashed_early,
-    may_await_update,
+    is_unavailable,
     must_node_restart,
     ready_long_enough_at,
 )
@@ -19,6 +21,7 @@ from cluster_reconciler.decider.notices import HealthyNodesLeave, OutageNotice, 
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
     DELETING,
+    Availability,
     ClusterState,
     ManagedNode,
     is_fallback_down,
@@ -39,21 +42,22 @@ def keeps_failing(
 ) -> bool:
     """Return whether a service's node crashes again and again, or does not become ready.
 
-    `restarts` counts all its restarts.  Unlike the failures in a row, that survives a takeover.
+    `restarts` counts all its restarts.  It stands in for the failures of a plain service, which a
+    takeover forgets.
     """
-    retry = node.retry
-    is_replaced = must_node_restart(node, state, desired) and not is_fallback_down(node)
-    if is_replaced or may_prove_ready(node):
+    retry, crashes = node.retry, node.life.tries if node.life else restarts
+    awaits_new_version = must_node_restart(node, state, desired) and not is_fallback_down(node)
+    if awaits_new_version or may_prove_ready(node):
         return False
     if node.record.ready:
-        return _is_unstable(node, state, desired, now) and restarts >= FAILURES_IN_A_LOOP
+        return _is_unstable(node, state, desired, now) and crashes >= FAILURES_IN_A_LOOP
     if has_crashed_early(node):
         is_moving = node.intent is DELETING and retry.last_error is None
-        return restarts >= FAILURES_IN_A_LOOP and not is_moving
+        return crashes >= FAILURES_IN_A_LOOP and not is_moving
     has_failed = life_of(node).tries > 0 or has_failed_attempt(node)
     # A changed node that has never been ready stalls an update with its first failure.
     is_unproven = bool(node.trial_time) and node.ready_at is None
-    failures = restarts if node.had_failed else retry.consecutive_failures
+    failures = crashes if node.had_failed else retry.consecutive_failures
     return has_failed and (is_unproven or failures >= FAILURES_IN_A_LOOP)
 
 
@@ -86,11 +90,14 @@ def unaffordable_price(
     prices = [node.quote.price for node in waiting if node.quote]
     # A node has no such quote while it asks a sold-out provider again.  The machines that the
     # service already rents show what the node would have to pay elsewhere.
-    since = state.backlogs[group].since if group in state.backlogs else None
-    if since is not None and now - since >= LONG_WAIT:
-        prices += (node.bill.price for node in nodes if node.bill)
+    backlog = state.backlogs.get(group)
+    if backlog and backlog.since and now - backlog.since >= LONG_WAIT:
+        full = {
+            p for p, one in backlog.entries.items() if one.availability is Availability.AT_LIMIT
+        }
+        prices += (n.bill.price for n in nodes if n.bill and n.record.desired.provider not in full)
     left = to_microdollars(limit) - state.account.prices
-    return min((price for price in prices if to_microdollars(price) > left), default=None)
+    return min((price for price in prices if to_microdollars(price) > max(left, 0)), default=None)
 
 
 def outage_notices(
@@ -106,42 +113,53 @@ def outage_notices(
 def _outage_notice(
     group: NodeGroupId, state: ClusterState, old: ExpandedShape, new: ExpandedShape, now: datetime
 ) -> OutageNotice | None:
-    nodes = {
-        name: state.nodes[name]
-        for name in old.members.get(group, ())
-        if name in old.nodes
-        and name in state.nodes
-        and not lifecycle_of(state.nodes[name]).together
-    }
+    """Return the risk to one service, if some but not all of its nodes leave."""
+    wanted = (name for name in old.members.get(group, ()) if name in old.nodes)
+    nodes = {name: state.nodes[name] for name in wanted if name in state.nodes}
     if nodes.keys() <= new.nodes.keys() or nodes.keys().isdisjoint(new.nodes):
         return None
-    fallbacks = FallbackRules(state, old, now)
-    kept = {name for name, node in nodes.items() if fallbacks.restarts_old_version(node)}
-    ready = {
-        n for n in nodes if nodes[n].record.ready and not _is_unstable(nodes[n], state, old, now)
-    }
-    healthy = [name for name in nodes if name in kept or name in ready]
-    updated = [name for name, node in nodes.items() if not must_node_restart(node, state, old)]
-    paced = (name for name in healthy if name in old.paced)
-    waiting = [name for name in paced if name in kept or may_await_update(nodes[name], state, old)]
-    is_unproven = bool(waiting) and {*updated}.isdisjoint(healthy)
-    if (
-        healthy
-        and new.members[group] != old.members[group]
-        and new.nodes.keys().isdisjoint(healthy)
-    ):
-        others = [name for name in reversed(old.members[group]) if name not in healthy]
-        surplus = len(old.members[group]) - len(new.members[group])
-        instead = [*others, *reversed(healthy)][:surplus]
-        count = len(new.members[group])
-        return HealthyNodesLeave(group, tuple(healthy), count, tuple(instead[::-1]), is_unproven)
-    leaving = tuple(name for name in updated if name not in new.nodes)
-    exposed = tuple(name for name in waiting if _keeps_target(name, group, old, new))
-    return (
-        UnprovenUpdateGoesOn(group, leaving, exposed)
-        if is_unproven and leaving and exposed
-        else None
+    if any(lifecycle_of(node).together for node in nodes.values()):
+        return None
+    health = _health_of(nodes, state, old, now)
+    before, after, healthy = old.members[group], new.members[group], health.healthy
+    if healthy and after != before and new.nodes.keys().isdisjoint(healthy):
+        worst_last = sorted(before, key=lambda name: name not in healthy)
+        instead = tuple(worst_last[len(after) :])
+        return HealthyNodesLeave(group, healthy, len(after), instead, health.is_update_unproven)
+    leaving = tuple(name for name in health.updated if name not in new.nodes)
+    exposed = tuple(name for name in healthy if _keeps_target(name, group, old, new))
+    if health.is_update_unproven and leaving and exposed:
+        return UnprovenUpdateGoesOn(group, leaving, exposed)
+    return None
+
+
+class _ServiceHealth(Struct, frozen=True, gc=False):
+    """Which nodes of a service work, and which have its latest version."""
+
+    healthy: tuple[LogicalNodeId, ...]
+    updated: tuple[LogicalNodeId, ...]
+    is_update_unproven: bool
+    """Whether healthy nodes wait for a version that has not proved to work on any node."""
+
+
+def _health_of(
+    nodes: dict[LogicalNodeId, ManagedNode],
+    state: ClusterState,
+    shape: ExpandedShape,
+    now: datetime,
+) -> _ServiceHealth:
+    fallbacks = FallbackRules(state, shape, now)
+    working = tuple(
+        name
+        for name, node in nodes.items()
+        if fallbacks.restarts_old_version(node)
+        or (node.record.ready and not _is_unstable(node, state, shape, now))
     )
+    updated = tuple(name for name in nodes if not must_node_restart(nodes[name], state, shape))
+    waiting = tuple(name for name in working if name in shape.paced and name not in updated)
+    if waiting and all(is_unavailable(nodes[name], state, shape, now) for name in updated):
+        return _ServiceHealth(waiting, updated, is_update_unproven=True)
+    return _ServiceHealth(working, updated, is_update_unproven=False)
 
 
 def _keeps_target(

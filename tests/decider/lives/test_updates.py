@@ -196,6 +196,16 @@ def test_the_old_version_gets_the_addresses_that_it_names_once_they_are_known(be
     assert [name for name, _ in world.node("g-1").addresses] == [*(before or ())]
 
 
+def test_a_replica_does_not_wait_for_a_stopped_node_that_only_its_old_version_needs():
+    world = World(api(env=DB), service("db"))
+    world.change(api("new"), service("db"))
+    world.order("stop", "db")
+
+    crash(world, "g-1", then=2)
+
+    assert versions(world, "g-1") == ["good", "new"]
+
+
 def test_a_crash_loop_that_begins_while_the_update_waits_for_capacity_gets_the_fix():
     world = Workers(replace(api(count=3), provider="lab"), lab=2)
     world.run(MINUTE)
@@ -438,6 +448,63 @@ def test_a_lower_count_warns_without_an_update_too():
     ]
 
 
+def test_stopping_a_new_replica_within_its_min_healthy_time_warns():
+    def careful(command):
+        return replace(api(command), min_healthy_time=timedelta(minutes=10))
+
+    world = World(careful("good"))
+    world.change(careful("new"))
+    world.run(2 * MINUTE)
+
+    world.order("stop", "g-0")
+
+    assert len(outage_warnings(world)) == 1
+
+
+def test_one_crash_after_several_updates_is_no_crash_loop():
+    world = World(api())
+    for number in range(4):
+        world.change(api(f"version {number}"))
+        world.run(20)
+
+    crash(world, "g-0", then=5)
+
+    assert world.status().warnings == ()
+
+
+def test_a_crash_loop_after_a_cancelled_move_has_a_warning():
+    world = World(api())
+    world.provider.endpoint_delay = timedelta(seconds=30)
+    world.order("move", "g-0", "g-1")
+    world.order("move")
+    world.run(5 * MINUTE)
+
+    for _ in range(3):
+        crash(world, "g-1", then=10)
+
+    assert world.status().warnings[0].startswith("g keeps failing on g-1")
+
+
+def test_the_budget_is_not_blamed_for_a_provider_at_its_limit():
+    world = Workers(
+        workers(3, entry("spot", 3), entry("demand", 2)), budget=Budget(per_hour=3), spot=0
+    )
+    world.at["spot"].prices, world.at["demand"].prices = (0.25,), (1.2,)
+
+    world.run(10 * MINUTE)
+
+    assert (world.places, world.status().warnings) == ({"demand": 2}, ())
+
+
+def test_a_smaller_gang_causes_no_warning():
+    world = World(service(count=2, together=True))
+    world.exit("g-0", code=1)
+
+    world.change(service(count=1, together=True))
+
+    assert outage_warnings(world) == []
+
+
 def test_a_lower_count_also_warns_while_the_good_replica_is_restarting():
     world = stalled()
     crash(world, "g-1", then=0)
@@ -457,8 +524,8 @@ def test_taking_the_broken_replica_away_lets_the_update_go_on_with_a_warning(ver
     assert outage_warnings(world) == [
         (
             "the new version of g has not worked on any node, and without g-0 the change goes on to "
-            "g-1; to avoid an outage, undo the change first; "
-            "undoing it now also brings the old version back"
+            "g-1; undo the change to get the old version back, "
+            "and next time undo it first"
         )
     ]
 
