@@ -1,12 +1,15 @@
 """A rolling update that meets a second event keeps the last good replica, or warns."""
 
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.messages import BootSpec, Budget, OrderNodes, Step
 from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
 from tests.kits.decider.lives_kit import World, service
@@ -206,6 +209,36 @@ def test_a_replica_does_not_wait_for_a_stopped_node_that_only_its_old_version_ne
     assert versions(world, "g-1") == ["good", "new"]
 
 
+def test_a_replica_that_keeps_crashing_gets_a_version_that_works_on_another_node():
+    world = World(api(count=3))
+    world.change(api("new", count=3))
+    world.provider.endpoint_delay = timedelta(minutes=5)
+    world.lose("g-1")
+    world.run(10)
+
+    for _ in range(3):
+        crash(world, "g-2", then=10)
+
+    assert versions(world, "g-2") == ["good"] * 3 + ["new"]
+
+
+def test_a_takeover_under_the_old_rules_gives_a_crashed_replica_the_new_version():
+    world = stalled()
+    inherit = Driver.inherit
+
+    def inherit_with_old_rules(driver, *arguments):
+        driver.state = replace(driver.state, rules=Rules(keeps_old_version=False))
+        inherit(driver, *arguments)
+
+    stored = world.stored()
+    unmarked = [replace(a, life=replace(a.life, fallback_tries=None)) for a in stored.attempts]
+    with patch.object(Driver, "inherit", inherit_with_old_rules):
+        world.take_over(old_file=replace(stored, attempts=tuple(unmarked)))
+    crash(world, "g-1", then=2)
+
+    assert versions(world, "g-1") == ["good", "bad"]
+
+
 def test_a_crash_loop_that_begins_while_the_update_waits_for_capacity_gets_the_fix():
     world = Workers(replace(api(count=3), provider="lab"), lab=2)
     world.run(MINUTE)
@@ -297,6 +330,18 @@ def test_a_replica_that_is_evicted_during_a_code_update_gets_the_new_code():
     world.run(MINUTE)
 
     assert versions(world, "g-2") == ["good", "new"]
+
+
+def test_a_replica_that_first_starts_with_the_new_code_must_stay_ready_too():
+    world = World(api(count=1), code={"g": "good"})
+    world.provider.endpoint_delay = timedelta(seconds=30)
+    world.change(api())
+    crash_broken_versions(world)
+
+    world.order("update", "g", code={"g": "bad"})
+    world.run(5 * MINUTE)
+
+    assert (versions(world, "g-0"), versions(world, "g-1")[0]) == (["good"], "bad")
 
 
 def test_a_cancelled_move_leaves_the_code_update_pending():
@@ -483,6 +528,15 @@ def test_a_crash_loop_after_a_cancelled_move_has_a_warning():
         crash(world, "g-1", then=10)
 
     assert world.status().warnings[0].startswith("g keeps failing on g-1")
+
+
+def test_a_service_on_one_provider_warns_if_the_budget_does_not_suffice():
+    world = Workers(replace(api(count=3), provider="demand"), budget=Budget(per_hour=2.5))
+
+    world.run(MINUTE)
+
+    (warning,) = world.status().warnings
+    assert warning.startswith("g cannot start g-2, because budget.per_hour does not leave enough")
 
 
 def test_the_budget_is_not_blamed_for_a_provider_at_its_limit():
