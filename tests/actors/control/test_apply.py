@@ -66,3 +66,23 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
 
     assert "up large" in user("logs w-0")
     assert "different value" not in user("apply --dry-run")
+
+
+def test_a_stalled_code_update_is_not_advised_again_and_a_lower_count_warns(user):
+    # given a code update that has stalled after w-0
+    script = user.folder / "code" / "serve.sh"
+    script.parent.mkdir()
+    script.write_text("echo up; exec sleep 300")
+    keys = 'copy = "code"\nmax_unavailable = 1\nrestart_on = "same-machine"'
+    user.write(command="sh serve.sh", more=keys)
+    user("up -d")
+    script.write_text("exit 3")
+    assert "rolls that out" in user("status")
+    user("apply -y", 4)
+
+    # then
+    assert "rolls that out" not in user("status")
+    advice = "undo the change first, and use `scale w=1 --remove w-0`"
+    user.write(count=1, command="sh serve.sh", more=keys)
+    assert advice in user("apply --dry-run")
+    assert advice in user("scale w=1 --no-wait")
