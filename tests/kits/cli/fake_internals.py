@@ -1,10 +1,13 @@
 """`Cluster.internals` for the fake clusters on which `up` is tested."""
 
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 
 from cluster_reconciler.actors.cli.up import command
+from cluster_reconciler.decider import ClusterState
+from cluster_reconciler.decider.plan import expand_shape
 from cluster_reconciler.executors.support.background import BackgroundRunner
 
 IMPORT_START_WITH = f"""
@@ -24,6 +27,9 @@ def fake_internals(cluster):
         subscriptions=SimpleNamespace(subscribe_batched=cluster.events),
         hosts=SimpleNamespace(pause_checks=nullcontext),
         shape=cluster.shape,
+        take_snapshot=lambda: SimpleNamespace(
+            state=ClusterState(), desired=expand_shape(cluster.shape), now=datetime.now(UTC)
+        ),
         generation=cluster.shape.generation,
         is_budget_spent=False,
         updated_retry=None,
