@@ -11,8 +11,8 @@ from typing import cast
 
 from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, simulated_success_replies
+from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor

@@ -1,4 +1,5 @@
 """The driver, which owns the cluster's state: it applies messages, plans, and reports events.
 
-Rules belong in `decider`, and threads and timers in `actors.runtime`.  Read `driver.py` first.
+`actor.py` has the actor with the mailbox, and `driver.py` what it does with each message.  Rules
+belong in `decider`, and timers and monitors in `actors.runtime`.
 """

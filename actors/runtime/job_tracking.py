@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports.events import ClusterEvent
+from cluster_reconciler.actors.reports.wall_clock import WallClock
 from cluster_reconciler.actors.runtime.driver_hook import DriverHook
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.monitors.checkpoints import CheckpointDownloader
@@ -20,7 +21,6 @@ from cluster_reconciler.actors.runtime.monitors.live import LiveSummaryCopier
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.service_inputs import ServiceInputs
 from cluster_reconciler.actors.runtime.snapshots import with_outputs_excluded
-from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.decider.state import lifecycle_of

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
-from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
-from cluster_reconciler.actors.system.mailbox import MessageIds, ProviderCallInfo
+from cluster_reconciler.actors.system.actor import ActorSystem
+from cluster_reconciler.actors.system.executor_actor import ExecutorActor
 from cluster_reconciler.executors.provider import ActorHandle, Behaviour
 
 THREAD_STACK_BYTES = 4 * 1024 * 1024
@@ -20,23 +20,8 @@ On CPython 3.11, endless recursion in a provider overflows a stack of up to 2 Mi
 process.  With 4 MiB it raises RecursionError, which can be handled.
 """
 
-
-class BehaviourActor(ContainedActor):
-    """An adapter that runs a plain object as an actor, by calling the object's `handle` method for
-    each message.
-    """
-
-    def __init__(self, system: ActorSystem, name: str, behaviour: Behaviour) -> None:
-        self._behaviour = behaviour
-        super().__init__(system, name)
-
-    def on_receive(self, message: object) -> None:
-        """Pass the message to the `handle()` method of the object that this actor wraps."""
-        self._behaviour.handle(message)
-
-    def context_of(self, _about: MessageIds, /) -> ProviderCallInfo:
-        """Return the name of the provider that this actor calls, if any, for the mailbox log."""
-        return ProviderCallInfo(getattr(self._behaviour, "provider_name", None))
+BehaviourActor = ExecutorActor
+"""The name that the class had in version 0.9.0."""
 
 
 def _unused_actor_name(system: ActorSystem, wanted: str) -> str:
@@ -62,13 +47,13 @@ class ThreadSpawner:
             ActorStartFailed: the system is stopping, or no thread could be started.
         """
         with self._lock:
-            actor = BehaviourActor(self._system, _unused_actor_name(self._system, name), behaviour)
+            actor = ExecutorActor(self._system, _unused_actor_name(self._system, name), behaviour)
         actor.start_contained(partial(self._system.threads.run, stack_bytes=THREAD_STACK_BYTES))
         actor.watch(died)
         return actor
 
 
-class _SteppedActor(BehaviourActor):
+class _SteppedActor(ExecutorActor):
     """An actor that a test can kill."""
 
     turns: "deque[_SteppedActor]"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ShapeRefused
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.runtime import wall_clock
+from cluster_reconciler.actors.reports import wall_clock
 from cluster_reconciler.actors.runtime.monitors import leases as lease_check
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import ProviderListing, build_takeover_state

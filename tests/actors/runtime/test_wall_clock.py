@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, EventKind, Group, ProviderError, RetryPolicy
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.runtime.wall_clock import WallClock
+from cluster_reconciler.actors.reports.wall_clock import WallClock
 from cluster_reconciler.actors.service.status_view import job_views
 from cluster_reconciler.actors.system.clock import END_OF_TIME, SystemClock
 from cluster_reconciler.executors.providers.memory import MemoryProvider

@@ -10,9 +10,9 @@ import pytest
 from cluster_reconciler.actors.system import threads
 from cluster_reconciler.actors.system.actor import ActorStartFailed, ActorSystem, ContainedActor
 from cluster_reconciler.actors.system.clock import ManualClock
+from cluster_reconciler.actors.system.executor_actor import ExecutorActor
 from cluster_reconciler.actors.system.spawning import (
     THREAD_STACK_BYTES,
-    BehaviourActor,
     SteppingSpawner,
     ThreadSpawner,
 )
@@ -97,13 +97,13 @@ def test_spawning_an_actor_leaves_pythons_default_thread_stack_size_unchanged(sy
 
 
 def test_spawning_and_stopping_a_hundred_actors_leaks_no_threads(system, monkeypatch):
-    deliveries, receive = [], BehaviourActor.on_receive
+    deliveries, receive = [], ExecutorActor.on_receive
 
     def noting(actor, message):
         deliveries.append(actor.delivery)
         receive(actor, message)
 
-    monkeypatch.setattr(BehaviourActor, "on_receive", noting)
+    monkeypatch.setattr(ExecutorActor, "on_receive", noting)
     spawner, baseline = ThreadSpawner(system), Baseline()
     for number in range(100):
         notes = Notes("a", [])

@@ -7,8 +7,8 @@ import pytest
 from msgspec import Struct
 
 import cluster_reconciler.messages as m
+from cluster_reconciler.actors.driver import actor as driver_actor
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.runtime import driver_actor
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.system.describe import describe

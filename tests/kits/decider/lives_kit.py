@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
@@ -13,7 +14,6 @@ from cluster_reconciler.actors.resume.keeping import (
     StateFileCompleteness,
     decide_which_jobs_to_reuse,
 )
-from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store.file import decode_state, encode_state
 from cluster_reconciler.actors.store.first_state import ProviderListing, build_takeover_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker

@@ -3,10 +3,10 @@
 from datetime import timedelta
 
 from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.actors.store.file import decode_state, encode_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
