@@ -11,7 +11,7 @@ That takes 0.03 µs; an `isinstance` or a `case` that does not match takes 0.18 
 """
 
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, BootSpec, ProviderMount, ReadyCheck
-from cluster_reconciler.messages.codes import Step, WaitKind
+from cluster_reconciler.messages.codes import Refusal, Step, WaitCause, WaitKind
 from cluster_reconciler.messages.commands import (
     BootstrapConvergenceObserved,
     BootstrapSessionSpec,
@@ -216,6 +216,7 @@ __all__ = [
     "ProviderMount",
     "RateObserved",
     "ReadyCheck",
+    "Refusal",
     "RetryPolicy",
     "RoleId",
     "Room",
@@ -241,6 +242,7 @@ __all__ = [
     "SwarmJoinTemplate",
     "Trigger",
     "UpdateDesired",
+    "WaitCause",
     "WaitKind",
     "expand_node_group",
     "is_adopt_only",

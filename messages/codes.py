@@ -111,3 +111,80 @@ class Step(StrEnum):
     """The cluster has crashed, and manages its machines no longer.  No event follows."""
     OUTAGE_RISK = auto()
     """A removal or stop of nodes may leave a service without a healthy node."""
+
+
+class Refusal(StrEnum):
+    """Why the driver has refused a message, which then changes nothing."""
+
+    MALFORMED = auto()
+    """A field of the report has a wrong type or an impossible value."""
+    UNKNOWN_TYPE = auto()
+    """The driver takes no message of this type."""
+    UNKNOWN_NODE = auto()
+    OTHER_ATTEMPT = auto()
+    """The message names an attempt that is not the node's current one."""
+    NOT_PENDING = auto()
+    """The node does not await this result: the operation was answered, or it has timed out."""
+    ALREADY_ENDED = auto()
+    """The attempt or command that the message concerns has failed, ended or begun to stop."""
+    NOT_RUNNING = auto()
+    """The report concerns a session or command that the node is not running."""
+    NOTHING_NEW = auto()
+    """The driver already has this report, or a later one."""
+    NOT_APPLICABLE = auto()
+    """The report does not fit the node, such as a price for a node without a paid machine."""
+    HOST_DECIDES = auto()
+    """The node has announced itself, but only the host program's `report_ready` makes it ready."""
+    INVALID_REQUEST = auto()
+    """The new shape or the request breaks a rule.  Its sender gets `ShapeRefused`."""
+    STOPPING = auto()
+    """The cluster is draining, and takes no more changes."""
+    CANCELLED = auto()
+    """The sender stopped waiting before the driver reached its request."""
+
+
+class WaitCause(StrEnum):
+    """What keeps a node from its next step, for the mailbox log and the timeline.
+
+    Unlike a `WaitKind`, a cause stays the same while a provider call is retried or polled.
+    """
+
+    # The ordinary steps of a node's start and stop.
+    MACHINE = auto()
+    ADDRESS = auto()
+    START = auto()
+    SETUP = auto()
+    READY = auto()
+    MACHINE_CHECK = auto()
+    STOP = auto()
+    FETCH = auto()
+    DESTROY = auto()
+
+    # Limits, other nodes, and the user.
+    IN_FLIGHT = auto()
+    PARALLEL = auto()
+    REPAIR_SHARE = auto()
+    MAX_UNAVAILABLE = auto()
+    MAX_FAILURES = auto()
+    BUDGET_PER_HOUR = auto()
+    BUDGET_TOTAL = auto()
+    CAPACITY = auto()
+    NO_PROVIDER = auto()
+    RESTART = auto()
+    AFTER = auto()
+    NAMED_NODES = auto()
+    DEPENDENTS = auto()
+    GANG = auto()
+    POOL = auto()
+    REPORT_READY = auto()
+    STOPPED = auto()
+
+    # What only a provider knows.
+    QUEUE = auto()
+    SCHEDULER = auto()
+    SLOT = auto()
+    GPUS = auto()
+    CORDONED = auto()
+    NEVER_STARTS = auto()
+    UNREACHABLE = auto()
+    PROVIDER_WORK = auto()

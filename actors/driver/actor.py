@@ -1,46 +1,31 @@
-"""Gives the driver a mailbox and a thread, and remembers what happened to each node."""
+"""The driver's actor: it gives `Driver` a mailbox and a thread, and writes the mailbox log."""
 
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from datetime import datetime
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost, StatusQuery
+from cluster_reconciler.actors.driver.logged_actions import completed_record, failed_record
 from cluster_reconciler.actors.driver.outputs import Output, Reply
+from cluster_reconciler.actors.driver.story import History, summarize_message
+from cluster_reconciler.actors.driver.waits import WaitWatcher
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.reports.node_waits import NodeWait
 from cluster_reconciler.actors.reports.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
-from cluster_reconciler.actors.system.describe import describe_message_safely
+from cluster_reconciler.actors.system.log import log_mailbox_record
 from cluster_reconciler.actors.system.mailbox import (
-    Delivery,
+    MailboxRecord,
     MessageIds,
     ProviderCallInfo,
     message_ids,
 )
-from cluster_reconciler.actors.system.orders import RequestName, request_name_of, unwrap_request
-from cluster_reconciler.actors.system.text import one_line
-from cluster_reconciler.messages import LogicalNodeId
-from cluster_reconciler.messages.addresses import group_of
-
-REMEMBERED_MAX = 10_000
-"""The number of recent messages and events that are kept for `Cluster.story`."""
-
-
-class _MessageSummary(Struct, frozen=True):
-    """What a node's history (`story`) shows of a message, without the message itself."""
-
-    at: datetime
-    type_name: str
-    about: MessageIds
-    order: RequestName | None
-    description: str
-    is_refused: bool
+from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.messages import LogicalNodeId, RunPass
 
 
 class DriverActor(ContainedActor):
@@ -67,12 +52,11 @@ class DriverActor(ContainedActor):
         self._host = host
         self._handled = handled
         self.wall = wall
-        self._latest: deque[Delivery | _MessageSummary | ClusterEvent] = deque(
-            maxlen=REMEMBERED_MAX
-        )
-        """The recent messages and events.  Appending and copying are atomic, so there is no lock.
-        """
-        self.note: Callable[[ClusterEvent], None] = self._latest.append
+        self._history = History()
+        self._waits = WaitWatcher(driver)
+        self._record: MailboxRecord | None = None
+        """The log record of the present message, or None while the mailbox log is off."""
+        self.note: Callable[[ClusterEvent], None] = self._history.add
         """A function that appends an event to the history of recent messages and events."""
         self.changed: Callable[[set[LogicalNodeId]], None] | None = None
         """A callback that receives the ids of the nodes that each message has changed.  It runs
@@ -91,24 +75,43 @@ class DriverActor(ContainedActor):
         The constructor's `handled` callback runs afterwards, even after an exception.
         """
         with self.deadline:
-            self._handle(message)
+            record, self._record = self._record, None
+            self._handle(message, record)
+            if type(message) is RunPass:
+                for wait in self._waits.changes(with_steps=record is not None):
+                    self.note_wait(wait)
 
-    def _handle(self, message: object) -> None:
+    def log_record(self, record: MailboxRecord) -> None:
+        """Keep the record until the driver has handled its message, and the result is known."""
+        self._record = record
+
+    def note_wait(self, wait: NodeWait) -> None:
+        """Add a change of a node's wait to its history and to the log.  Any thread may call it."""
+        self._history.add_wait(wait)
+        if logger.is_enabled("TRACE"):
+            run = self.system.run
+            wait = replace(wait, run_id=run.run_id, cluster=run.cluster)
+            logger.trace("{}{}: {}", run.prefix, wait.subject, wait.text, wait=wait)
+
+    def _handle(self, message: object, record: MailboxRecord | None) -> None:
         self.raised = None
         assert self.delivery is not None, "a message that was not delivered"
         if type(message) is not Asked:
-            self._latest.append(self.delivery)
+            self._history.add(self.delivery)
         # Use the delivery time, which the trace records, so that a replay reaches the same state.
         now = self.delivery.at
         try:
             outputs = self._driver.handle(message, now)
-            # Leave status queries out of the message history (`_latest`), which they would flood.
+            # Log before carrying out the outputs, so that the record precedes those it causes.
+            if record is not None:
+                log_mailbox_record(completed_record(record, message, outputs, self._driver))
+                record = None
+            # Leave status queries out of the history, which they would flood.
             if type(message) is Asked and type(message.message) is not StatusQuery:
                 # Keep only a summary in the message history, because a request can hold a whole
                 # shape.
-                self._latest.append(
-                    _summarize_message(self.delivery, is_refused=not _was_request_accepted(outputs))
-                )
+                is_answered = any(type(out) is Reply and out.error is None for out in outputs)
+                self._history.add(summarize_message(self.delivery, is_refused=not is_answered))
             if self.changed is not None:
                 self.changed(self._driver.touched)
             if type(message) is Asked and self.wall is not None:
@@ -116,6 +119,8 @@ class DriverActor(ContainedActor):
             execute_driver_outputs(outputs, self._driver, now, self._host)
         except BaseException as error:
             self.raised = f"{type(error).__name__}: {error}"
+            if record is not None:
+                log_mailbox_record(failed_record(record, error))
             raise
         finally:
             if self._handled is not None:
@@ -140,66 +145,8 @@ class DriverActor(ContainedActor):
             self.broken = error
 
     def story(self, node: LogicalNodeId) -> list[str]:
-        """Return one node's recent messages and events as lines of text, oldest first.
-
-        They include requests, such as a restart, for the node, its group or the whole cluster.  The
-        lines contain no secrets.
-        """
-        lines = []
-        for entry in self._latest.copy():
-            if isinstance(entry, ClusterEvent):
-                if entry.node == node:
-                    lines.append(f"{self._format_time(entry.at)}     {one_line(entry.text)}")
-                continue
-            summary = _summarize_message(entry) if isinstance(entry, Delivery) else entry
-            if line := _history_heading(summary, node):
-                if summary.is_refused:
-                    line += " (refused)"
-                if summary.description:
-                    line += f": {summary.description}"
-                lines.append(f"{self._format_time(summary.at)} {line}")
-        return lines
-
-    def _format_time(self, at: datetime) -> str:
-        return (self.wall.to_wall_time(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
-
-
-def _summarize_message(delivery: Delivery, *, is_refused: bool = False) -> _MessageSummary:
-    """Return the time, type and description of a driver's message, for a node's history."""
-    message = delivery.message
-    request = unwrap_request(message)
-    return _MessageSummary(
-        delivery.at,
-        type(request).__name__,
-        message_ids(message),
-        request_name_of(message),
-        describe_message_safely(request),
-        is_refused,
-    )
-
-
-def _was_request_accepted(outputs: Iterable[Output]) -> bool:
-    """Return whether the driver's `outputs` contain a successful reply to the request.
-
-    A request that its sender has cancelled gets no reply at all.
-    """
-    return any(isinstance(output, Reply) and output.error is None for output in outputs)
-
-
-def _history_heading(summary: _MessageSummary, node: LogicalNodeId) -> str | None:
-    """Return a message's heading in the node's history, such as "restart worker-1".
-
-    Return None if the message does not concern this node.
-    """
-    about = summary.about
-    order = summary.order
-    if about.node == node:
-        name = order.method if order else summary.type_name
-        return f"{name} {node}" + ("" if about.attempt is None else f" attempt {about.attempt}")
-    if order is None:
-        return None
-    named = [name for name in (node, group_of(node)) if name in order.names]
-    return " ".join((order.method, *named)) if named or not order.names else None
+        """Return one node's recent messages, events and waits as lines of text, oldest first."""
+        return self._history.story(node, self.wall.to_wall_time if self.wall else lambda at: at)
 
 
 def _with_wall_clock_times(output: Output, wall: WallClock) -> Output:

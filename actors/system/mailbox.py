@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from itertools import count
 from typing import NamedTuple, final
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.system.orders import RequestName, request_name_of, unwrap_request
 from cluster_reconciler.actors.system.text import one_line
+from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapObserved,
@@ -30,12 +32,18 @@ from cluster_reconciler.messages import (
     OrderNodes,
     PlannedEffect,
     RateObserved,
+    Refusal,
     RoomSeen,
+    RunId,
     kind_of,
 )
 from cluster_reconciler.messages.money import dollars
 
+ACTIONS_SHOWN = 10
+"""The most actions that a log line names.  Its record has all of them."""
+
 _NODE_NAME = re.compile(r"[^=]+-\d+")
+_cluster_numbers = count(1)
 
 
 class MessageIds(NamedTuple):
@@ -51,6 +59,42 @@ class ProviderCallInfo(NamedTuple):
 
     provider: str | None = None
     call: OperationKind | None = None
+
+
+class RunLabel(NamedTuple):
+    """Tells the log lines of the clusters in one process apart."""
+
+    run_id: RunId | None = None
+    cluster: int | None = None
+    """The cluster's number among those of this process, since several may have one `run_id`."""
+
+    @classmethod
+    def for_new_cluster(cls, run_id: RunId) -> "RunLabel":
+        """Return a label with the next cluster number."""
+        return cls(run_id, next(_cluster_numbers))
+
+    @property
+    def prefix(self) -> str:
+        """Return the start of the cluster's log lines."""
+        return "" if self.run_id is None else f"run {self.run_id}/{self.cluster}: "
+
+
+class LoggedAction(Struct, frozen=True, gc=False):
+    """A step that the driver has taken for a node while it handled a message."""
+
+    kind: str
+    """The name of the action's class, such as "Dispatch", or "Expire" for a missed deadline."""
+    node: LogicalNodeId
+    attempt: NodeAttemptId | None
+    operation: OperationId | None = None
+    detail: str = ""
+    """A code: the kind of provider call, a job's result, or why the node is deleted."""
+
+    def __str__(self) -> str:
+        about = self.operation or (self.attempt and f"attempt {self.attempt}")
+        return " ".join(map(str, filter(None, (self.kind, self.node, about)))) + (
+            f" ({self.detail})" if self.detail else ""
+        )
 
 
 class MailboxRecord(Struct, frozen=True, gc=False):
@@ -82,6 +126,16 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     """What `operation` asks of the provider, such as "create_lease"."""
     outcome: str = ""
     """What the message reports, such as "LeaseCreated" or "CommandEnded (exit code 1)"."""
+    run_id: RunId | None = None
+    cluster: int | None = None
+    accepted: bool | None = None
+    """Whether the driver has handled the message without a `refusal` or an exception.  It is None
+    for an executor, which logs a message before its provider call, since that may never return.
+    """
+    refusal: Refusal | None = None
+    raised: str = ""
+    """The name of the exception's class, if the driver has raised one."""
+    actions: tuple[LoggedAction, ...] = ()
 
     @property
     def text(self) -> str:
@@ -95,7 +149,15 @@ class MailboxRecord(Struct, frozen=True, gc=False):
         facts = [" ".join(map(str, words)), operation, self.outcome]
         about = ", ".join(filter(None, map(str.strip, facts)))
         head = f"{self.actor} handles {self.message_type} #{self.sequence}"
-        return f"{head}: {one_line(about)}" if about else head
+        line = RunLabel(self.run_id, self.cluster).prefix + head
+        line += f": {one_line(about)}" if about else ""
+        if self.raised:
+            return f"{line} -> raised {self.raised}"
+        if self.refusal:
+            return f"{line} -> refused ({self.refusal})"
+        if self.actions:
+            return f"{line} -> {join_first_few([*map(str, self.actions)], ACTIONS_SHOWN)}"
+        return f"{line} -> accepted" if self.accepted else line
 
 
 @final
@@ -126,12 +188,14 @@ class Delivery(Struct, frozen=True):
             tuple(name for name in order.names if "=" not in name),
         )
 
-    def full_record(self, context_of: Callable[[MessageIds], ProviderCallInfo]) -> MailboxRecord:
+    def full_record(
+        self, run: RunLabel, context_of: Callable[[MessageIds], ProviderCallInfo]
+    ) -> MailboxRecord:
         """Return this message's log entry, including its provider, provider call and outcome.
 
         `context_of` looks up the provider and the kind of call from the ids in the message.
         """
-        record = self.record()
+        record = replace(self.record(), run_id=run.run_id, cluster=run.cluster)
         message = unwrap_request(self.message)
         # Ignore errors in describing a malformed message, so that logging cannot stop its delivery.
         with suppress(Exception):

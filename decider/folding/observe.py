@@ -10,6 +10,7 @@
 """
 
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -59,6 +60,7 @@ from cluster_reconciler.messages import (
     OperationSucceeded,
     OutputsAbandoned,
     RateObserved,
+    Refusal,
     Saved,
     SessionObservation,
     SwactorJoined,
@@ -78,7 +80,7 @@ def observe(
     """Return the node updated with a report about it, or the same object if the report is
     ignored.
     """
-    return node if refusal(node, observation) is not None else fold(node, observation, now, retry)
+    return node if why_ignore_report(node, observation) else fold(node, observation, now, retry)
 
 
 def fold(
@@ -143,7 +145,23 @@ def _apply_hourly_rate(node: ManagedNode, observation: RateObserved, now: dateti
     return replace(node, bill=bill)
 
 
+class Refused(NamedTuple):
+    """Why a report is ignored, as a code and as text."""
+
+    code: Refusal
+    text: str
+
+
+_NOTHING_NEW = Refused(Refusal.NOTHING_NEW, "it says nothing new")
+
+
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
+    """Return the text of `why_ignore_report`, or None if the report should be applied."""
+    refused = why_ignore_report(node, observation)
+    return refused.text if refused else None
+
+
+def why_ignore_report(node: ManagedNode, observation: NodeObservation) -> Refused | None:
     """Return why a report about the node must be ignored, or None if it should be applied.
 
     For example, a report is ignored if it answers an outdated provider call.
@@ -158,13 +176,16 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
         is_owed = node.intent is DELETING and (
             has_unfetched_outputs(node) or has_unread_result(node)
         )
-        return None if is_owed else "the node waits for no fetch"
+        return None if is_owed else Refused(Refusal.NOT_APPLICABLE, "the node waits for no fetch")
     if type(observation) is CleanupUnblocked:
         waits = node.intent is DELETING and node.retry.next_effect_at is not None
-        return None if waits else "its cleanup does not wait"
+        return None if waits else Refused(Refusal.NOT_APPLICABLE, "its cleanup does not wait")
     if type(observation) is RateObserved:
         is_usable = 0 <= observation.per_hour <= DOLLARS_MAX and observation.unseen >= timedelta(0)
-        return None if node.bill and is_usable else "the node has no bill, or that is no rate"
+        if node.bill and is_usable:
+            return None
+        code = Refusal.NOT_APPLICABLE if is_usable else Refusal.MALFORMED
+        return Refused(code, "the node has no bill, or that is no rate")
     if type(observation) is Saved:
         return _why_ignore_checkpoint_copy(node, observation)
     if node.life is not None or type(observation) is CommandEnded:
@@ -172,7 +193,7 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     return _why_ignore_session_report(node, observation)
 
 
-def _why_ignore_checkpoint_copy(node: ManagedNode, saved: Saved) -> str | None:
+def _why_ignore_checkpoint_copy(node: ManagedNode, saved: Saved) -> Refused | None:
     """Return the reason to ignore `saved`, a report that the node's checkpoints have been copied.
 
     Return None if the report is valid.  It remains valid if the node's machine was lost just after
@@ -180,74 +201,96 @@ def _why_ignore_checkpoint_copy(node: ManagedNode, saved: Saved) -> str | None:
     """
     life = node.life
     if life is None or life.number != saved.life or life.is_setup or not life.has_run:
-        return f"stale: the node's command is not at life {saved.life}"
+        text = f"stale: the node's command is not at life {saved.life}"
+        return Refused(Refusal.NOT_RUNNING, text)
     is_over = life.result or type(life.fetch) is Fetched or node.record.stage is DESTROYED
-    return "stale: the life is over" if is_over or not saved.folder else None
+    if is_over or not saved.folder:
+        return Refused(Refusal.ALREADY_ENDED, "stale: the life is over")
+    return None
 
 
-def _why_ignore_command_report(node: ManagedNode, observation: SessionObservation) -> str | None:
+def _why_ignore_command_report(
+    node: ManagedNode, observation: SessionObservation
+) -> Refused | None:
     """Return why to ignore a report on a command's startup or exit, or None to apply it.
 
     Such a report counts only while `node.life` says that the command or its setup runs.
     """
     life, facts = node.life, node.record.bootstrap
     if life is None or not life.runs:
-        return "no life of the node runs"
+        return Refused(Refusal.NOT_RUNNING, "no life of the node runs")
     if type(observation) is SwactorJoined and life.is_setup:
-        return "a setup never counts as ready"
+        return Refused(Refusal.NOT_APPLICABLE, "a setup never counts as ready")
     if type(observation) is CommandEnded and facts and facts.session_id == observation.session_id:
         return None
     return _why_ignore_session_report(node, observation)
 
 
-def _why_ignore_result(node: ManagedNode, operation: OperationId) -> str | None:
+def _why_ignore_result(node: ManagedNode, operation: OperationId) -> Refused | None:
     """Return why to ignore the result of a provider call, or None if the node is awaiting it."""
-    if node.pending is None:
-        return f"stale: {operation} is not pending, nothing is"
-    if node.pending.id != operation:
-        return f"stale: {operation} is not pending, {node.pending.id} is"
-    return None
+    if node.pending is not None and node.pending.id == operation:
+        return None
+    awaited = node.pending.id if node.pending else "nothing"
+    return Refused(Refusal.NOT_PENDING, f"stale: {operation} is not pending, {awaited} is")
 
 
-def _why_ignore_loss(node: ManagedNode) -> str | None:
+def _why_ignore_loss(node: ManagedNode) -> Refused | None:
     """Return why to ignore a report that the node is no longer alive, or None to apply it."""
     if node.record.failed_at is not None:
-        return f"the attempt has failed already: {node.record.failed_reason}"
+        return _already_failed(node)
     if node.intent is DELETING:
-        return "the node is being deleted already"
+        return Refused(Refusal.ALREADY_ENDED, "the node is being deleted already")
     return None
 
 
-def _why_ignore_missing_machine(node: ManagedNode) -> str | None:
+def _already_failed(node: ManagedNode) -> Refused:
+    text = f"the attempt has failed already: {node.record.failed_reason}"
+    return Refused(Refusal.ALREADY_ENDED, text)
+
+
+def _why_ignore_missing_machine(node: ManagedNode) -> Refused | None:
     """Return why to ignore a report that the node's machine seems gone, or None to apply it."""
     if node.record.lease is None:
-        return "the node has no machine yet"
-    return "it says nothing new" if node.missing is not None else None
+        return Refused(Refusal.NOT_APPLICABLE, "the node has no machine yet")
+    return _NOTHING_NEW if node.missing is not None else None
 
 
-def _why_ignore_session_report(node: ManagedNode, observation: SessionObservation) -> str | None:
+def _why_ignore_session_report(
+    node: ManagedNode, observation: SessionObservation
+) -> Refused | None:
     """Return why to ignore a report about the node's startup, or None to apply it.
 
     For example, the report may be a duplicate, or concern an earlier startup.
     """
     if node.record.failed_at is not None:
-        return f"the attempt has failed already: {node.record.failed_reason}"
+        return _already_failed(node)
     if node.active_bootstrap is None:
         starting = node.pending is not None and node.pending.kind is OperationKind.START_BOOTSTRAP
         if not (starting or (has_ambiguous_start(node) and not _reports_file_copying(observation))):
-            return f"session {observation.session_id} is not active, no session is"
-        return "kept already" if observation in node.kept else None
+            return _other_session(node, observation)
+        return Refused(Refusal.NOTHING_NEW, "kept already") if observation in node.kept else None
     if node.active_bootstrap != observation.session_id:
-        return f"session {observation.session_id} is not active, {node.active_bootstrap} is"
+        return _other_session(node, observation)
     if type(observation) is SwactorJoined and node.record.swactor is not None:
-        return f"the node has joined already, as {node.record.swactor.swactor_id}"
+        text = f"the node has joined already, as {node.record.swactor.swactor_id}"
+        return Refused(Refusal.NOTHING_NEW, text)
     if type(observation) is BootstrapObserved:
         facts = node.record.bootstrap
         old_news = facts is not None and is_startup_report_redundant(facts, observation)
-        return "it says nothing new" if old_news else None
+        return _NOTHING_NEW if old_news else None
     if type(observation) is BootstrapFailed and node.intent is DELETING:
-        return "the node is being deleted: this failure needs no backoff"
+        text = "the node is being deleted: this failure needs no backoff"
+        return Refused(Refusal.ALREADY_ENDED, text)
     return None
+
+
+def _other_session(node: ManagedNode, observation: SessionObservation) -> Refused:
+    """Refuse a report about a session that is not the node's active one."""
+    active = "no session" if node.active_bootstrap is None else node.active_bootstrap
+    text = f"session {observation.session_id} is not active, {active} is"
+    facts = node.record.bootstrap
+    has_completed = node.record.ready and facts and facts.session_id == observation.session_id
+    return Refused(Refusal.NOTHING_NEW if has_completed else Refusal.NOT_RUNNING, text)
 
 
 def _with_startup_progress_record(node: ManagedNode, now: datetime) -> ManagedNode:

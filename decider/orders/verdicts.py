@@ -10,6 +10,7 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeObservation,
     OrderNodes,
+    Refusal,
     ShapeError,
     SwactorJoined,
 )
@@ -81,6 +82,13 @@ def is_request_stale(
         # running its setup again.
         return True
     return not is_live(node) or (life.has_run and not life.runs)
+
+
+def stale_request_code(order: OrderNodes, node: ManagedNode | None) -> Refusal:
+    """Return in what way a request is too late, if `is_request_stale` says that it is."""
+    if node is None:
+        return Refusal.UNKNOWN_NODE
+    return Refusal.ALREADY_ENDED if node.attempt == order.attempt else Refusal.OTHER_ATTEMPT
 
 
 def may_be_pruned(node: ManagedNode, desired: ExpandedShape) -> bool:

@@ -32,9 +32,8 @@ NODES = 200
 
 
 def count_instructions(work):
-    """Call `work` from inside libc's `lfind`, the only function in which Valgrind counts."""
-    callback = ctypes.CFUNCTYPE(ctypes.c_int)(lambda: work() or 0)
-    ctypes.CDLL(None).lfind(b"", b"", ctypes.byref(ctypes.c_size_t(1)), 1, callback)
+    """Call `work` through ctypes, because Valgrind is told to count only inside `ffi_call`."""
+    ctypes.pythonapi.PyObject_CallNoArgs(ctypes.py_object(work))
 
 
 class Timers(ManualTimers):
@@ -114,12 +113,13 @@ def run_workload(name):
 
 def instructions_per_message(python, name):
     with tempfile.TemporaryDirectory() as folder:
-        valgrind = ["valgrind", "--tool=callgrind", "--toggle-collect=lfind"]
+        valgrind = ["valgrind", "--tool=callgrind", "--toggle-collect=ffi_call"]
         done = subprocess.run(
             [*valgrind, f"--callgrind-out-file={folder}/out", python, "-P", __file__, name],
             env=os.environ | {"PYTHONHASHSEED": "0", "XDG_STATE_HOME": folder},
             capture_output=True,
             text=True,
+            check=False,
         )
     assert done.returncode == 0, done.stderr
     return int(re.search(r"Collected : (\d+)", done.stderr)[1]) / int(done.stdout)

@@ -145,7 +145,7 @@ FAULTS = {
     ),
     "any result answers what is pending": (
         "decider.folding.observe:_why_ignore_result",
-        lambda _right, node, _operation: None if node.pending else "nothing is pending",
+        lambda right, node, operation: None if node.pending else right(node, operation),
     ),
     "an operation runs twice": (
         f"{_OPERATIONS}.ledger:OperationLedger.find_duplicate",

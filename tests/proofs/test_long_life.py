@@ -9,10 +9,10 @@ import pytest
 PROGRAM = """
 from functools import partial
 from cluster_reconciler.decider.folding import machine_owners
-from cluster_reconciler.actors.driver import actor as driver_actor
+from cluster_reconciler.actors.driver import story
 from cluster_reconciler.actors.runtime import assembly, event_log, host
 from tests.proofs import long_life
-driver_actor.REMEMBERED_MAX, machine_owners._REBUILD_SLACK = 100, 10
+story.REMEMBERED_MAX, machine_owners._REBUILD_SLACK = 100, 10
 assembly.Subscriptions = partial(assembly.Subscriptions, past_max=10)
 event_log._without_numbers = event_log._without_numbers.__wrapped__
 {}

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
+from cluster_reconciler.actors.reports.node_waits import NodeWait, cause_of_provider_wait
 from cluster_reconciler.actors.reports.provider_lists import EntryStatus
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
@@ -39,8 +40,10 @@ class ProviderNotices:
         warn: Callable[[str, str | None], None],
         publish: Callable[[ClusterEvent], None],
         lost: Callable[..., None] = lambda _identity, _reason, **_details: None,
+        note_wait: Callable[[NodeWait], None] = lambda _wait: None,
     ) -> None:
-        """Store the callbacks that show warnings, publish events and report lost nodes."""
+        """Store the callbacks for warnings, events, lost nodes and the mailbox log."""
+        self._note_wait = note_wait
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
@@ -66,12 +69,17 @@ class ProviderNotices:
         """
         with self._lock:
             before, now = self._waits.pop(identity, None), self._clock.now()
+            if wait is not None and wait.kind is None:
+                wait = replace(wait, kind=wait_kind_of(wait.what))
+            cause = cause_of_provider_wait(wait)
+            if cause != cause_of_provider_wait(before[0] if before else None):
+                self._note_wait(
+                    NodeWait(now, identity.node, identity.attempt, cause, by_provider=True)
+                )
             # Publish no event when the node stops waiting.  Either its attempt is over, or the next
             # stage of its startup publishes an event.
             if wait is None:
                 return
-            if wait.kind is None:
-                wait = replace(wait, kind=wait_kind_of(wait.what))
             since = now
             if wait.kind in _FOR_SLOT and before and before[0].kind is wait.kind:
                 since = before[1]

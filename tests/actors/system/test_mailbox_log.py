@@ -17,11 +17,13 @@ SECRET = "hunter2"
 
 @pytest.fixture
 def lines():
-    """A function that returns the mailbox log's lines, without their sequence numbers."""
+    """A function that returns the mailbox log's lines, without their numbers and `accepted`."""
     found = []
     loguru.logger.enable("cluster_reconciler")
     sink = loguru.logger.add(
-        lambda line: found.append(re.sub(r" #\d+", "", line.record["message"])),
+        lambda line: found.append(
+            re.sub(r"^run 1/\d+: | #\d+| -> accepted$", "", line.record["message"])
+        ),
         level="TRACE",
         filter=lambda record: "mailbox" in record["extra"],
     )
@@ -66,7 +68,7 @@ def test_the_log_follows_a_worker_to_another_provider_and_has_no_secrets(lines):
         f"{result} 3 on cloud, create_lease op(3,2), LeaseCreated",
     ]
     assert [line for line in lines() if line in expected] == expected
-    assert all(" on " in line for line in lines() if "w-0" in line)
+    assert all(" on " in line for line in lines() if ": w-0" in line)
     assert "driver handles RoomSeen: on lab, capacity for w (full)" in lines()
     assert SECRET not in "".join(lines())
 
@@ -77,7 +79,9 @@ def test_a_late_message_is_not_attributed_to_the_new_provider(lines):
     world.cluster.tell(NodeObserved("w-0", 1, NodeLost("late")))
     world.settle()
 
-    assert "driver handles NodeObserved: w-0 attempt 1, NodeLost" in lines()
+    assert (
+        "driver handles NodeObserved: w-0 attempt 1, NodeLost -> refused (other_attempt)" in lines()
+    )
     assert world.cluster.events[-1].provider is None
 
 

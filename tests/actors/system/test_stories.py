@@ -8,6 +8,7 @@ from msgspec import Struct
 
 import cluster_reconciler.messages as m
 from cluster_reconciler.actors.driver import actor as driver_actor
+from cluster_reconciler.actors.driver import story
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import ManualClock
@@ -97,7 +98,7 @@ def test_node_history_lists_the_nodes_messages_and_events_along_with_any_handler
 
 
 def test_node_history_drops_its_oldest_lines_at_the_limit(monkeypatch):
-    monkeypatch.setattr(driver_actor, "REMEMBERED_MAX", 3)
+    monkeypatch.setattr(story, "REMEMBERED_MAX", 3)
     actor = actor_after(*(seen(m.NodeLost(str(number))) for number in range(1, 6)))
     assert [line[-1] for line in actor.story(NODE)] == ["3", "4", "5"]
 
