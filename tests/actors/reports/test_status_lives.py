@@ -168,7 +168,8 @@ def test_an_unresponsive_provider_does_not_block_the_cluster_status():
         told = [
             [node.details for node in nodes_with_details(quick, providers, span)] for span in spans
         ]
-        stuck = [t for t in threading.enumerate() if t.name == "describe-7-silent"]
+        stuck = [t for t in threading.enumerate() if t.name.startswith("describe-silent-")]
+        of_a_namesake, _ = nodes_with_details(quick, [Talking("silent")])
         never.set()
 
     # then its details are missing, and few threads wait for it
@@ -177,3 +178,5 @@ def test_an_unresponsive_provider_does_not_block_the_cluster_status():
     assert told[0] == [{"details": "the provider did not answer within 0.1 s"}, name]
     assert told[-1] == [{"details": "not asked: 4 earlier questions are unanswered"}, name]
     assert len(stuck) == UNANSWERED_MAX
+    # and another cluster's provider of the same kind is still asked
+    assert of_a_namesake.details == {"name": "run 7, node s-0, attempt 1"}

@@ -1,13 +1,15 @@
 """Events that go to a callback or a pykka actor."""
 
 import threading
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pykka
 import pytest
 
-from cluster_reconciler.actors.runtime.receiver import EventDelivery
-from tests.kits.runtime.cluster_kit import start, started
+from cluster_reconciler.actors.runtime.receiver import FINISH_S, EventDelivery, is_calling_actor
+from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.executors.support.background import Loop
+from tests.kits.runtime.cluster_kit import nodes, start, started
 from tests.kits.waiting import DEADLINE_S, until
 
 
@@ -21,7 +23,12 @@ class Forwarder(pykka.ThreadingActor):
 
 @pytest.fixture(params=["function", "actor"])
 def receiver(request):
-    yield Forwarder.start if request.param == "actor" else lambda handle: handle
+    return Forwarder.start if request.param == "actor" else lambda handle: handle
+
+
+@pytest.fixture(autouse=True)
+def stop_actors():
+    yield
     for actor in pykka.ActorRegistry.get_by_class(Forwarder):
         actor.stop(timeout=DEADLINE_S)
 
@@ -93,3 +100,49 @@ async def coroutine(event):
 def test_a_receiver_that_could_not_take_events_is_refused(wrong):
     with pytest.raises(ValueError, match="on_event"):
         start(on_event=wrong)
+
+
+def test_another_actor_of_the_receivers_class_waits_for_the_receiver_when_it_closes(monkeypatch):
+    # given a receiver that is behind until somebody waits for it
+    seen, release, join = [], threading.Event(), Loop.join
+
+    def join_and_release(loop, seconds):
+        if loop._thread_name == "on-event" and seconds == FINISH_S:
+            release.set()
+        return join(loop, seconds)
+
+    def leave_the_with_block(cluster):
+        with cluster:
+            pass
+        return [*seen]
+
+    monkeypatch.setattr(Loop, "join", join_and_release)
+    receiver = Forwarder.start(lambda event: release.wait(DEADLINE_S) and seen.append(event))
+    cluster = started(on_event=receiver)
+
+    # when another actor of its class closes the cluster
+    seen_at_close = Forwarder.start(leave_the_with_block).ask(cluster, timeout=DEADLINE_S)
+    release.set()
+
+    # then the receiver has handled every event by then
+    assert seen_at_close == [*cluster.events(past=True)]
+
+
+def test_a_test_cluster_delivers_events_while_another_actor_of_the_receivers_class_steps_it():
+    seen = []
+    world = SteppingWorld(nodes(1), on_event=Forwarder.start(seen.append))
+
+    Forwarder.start(lambda _: world.settle()).ask("step", timeout=DEADLINE_S)
+
+    assert seen == [*world.cluster.events] != []
+
+
+def test_an_actor_is_recognised_by_its_instance_whatever_the_threads_name():
+    def rename_and_compare(actor):
+        threading.current_thread().name = "renamed"
+        return is_calling_actor(actor)
+
+    actor, other = Forwarder.start(rename_and_compare), Forwarder.start(print)
+    with ThreadPoolExecutor(thread_name_prefix="Forwarder-") as namesake:
+        assert not namesake.submit(is_calling_actor, actor).result()
+    assert [actor.ask(one, timeout=DEADLINE_S) for one in (actor, other)] == [True, False]
