@@ -49,6 +49,17 @@ def _dead_machines_to_clean_up(takeover: TakeoverResult) -> dict[AttemptIdentity
     }
 
 
+def known_leases(view: DriverView, kind: str) -> Known:
+    """Map each attempt on this provider to the id of its live machine, or to None."""
+    return {
+        attempt_identity(node.record.run_id, node_id, node.attempt): (
+            node.record.lease.lease_id if node.record.lease and is_live(node) else None
+        )
+        for node_id, node in view.nodes().items()
+        if node.record.desired.provider == kind
+    }
+
+
 class MachineLists:
     """Compares the providers' lists of machines with the cluster's.  It is thread-safe."""
 
@@ -79,7 +90,7 @@ class MachineLists:
                 view.desired.shape.run_id,
                 interval,
                 clock,
-                known=partial(self._known_leases, kind),
+                known=partial(known_leases, view, kind),
                 is_alive=is_alive,
                 missing=missing,
                 warn=warnings.warn,
@@ -149,16 +160,6 @@ class MachineLists:
         """
         for wait in [check.begin_final_check(seconds) for check in self._remaining_leak_checks()]:
             wait()
-
-    def _known_leases(self, kind: ProviderKind) -> Known:
-        """Map each attempt on this provider to the id of its live machine, or to None."""
-        return {
-            attempt_identity(node.record.run_id, node_id, node.attempt): (
-                node.record.lease.lease_id if node.record.lease and is_live(node) else None
-            )
-            for node_id, node in self._view.nodes().items()
-            if node.record.desired.provider == kind
-        }
 
     def note_destroyed_machine(self, result: ExecutorResult) -> None:
         """Tell the check for leaked machines that the operation in `result` has destroyed a
