@@ -224,6 +224,16 @@ The key is the provider's `id`, since it may be unhashable and must not be kept 
 """
 
 
+def missing_takeover_members(provider: object) -> list[str]:
+    """Return the members of `KeepsNodes` that a provider lacks, if it seems meant for takeovers."""
+    members = ("unattended", "expect")
+    is_meant = any(getattr(provider, name, None) for name in (*members, "finishes_jobs"))
+    if not is_meant or Capabilities.of(provider).takeover is not None:
+        return []
+    # Ignore `__getattr__`, as the check of a protocol does since Python 3.12.
+    return [name for name in members if inspect.getattr_static(provider, name, None) is None]
+
+
 def _declares(provider: object, flag: str) -> bool:
     """Return whether the provider itself sets this flag.
 

@@ -446,6 +446,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """Messages that name the service nodes with an old copy of their `inputs`, and the remedy.
     Only a status with details has them.
     """
+    found_reasons: dict[str, str] = {}
+    """The code that says why the takeover did not keep a node's machine, by node."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):

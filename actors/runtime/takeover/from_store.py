@@ -57,7 +57,11 @@ from cluster_reconciler.actors.store.first_state import (
     build_takeover_state,
     placeholder_spec,
 )
-from cluster_reconciler.executors.capabilities import Capabilities, capabilities_by_kind
+from cluster_reconciler.executors.capabilities import (
+    Capabilities,
+    capabilities_by_kind,
+    missing_takeover_members,
+)
 from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.outages import DECLARE_GONE
 from cluster_reconciler.executors.provider import Provider
@@ -79,9 +83,10 @@ SHORT_TIMEOUT = timedelta(seconds=5)
 is short because startup can then continue without the list.
 """
 MAY_BE_FOREIGN = (
-    "taking over {}, which {} does not list; such nodes and their results may be another "
+    "{} {}, which {} does not list; such nodes and their results may be another "
     "program's that has the default run_id too, so give each program its own `run_id`"
 )
+_VERBS = {"kept": "taking over", "replaced": "replacing", "removed": "destroying"}
 MAY_HAVE_TASKS = (
     "tasks of this run may be there, and the state file does not say which; try again when it "
     "answers"
@@ -163,13 +168,13 @@ def take_over_from_store(
         beyond = tuple(lease for lease in listed if lease.out_of_reach)
         for lease in beyond:
             logger.warning(STILL_ALIVE, describe_leftover(lease))
-        if shape.run_id == DEFAULT_RUN:
-            _warn_of_unknown_machines(listed, announced, store.path)
 
         spend = _recover_spend(file, stored or Stored(shape), records or store)
         first = build_takeover_state(
             stored, listings, shape, refused=file.is_unusable, spend_from=spend
         )
+        if shape.run_id == DEFAULT_RUN:
+            _warn_of_unknown_machines(first, announced, store.path)
         _announce_takeover(providers, _attempts_not_in_state_file(first, announced))
 
         left = tuple(map(_to_stray_lease, first.without_provider))
@@ -177,6 +182,7 @@ def take_over_from_store(
             *file.warnings,
             *_self_destruct_warnings(first, listings),
             *_missing_provider_warnings(left, store.path),
+            *_incomplete_provider_warnings(providers),
         )
         store.notes = (stored.notes if stored else {}) | store.notes
         resumed = ResumedRun(store, first, file.aside, warnings, left, code)
@@ -229,10 +235,22 @@ def _recover_spend(file: _LoadedStateFile, left: Stored, records: RunStore) -> S
     return with_recorded_spend(left, start)
 
 
-def _warn_of_unknown_machines(listed: Leases, announced: _Announced, path: Path) -> None:
+def _warn_of_unknown_machines(first: TakeoverState, announced: _Announced, path: Path) -> None:
     """Warn about machines that are not in the state file, since another program may own them."""
-    if unknown := [lease.identity.node for lease in listed if lease.identity not in announced]:
-        logger.warning(MAY_BE_FOREIGN, abbreviated_list(unknown), path)
+    unknown = [machine for machine in first.machines if machine.identity not in announced]
+    for fate, verb in _VERBS.items():
+        if nodes := sorted(machine.slot for machine in unknown if machine.fate == fate):
+            logger.warning(MAY_BE_FOREIGN, verb, abbreviated_list(nodes), path)
+
+
+def _incomplete_provider_warnings(providers: Sequence[Provider]) -> Iterator[str]:
+    """Yield a warning for each provider that implements only a part of what a takeover needs."""
+    for provider in providers:
+        if missing := " and ".join(f"`{name}`" for name in missing_takeover_members(provider)):
+            yield (
+                f"provider {provider.kind} lacks {missing}, so the next start destroys its "
+                "machines instead of taking them over; implement the protocol `KeepsNodes`"
+            )
 
 
 def _missing_provider_warnings(left: Sequence[LeftLease], path: Path) -> Iterator[str]:

@@ -172,3 +172,36 @@ def test_a_run_with_only_idle_machines_is_refused_and_keeps_them(user, shop):
 def test_the_reconciler_of_a_program_is_refused(user):
     with Cluster.from_file("cluster.toml", serve=True):
         assert "Python program" in user("restart --reconciler", 2)
+
+
+HALF_A_PLUG_IN = """
+from cluster_reconciler.executors.providers.process.provider import ProcessProvider
+
+class Half(ProcessProvider):
+    expect = None
+
+    def __init__(self, unattended):
+        super().__init__(unattended=unattended)
+"""
+ON_HALF_A_PLUG_IN = """
+name = "job"
+unattended = "1m"
+providers.half.kind = "half:Half"
+[groups.w]
+provider = "half"
+command = "sleep 60"
+"""
+
+
+def test_a_plug_in_without_expect_gets_a_warning_and_the_json_says_why_its_machine_is_replaced(
+    user,
+):
+    Path("half.py").write_text(HALF_A_PLUG_IN)
+    Path("cluster.toml").write_text(ON_HALF_A_PLUG_IN)
+    user("validate --strict")
+    assert "provider half lacks `expect`" in user("up -d")
+
+    user.kill()
+    user("up -d")
+
+    assert user.json("status")["found_reasons"] == {"w-0": "no_takeover"}

@@ -72,7 +72,9 @@ def test_a_restarted_reconciler_keeps_only_the_machines_that_still_match_the_clu
     cluster = run.start(shape(group("a", 2), running("new", "b")), trace=tmp_path / "trace")
 
     assert sorted(run.attempts()) == [1, 5, 6]
-    assert cluster.found == NodesWithLeftoverMachines(("a-0",), ("b-0",), ("c-0",), ("a-1",))
+    assert cluster.found == NodesWithLeftoverMachines(
+        ("a-0",), ("b-0",), ("c-0",), ("a-1",), reasons={"b-0": "outdated", "c-0": "unwanted"}
+    )
     assert str(cluster.found).endswith("earlier start: 1 kept, 1 to replace, 1 removed, 1 gone")
     assert cluster.status().unattended == Keeping.unattended
     assert run.provider.world.size == 3
@@ -172,7 +174,9 @@ def test_a_new_reconciler_replaces_machines_whose_provider_cannot_keep_nodes_run
     run.provider = MemoryProvider()
     run.left_with(nodes(1))
 
-    assert run.start(nodes(1)).found == NodesWithLeftoverMachines(replaced=("g-0",))
+    assert run.start(nodes(1)).found == NodesWithLeftoverMachines(
+        replaced=("g-0",), reasons={"g-0": "no_takeover"}
+    )
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 
