@@ -11,6 +11,7 @@ from cluster_reconciler.decider import steps
 from cluster_reconciler.decider.addresses import address_of, nodes_awaited_for_address
 from cluster_reconciler.decider.budget import price_asked
 from cluster_reconciler.decider.incremental import IncrementalReconciler
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.limits import (
     CHANGES,
     REPAIRS,
@@ -109,14 +110,15 @@ class WaitCauses:
     def _wait_for_attempt(self, name: LogicalNodeId, node: ManagedNode | None) -> Wait | None:
         """Return why a node without a live attempt gets none."""
         desired, group = self._desired, group_of(name)
-        if (spec := desired.nodes.get(name)) is None:
+        life = node.life if node else None
+        has_result = life is not None and life.result is not None
+        if name not in desired.nodes:
             is_stopped = name in desired.stopped and not desired.is_cancelled(name)
-            return Wait(WaitCause.STOPPED) if is_stopped else None
-        is_held = name in self._planner.waiting
-        if not is_held and group in desired.lives:
+            return Wait(WaitCause.STOPPED) if is_stopped and not has_result else None
+        is_queued = name in self._planner.waiting
+        if not is_queued and group in desired.lives:
             groups = self._planner.groups(self._state, desired, self._now)
             if Condition.NEEDS_MACHINE not in groups.members[group][name]:
-                has_result = node and node.life and node.life.result
                 return None if has_result else self._wait_for_backoff_or_gang(node)
             if groups.is_blocked_by_max_failures(name, group, desired):
                 return Wait(WaitCause.MAX_FAILURES)
@@ -124,14 +126,23 @@ class WaitCauses:
                 return Wait(WaitCause.AFTER, tuple(jobs))
         if group in desired.unfunded:
             return Wait(WaitCause.BUDGET_TOTAL)
-        if not is_held:
-            return self._wait_for_backoff_or_gang(node)
-        if spec.group_id not in desired.provider_lists:
-            return _PARALLEL
+        if not is_queued:
+            # A node that is bound for certain providers of its list waits outside the queue.
+            if (wait := self._wait_for_backoff_or_gang(node)) or not (life and life.goes_to):
+                return wait
+        return (
+            self._wait_for_provider(group, life) if group in desired.provider_lists else _PARALLEL
+        )
+
+    def _wait_for_provider(self, group: NodeGroupId, life: Life | None) -> Wait:
+        """Return why a node gets no attempt at any provider in its group's list."""
+        desired = self._desired
         peers = {peer for _, peer in desired.references.get(group, ()) if group_of(peer) != group}
         if awaited := sorted(p for p in peers if address_of(p, self._state, desired) is None):
             return Wait(WaitCause.NAMED_NODES, tuple(awaited))
         providers = usable_providers(group, self._state)
+        if life is not None and life.goes_to:
+            providers = tuple(one for one in providers if one in life.goes_to)
         return Wait(WaitCause.CAPACITY if providers else WaitCause.NO_PROVIDER, providers)
 
     def _wait_for_limit(self, node: ManagedNode, action: NodeAction) -> Wait:
@@ -147,18 +158,14 @@ class WaitCauses:
     def _wait_for_start(self, node: ManagedNode) -> Wait | None:
         """Return what a live node that is not ready, and has no call pending, waits for."""
         record, life = node.record, node.life
-        if self._desired.references and (
-            awaited := nodes_awaited_for_address(node, self._state, self._desired)
-        ):
+        if awaited := nodes_awaited_for_address(node, self._state, self._desired):
             return Wait(WaitCause.NAMED_NODES, tuple(awaited))
         if life and life.place is None and is_pooled_task(record.desired):
             return Wait(WaitCause.POOL)
-        if record.lease is None:
-            return Wait(WaitCause.MACHINE)
-        if record.connection is None:
-            return Wait(WaitCause.ADDRESS)
-        if life and not life.may_run:
+        if life and not life.may_run and (node.retry.next_effect_at is None or record.connection):
             return self._wait_for_backoff_or_gang(node)
+        if record.connection is None:
+            return Wait(WaitCause.ADDRESS if record.lease else WaitCause.MACHINE)
         if life and not life.runs:
             return Wait(WaitCause.STOP)
         if node.active_bootstrap is None or record.swactor is not None:

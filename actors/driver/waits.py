@@ -42,8 +42,8 @@ class WaitWatcher:
         if with_steps and not self._with_steps:
             names = dict.fromkeys(chain(driver.desired.nodes, driver.desired.stopped, nodes, waits))
             self._waits = dict.fromkeys(waits, _NO_WAIT)
-        elif planner.waiting and (limits := self._present_limits()) != self._limits:
-            names, self._limits = [*names, *sorted(planner.waiting)], limits
+        elif waits and (limits := self._present_limits()) != self._limits:
+            names, self._limits = dict.fromkeys(chain(names, waits)), limits
         self._with_steps = with_steps
         if not with_steps:
             names = [

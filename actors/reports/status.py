@@ -347,7 +347,9 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
             wait = _restart_turn_wait(repairs[node.record.group_id], requeue_at)
         elif order.until and node.pending is None and order.must_wait(node):
             wait = _stop_order_wait(order, node)
-        elif desired.references and (named := nodes_awaited_for_address(node, state, desired)):
+        elif (desired.references or node_id in changes.spared) and (
+            named := nodes_awaited_for_address(node, state, desired)
+        ):
             wait = dependency_wait(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = ShownWait(changes.waits[node.record.group_id], None, WaitKind.TURN)
