@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.waits import WaitWatcher
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.system.mailbox import message_ids
@@ -39,7 +40,7 @@ from cluster_reconciler.actors.trace.format import (
 )
 from cluster_reconciler.actors.trace.old_lists.policy import OldListPolicy
 from cluster_reconciler.actors.trace.reader import TraceItem
-from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ExecutorResult,
@@ -48,6 +49,10 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     RunPass,
 )
+from cluster_reconciler.messages.codes import Refusal
+
+ABANDONED_MAX = 1_000
+"""How many cancelled or failed provider calls are remembered, in case their answer still comes."""
 
 
 class NodeChange(Struct, frozen=True, gc=False):
@@ -83,6 +88,8 @@ class ReplayedLine(Struct, frozen=True):
     """The nodes that changed, sorted by id."""
     raised: str | None = None
     """The text of the exception that the driver raised while replaying this trace line, if any."""
+    refusal: Refusal | None = None
+    """Why the driver refused the message, if it did."""
 
 
 class Replay:
@@ -136,9 +143,18 @@ class Replay:
         return self._driver.state
 
     @property
+    def desired(self) -> ExpandedShape:
+        """Return the desired nodes after the most recently replayed trace line."""
+        return self._driver.desired
+
+    @property
     def status(self) -> ClusterStatus:
         """Return the cluster's status after the most recently replayed trace line."""
         return self._driver.status(self._host.at)
+
+    def watch_waits(self) -> WaitWatcher:
+        """Return a watcher of the nodes' waits, to be asked after each replayed line."""
+        return WaitWatcher(self._driver)
 
     def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[ReplayedLine]:
         """Replay the trace's lines, yield the result of each, and record any damage to the file.
@@ -169,14 +185,18 @@ class Replay:
         self.defects += raised is not None
         self._compare_with_recording(line, changes, raised)
         events, effects, steps = self._host.events, self._host.effects, self._host.steps
-        return ReplayedLine(line, tuple(events), tuple(effects), tuple(steps), changes, raised)
+        refusal = None if isinstance(line.message, OpaqueMessage) else self._driver.refusal
+        return ReplayedLine(
+            line, tuple(events), tuple(effects), tuple(steps), changes, raised, refusal
+        )
 
     def _replay_message(self, line: TraceLine) -> str | None:
         """Give a recorded message to the driver, and return the text of any exception."""
         self._host.begin(line)
         if isinstance(line.message, OpaqueMessage):
+            # The message cannot be handled again, so take any exception from the recording.
             self._driver.touched.clear()
-            return None
+            return line.raised
         try:
             outputs = self._driver.handle(line.message, line.at)
             execute_driver_outputs(outputs, self._driver, line.at, self._host)
@@ -258,6 +278,8 @@ class _ReplayHost:
         self.steps: list[OperationEvent] = []
         self._began: dict[OperationId, tuple[datetime, PlannedEffect]] = {}
         """The start time and content of each provider operation that has no result yet."""
+        self._abandoned: deque[OperationId] = deque()
+        """The latest operations whose result the driver no longer awaits, oldest first."""
         self.effects: list[PlannedEffect] = []
         """The effects submitted while replaying the current line."""
         self.woken_at: datetime | None = None
@@ -284,6 +306,12 @@ class _ReplayHost:
             seconds = round((self.at - began).total_seconds(), 6)
             self.steps.append(OperationEvent(step, effect, seconds))
 
+    def _abandon(self, operation: OperationId) -> None:
+        """Note that an operation may never be answered, and forget the oldest such operation."""
+        self._abandoned.append(operation)
+        if len(self._abandoned) > ABANDONED_MAX:
+            self._began.pop(self._abandoned.popleft(), None)
+
     # -- what the driver wants done ---------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
@@ -295,6 +323,7 @@ class _ReplayHost:
         if recorded is None:
             return None
         if recorded.raised is not None:
+            self._abandon(effect.operation)
             raise RuntimeError(recorded.raised)
         return recorded.result
 
@@ -312,6 +341,7 @@ class _ReplayHost:
 
     def _replay_cancellation(self, call: ExecutorCall, operation: OperationId) -> bool:
         """Return whether cancelling this call worked in the recorded run, or raise its error."""
+        self._abandon(operation)
         recorded = self._next_recorded_answer(call, operation)
         if recorded is not None and recorded.raised is not None:
             raise RuntimeError(recorded.raised)

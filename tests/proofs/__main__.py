@@ -193,6 +193,7 @@ PROOFS = {
     ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),
     "dashboard": Proof("how soon the page is usable with 10 000 nodes", "tests.proofs.dashboard"),
+    "timeline-costs": Proof("a timeline, in turns with `replay`", "tests.proofs.timeline_costs"),
     "results-costs": Proof(
         "what `results --all` and an idle resume cost", "tests.proofs.results_costs"
     ),

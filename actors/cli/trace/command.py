@@ -2,7 +2,7 @@
 
 Both feed the trace, line by line, to a new driver (`Replay`).  The driver's response to each line
 becomes an `Entry`.  `trace` prints or summarises the requested entries, and `replay` prints how
-they compare with the recorded run.
+they compare with the recorded run.  `trace --timeline` draws the responses instead.
 """
 
 import os
@@ -24,6 +24,7 @@ from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.trace import document
 from cluster_reconciler.actors.cli.trace.document import Change, Entry, build_trace_entry
 from cluster_reconciler.actors.cli.trace.summary import TraceStatistics
+from cluster_reconciler.actors.cli.trace.timeline_file import open_timeline_file
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.system.text import joined_lines
 from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
@@ -34,6 +35,7 @@ from cluster_reconciler.actors.trace.reader import (
     read_trace_line,
 )
 from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.actors.trace.timeline import Timeline
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import is_lost
 from cluster_reconciler.messages import ShapeRefused
@@ -56,6 +58,8 @@ def trace(options: Options, output: Output) -> int:
     try:
         if replays:
             return _replay_and_compare(options, output)
+        if options.timeline is not None:
+            return _write_timeline(options, options.timeline, output)
         with ExitStack() as cleanup:
             return _print_trace(options, output, cleanup)
     except (OSError, ShapeRefused) as error:
@@ -130,6 +134,33 @@ def _print_trace(options: Options, output: Output, cleanup: ExitStack) -> int:
     if not found:
         output.inform("nothing matches")
     return DONE
+
+
+def _write_timeline(options: Options, path: Path, output: Output) -> int:
+    """Draw a trace file as a timeline in `path`, and return the exit code."""
+    for flag in ("json", "follow", "summary", "attempt", "operation"):
+        if (value := getattr(options, flag)) is not None and value is not False:
+            raise TraceError(f"--timeline cannot be combined with --{flag}; leave one of them out")
+    items = read_trace(options.log)
+    header, replay = _start_replay(items, quick=True)
+    with open_timeline_file(path, options.log) as file:
+        timeline = Timeline(replay, header.started_at, file.write, options.node)
+        for replayed in replay.run(items):
+            timeline.add(replayed)
+        timeline.finish()
+        if options.node is not None and not timeline.has_nodes:
+            raise TraceError(f"{options.log} shows no node {options.node}; check --node")
+    if replay.torn:
+        output.inform(joined_lines(replay.torn))
+    if replay.altered_line:
+        output.alert(
+            f"the timeline may be wrong: line {replay.altered_line} of the trace was altered"
+        )
+    if replay.difference:
+        cause = f"the replay differs from the trace at {replay.difference}"
+        output.alert(joined_lines(f"the timeline may be wrong: {cause}"))
+    output.inform_escaped(f"wrote {path}; open it in Perfetto (https://ui.perfetto.dev)")
+    return DIFFERS if timeline.is_doubtful else DONE
 
 
 def _follow_lines(log: Path, output: Output) -> Iterator[bytes]:
