@@ -107,13 +107,27 @@ WORKLOADS = {
 
 def run_workload(name):
     gc.disable()
+    # Load the modules with a first cluster, while Valgrind still runs at its fast speed.
+    with ExitStack() as stack:
+        SteppedRun(stack).settle(around=lambda work: work())
+    switch = subprocess.Popen(
+        ["callgrind_control", "--instr=on", str(os.getpid())], stdout=sys.stderr
+    )
+    # Poll without sleeping, because Valgrind takes the command only while this process computes.
+    while switch.poll() is None:
+        pass
     with ExitStack() as stack:
         print(WORKLOADS[name](stack).messages)
 
 
 def instructions_per_message(python, name):
     with tempfile.TemporaryDirectory() as folder:
-        valgrind = ["valgrind", "--tool=callgrind", "--toggle-collect=ffi_call"]
+        valgrind = [
+            "valgrind",
+            "--tool=callgrind",
+            "--instr-atstart=no",
+            "--toggle-collect=ffi_call",
+        ]
         done = subprocess.run(
             [*valgrind, f"--callgrind-out-file={folder}/out", python, "-P", __file__, name],
             env=os.environ | {"PYTHONHASHSEED": "0", "XDG_STATE_HOME": folder},
