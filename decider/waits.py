@@ -20,7 +20,7 @@ from cluster_reconciler.decider.limits import (
 )
 from cluster_reconciler.decider.lives.groups import Condition
 from cluster_reconciler.decider.orders.verdicts import awaits_ready_report
-from cluster_reconciler.decider.plan import ExpandedShape, NodeAction
+from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
@@ -30,12 +30,13 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     has_failed_cleanup,
     has_unfetched_outputs,
+    is_live,
     lifecycle_of,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, OperationKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.codes import WaitCause
-from cluster_reconciler.messages.pools import is_pool_machine_holder, is_pooled_task
+from cluster_reconciler.messages.pools import is_pooled_task
 
 
 class Wait(NamedTuple):
@@ -92,11 +93,16 @@ class WaitCauses:
         node = self._state.nodes.get(name)
         if node is None or node.record.stage is DESTROYED:
             return self._wait_for_attempt(name, node)
-        if before == _PER_HOUR and node.pending and node.quote and not node.bill:
-            # The node only renews its price quote, which does not end its wait for money.
+        action, account = self._planner.held_action(name), self._state.account
+        if action and node.quote and price_asked(action, node, self._desired.shape, account):
+            if budget_queue_key(node) not in self._planner.short_of_money:
+                return _IN_FLIGHT
+            return Wait(WaitCause.BUDGET_TOTAL) if account.doubt else _PER_HOUR
+        if before == _PER_HOUR and _only_renews_quote(node):
             return before
-        if (action := self._planner.held_action(name)) is not None:
-            return self._wait_for_limit(node, action)
+        if action is not None:
+            limit = concurrency_limit_of(action, node, node.record.desired)
+            return _LIMITS.get(limit.limit, _IN_FLIGHT) if limit else _IN_FLIGHT
         if steps.is_suspected_gone(node):
             return Wait(WaitCause.MACHINE_CHECK)
         if node.pending is not None:
@@ -145,16 +151,6 @@ class WaitCauses:
             providers = tuple(one for one in providers if one in life.goes_to)
         return Wait(WaitCause.CAPACITY if providers else WaitCause.NO_PROVIDER, providers)
 
-    def _wait_for_limit(self, node: ManagedNode, action: NodeAction) -> Wait:
-        """Return which limit holds back the node's next step, `action`."""
-        account = self._state.account
-        if node.quote and price_asked(action, node, self._desired.shape, account):
-            if budget_queue_key(node) not in self._planner.short_of_money:
-                return _IN_FLIGHT
-            return Wait(WaitCause.BUDGET_TOTAL) if account.doubt else _PER_HOUR
-        limit = concurrency_limit_of(action, node, node.record.desired)
-        return _LIMITS.get(limit.limit, _IN_FLIGHT) if limit else _IN_FLIGHT
-
     def _wait_for_start(self, node: ManagedNode) -> Wait | None:
         """Return what a live node that is not ready, and has no call pending, waits for."""
         record, life = node.record, node.life
@@ -182,8 +178,13 @@ class WaitCauses:
         backoffs = node.retry.restart_at, node.life and node.life.next_at
         if until := max((at for at in backoffs if at and at > self._now), default=None):
             return Wait(WaitCause.RESTART, until=until)
-        is_member = lifecycle_of(node).together and not is_pool_machine_holder(node.record.desired)
-        return Wait(WaitCause.GANG) if is_member else None
+        return Wait(WaitCause.GANG) if lifecycle_of(node).together else None
+
+
+def _only_renews_quote(node: ManagedNode) -> bool:
+    """Return whether the node asks for its machine's price again, without being allowed to rent."""
+    has_trouble = node.retry.consecutive_failures or not is_live(node)
+    return node.quote is not None and node.bill is None and not has_trouble
 
 
 def _wait_for_cleanup(node: ManagedNode) -> Wait:
