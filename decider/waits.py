@@ -132,10 +132,10 @@ class WaitCauses:
                 return Wait(WaitCause.AFTER, tuple(jobs))
         if group in desired.unfunded:
             return Wait(WaitCause.BUDGET_TOTAL)
-        if not is_queued:
-            # A node that is bound for certain providers of its list waits outside the queue.
-            if (wait := self._wait_for_backoff_or_gang(node)) or not (life and life.goes_to):
-                return wait
+        wait = None if is_queued else self._wait_for_backoff_or_gang(node)
+        # A node that is bound for certain providers of its list waits outside the queue.
+        if wait or not (is_queued or (life and life.goes_to)):
+            return wait
         return (
             self._wait_for_provider(group, life) if group in desired.provider_lists else _PARALLEL
         )

@@ -1,7 +1,6 @@
 """The driver's actor: it gives `Driver` a mailbox and a thread, and writes the mailbox log."""
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 
 from msgspec.structs import replace
 
@@ -19,6 +18,7 @@ from cluster_reconciler.actors.reports.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
 from cluster_reconciler.actors.system.log import log_mailbox_record
 from cluster_reconciler.actors.system.mailbox import (
+    Delivery,
     MailboxRecord,
     MessageIds,
     ProviderCallInfo,
@@ -55,15 +55,15 @@ class DriverActor(ContainedActor):
         self._history = History()
         self._waits = WaitWatcher(driver)
         self._record: MailboxRecord | None = None
-        """The log record of the present message, or None while the mailbox log is off."""
+        """The log record of the present message, until it is written.  None if the log is off."""
         self.note: Callable[[ClusterEvent], None] = self._history.add
         """A function that appends an event to the history of recent messages and events."""
         self.changed: Callable[[set[LogicalNodeId]], None] | None = None
         """A callback that receives the ids of the nodes that each message has changed.  It runs
         before any resulting provider call or reply.
         """
-        self.deadline: AbstractContextManager[object] = nullcontext()
-        """The context in which each message is handled."""
+        self.handling: Delivery | None = None
+        """The message that is being handled, or None between two.  Any thread may read it."""
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
         self.raised: str | None = None
@@ -74,12 +74,50 @@ class DriverActor(ContainedActor):
 
         The constructor's `handled` callback runs afterwards, even after an exception.
         """
-        with self.deadline:
-            record, self._record = self._record, None
-            self._handle(message, record)
-            if type(message) is RunPass:
-                for wait in self._waits.changes(with_steps=record is not None):
-                    self.note_wait(wait)
+        driver, delivery, record = self._driver, self.delivery, self._record
+        assert delivery is not None, "a message that was not delivered"
+        self.handling, self.raised = delivery, None
+        if type(message) is not Asked:
+            self._history.add(delivery)
+        try:
+            # Use the delivery time, which the trace records, so that a replay is the same.
+            outputs = driver.handle(message, delivery.at)
+            # Log before carrying out the outputs, so that the record precedes those it causes.
+            if record is not None:
+                log_mailbox_record(completed_record(record, message, outputs, driver))
+                self._record = None
+            if self.changed is not None:
+                self.changed(driver.touched)
+            if type(message) is Asked:
+                outputs = self._finish_request(message, delivery, outputs)
+            execute_driver_outputs(outputs, driver, delivery.at, self._host)
+        except BaseException as error:
+            self.raised = f"{type(error).__name__}: {error}"
+            if self._record is not None:
+                log_mailbox_record(failed_record(self._record, error))
+                self._record = None
+            raise
+        finally:
+            try:
+                if self._handled is not None:
+                    self._handled(message)
+            finally:
+                self.handling = None
+        if type(message) is RunPass:
+            for wait in self._waits.changes(with_steps=record is not None):
+                (self.note_wait if record else self._history.add_wait)(wait)
+
+    def _finish_request(
+        self, asked: Asked, delivery: Delivery, outputs: list[Output]
+    ) -> list[Output]:
+        """Add a request to the history, and return `outputs` with wall-clock times in the reply."""
+        # Leave out status queries, which would flood the history.  Keep only a summary of other
+        # requests, because one can hold a whole shape.
+        if type(asked.message) is not StatusQuery:
+            is_answered = any(type(out) is Reply and out.error is None for out in outputs)
+            self._history.add(summarize_message(delivery, is_refused=not is_answered))
+        wall = self.wall
+        return [_with_wall_clock_times(output, wall) for output in outputs] if wall else outputs
 
     def log_record(self, record: MailboxRecord) -> None:
         """Keep the record until the driver has handled its message, and the result is known."""
@@ -92,39 +130,6 @@ class DriverActor(ContainedActor):
             run = self.system.run
             wait = replace(wait, run_id=run.run_id, cluster=run.cluster)
             logger.trace("{}{}: {}", run.prefix, wait.subject, wait.text, wait=wait)
-
-    def _handle(self, message: object, record: MailboxRecord | None) -> None:
-        self.raised = None
-        assert self.delivery is not None, "a message that was not delivered"
-        if type(message) is not Asked:
-            self._history.add(self.delivery)
-        # Use the delivery time, which the trace records, so that a replay reaches the same state.
-        now = self.delivery.at
-        try:
-            outputs = self._driver.handle(message, now)
-            # Log before carrying out the outputs, so that the record precedes those it causes.
-            if record is not None:
-                log_mailbox_record(completed_record(record, message, outputs, self._driver))
-                record = None
-            # Leave status queries out of the history, which they would flood.
-            if type(message) is Asked and type(message.message) is not StatusQuery:
-                # Keep only a summary in the message history, because a request can hold a whole
-                # shape.
-                is_answered = any(type(out) is Reply and out.error is None for out in outputs)
-                self._history.add(summarize_message(self.delivery, is_refused=not is_answered))
-            if self.changed is not None:
-                self.changed(self._driver.touched)
-            if type(message) is Asked and self.wall is not None:
-                outputs = [_with_wall_clock_times(output, self.wall) for output in outputs]
-            execute_driver_outputs(outputs, self._driver, now, self._host)
-        except BaseException as error:
-            self.raised = f"{type(error).__name__}: {error}"
-            if record is not None:
-                log_mailbox_record(failed_record(record, error))
-            raise
-        finally:
-            if self._handled is not None:
-                self._handled(message)
 
     def context_of(self, about: MessageIds, /) -> ProviderCallInfo:
         """Look up the provider and the kind of operation that a message is about, for the log."""

@@ -30,7 +30,7 @@ _PHRASES = _STEPS | {
     WaitCause.BUDGET_PER_HOUR: "money, because its machine would exceed budget.per_hour",
     WaitCause.BUDGET_TOTAL: "money, because budget.total is spent or may be",
     WaitCause.CAPACITY: "capacity on {names}, within the limits of `parallel`",
-    WaitCause.NO_PROVIDER: "a provider, because those that it may use are set aside or not yet open",
+    WaitCause.NO_PROVIDER: "a provider, because those that it may use are set aside or not open",
     WaitCause.RESTART: "its restart after a failure, in {time}",
     WaitCause.AFTER: "{names} to succeed (`after`)",
     WaitCause.NAMED_NODES: "{names} to be ready, because it needs the address",

@@ -1,37 +1,36 @@
 """Keeps the fault of one monitor away from the driver, and from the other monitors."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import LogicalNodeId
 
+Hook = Callable[[Collection[LogicalNodeId]], object]
 
-class DriverHook:
-    """Tells a monitor which nodes have changed.  Only the driver's thread may use it.
 
-    If the monitor raises, a warning is shown, and the monitor gets the same nodes again after the
-    driver's next message.
+class DriverHooks:
+    """Tells several monitors which nodes have changed.  Only the driver's thread may use it.
+
+    If a monitor raises, a warning is shown, and that monitor gets the same nodes again next time.
     """
 
-    def __init__(
-        self,
-        background: BackgroundRunner,
-        name: str,
-        update: Callable[[Collection[LogicalNodeId]], object],
-    ) -> None:
-        self._background, self._name, self._update = background, name, update
-        self._missed: set[LogicalNodeId] | None = None
+    def __init__(self, background: BackgroundRunner, hooks: Mapping[str, Hook]) -> None:
+        """`hooks` has each monitor's function under the name that its warning uses."""
+        self._background, self._hooks = background, tuple(hooks.items())
+        self._missed: dict[str, set[LogicalNodeId]] = {}
 
-    def __call__(self, touched: Collection[LogicalNodeId]) -> None:
+    def run(self, touched: Collection[LogicalNodeId]) -> None:
         """Pass on the nodes that have changed, and those of an earlier call that failed."""
-        if self._missed is not None:
-            touched = self._missed.union(touched)
-        try:
-            self._update(touched)
-        except Exception as error:  # noqa: BLE001 - the other monitors must go on
-            self._missed = set(touched)
-            self._background.report(self._name, error)
-        else:
-            if self._missed is not None:
-                self._missed = None
-                self._background.report(self._name, None)
+        missed = self._missed
+        for name, update in self._hooks:
+            try:
+                if name in missed:
+                    missed[name].update(touched)
+                    update(missed[name])
+                    del missed[name]
+                    self._background.report(name, None)
+                else:
+                    update(touched)
+            except Exception as error:  # noqa: BLE001 - the other monitors must go on
+                missed.setdefault(name, set(touched))
+                self._background.report(name, error)

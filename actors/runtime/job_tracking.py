@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from datetime import datetime
-from functools import partial
 from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.driver.job_ends import JobResultReporter
@@ -14,7 +13,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.wall_clock import WallClock
-from cluster_reconciler.actors.runtime.driver_hook import DriverHook
+from cluster_reconciler.actors.runtime.driver_hook import DriverHooks, Hook
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.monitors.checkpoints import CheckpointDownloader
 from cluster_reconciler.actors.runtime.monitors.live import LiveSummaryCopier
@@ -106,24 +105,31 @@ class JobTracking:
         self._results_files: ResultsFileWriter | None = None
         self._lock = threading.Lock()
         self._hear_amendments = capabilities_by_kind(providers, lambda can: can.amendments)
-        hook = partial(DriverHook, background)
-        self._on_change = [
-            hook("the update of the jobs' records", self.recorder.queue_record_updates),
-            hook("the scheduling of summary downloads", self._live.update_schedule),
-            hook("the start of early stopping", lambda _: self._start_pruning_if_needed()),
-        ]
-        self._after_message = [
-            hook("the reporting of the jobs' results", lambda _: self._queue_result_events()),
-            hook("the scheduling of checkpoint downloads", self.copies.update_downloads),
-        ]
+        self.on_nodes_changed = DriverHooks(
+            background,
+            {
+                "the update of the jobs' records": self.recorder.queue_record_updates,
+                "the scheduling of summary downloads": self._live.update_schedule,
+            },
+        ).run
+        """Updates the records and the monitors, before any provider call about these nodes."""
+        self.message_hooks: dict[str, Hook] = {
+            "the reporting of the jobs' results": self._queue_result_events,
+            "the scheduling of checkpoint downloads": self.copies.update_downloads,
+        }
+        """The hooks to run after each message."""
         if withdrawals := _make_queued_job_canceller(view, providers):
-            self._after_message.append(
-                hook(
-                    "the withdrawal of queued jobs after `max_failures`",
-                    lambda touched: withdrawals.cancel_in_halted_groups(touched, ends.halted),
-                )
+            self.message_hooks["the withdrawal of queued jobs after `max_failures`"] = (
+                lambda touched: withdrawals.cancel_in_halted_groups(touched, ends.halted)
             )
-        self._amend = hook("the change of a running job's settings", self._send_changed_settings)
+        self.cycle_hooks: dict[str, Hook] = {
+            "the start of early stopping": lambda _: self._start_pruning_if_needed()
+        }
+        """The hooks to run after each planning cycle."""
+        self.on_amended = DriverHooks(
+            background, {"the change of a running job's settings": self._send_changed_settings}
+        ).run
+        """Takes the nodes that a planning cycle has given new settings without a restart."""
 
     def start_monitors(self) -> None:
         """Begin to follow the jobs that were taken over.  Call this before the driver starts."""
@@ -132,20 +138,7 @@ class JobTracking:
 
     # -- in the driver's thread -------------------------------------------------------------------
 
-    def on_nodes_changed(self, touched: Collection[LogicalNodeId]) -> None:
-        """Update the records and the monitors, before any provider call about these nodes."""
-        for hook in self._on_change:
-            hook(touched)
-
-    def after_message(
-        self, touched: Collection[LogicalNodeId], amended: Collection[LogicalNodeId]
-    ) -> None:
-        """Act on a handled message.  The `amended` nodes got new settings without a restart."""
-        for hook in self._after_message:
-            hook(touched)
-        self._amend(amended)
-
-    def _queue_result_events(self) -> None:
+    def _queue_result_events(self, _touched: Collection[LogicalNodeId]) -> None:
         for event in self._ends.collect_result_events() + self._host.held:
             self._results.put(event)
         self._host.held.clear()

@@ -128,6 +128,13 @@ class BackgroundRunner:
         """Return a context manager that shows a warning while its block outlasts the deadline."""
         return Deadline(self, name, limit_s, advice)
 
+    def watch(self, name: str, current_item: Callable[[], object]) -> None:
+        """Warn whenever `current_item()` stays the same object for too long, unless it is None.
+
+        This is for work whose items are too short to time each one.  It lasts until `close`.
+        """
+        _ItemDeadline(self, name, current_item).__enter__()
+
     @contextmanager
     def guarded(
         self, name: str, advice: str = RESTART, limit_s: float | None = None
@@ -246,6 +253,23 @@ class Deadline:
             text = f"{self._name} has been stuck for more than {limit}; {self._advice}"
             self._runner._set_fault(self._name, self, text)
         self._ticks += 1
+
+
+class _ItemDeadline(Deadline):
+    """A deadline that starts again whenever the work has moved on to another item, or has none."""
+
+    def __init__(
+        self, runner: BackgroundRunner, name: str, current_item: Callable[[], object]
+    ) -> None:
+        super().__init__(runner, name, None, RESTART)
+        self._current_item = current_item
+        self._item: object = None
+
+    def _tick(self) -> None:
+        before, self._item = self._item, self._current_item()
+        if self._item is None or self._item is not before:
+            self.renew()
+        super()._tick()
 
 
 class Loop:

@@ -322,7 +322,7 @@ def test_the_events_say_that_the_driver_is_stuck(watchdog, released):
             released.set()
 
         assert "the cluster's driver has been stuck" in text
-        until(lambda: not warnings(cluster))
+        until(lambda: watchdog.tick() or not warnings(cluster))
 
 
 def test_the_last_event_gives_the_cause_of_the_drivers_death(monkeypatch):
