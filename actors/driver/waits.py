@@ -1,11 +1,10 @@
 """Notices when a node begins to wait, or waits for another cause."""
 
 from collections.abc import Collection
-from itertools import chain, filterfalse
+from itertools import chain
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.node_waits import ORDINARY_STEPS, NodeWait
-from cluster_reconciler.decider import Dispatch, Reap
 from cluster_reconciler.decider.state import DESTROYED
 from cluster_reconciler.decider.waits import Wait, WaitCauses, usable_providers
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId
@@ -39,22 +38,23 @@ class WaitWatcher:
         if planner.decided is self._decided:
             return []
         names = self._decided = planner.decided
+        has_shared_limits = driver.state.backlogs or driver.desired.shape.budget
         if with_steps and not self._with_steps:
             names = dict.fromkeys(chain(driver.desired.nodes, driver.desired.stopped, nodes, waits))
             self._waits = dict.fromkeys(waits, _NO_WAIT)
-        elif waits and (limits := self._present_limits()) != self._limits:
+        elif has_shared_limits and waits and (limits := self._present_limits()) != self._limits:
             names, self._limits = dict.fromkeys(chain(names, waits)), limits
         self._with_steps = with_steps
-        if not with_steps:
-            names = [
-                name
-                for name in names
-                if (node := nodes.get(name)) is None
-                or not (node.pending or node.record.ready)
-                or name in waits
-                or name in planner.waiting
-            ]
-        return self._examine(names) if names else []
+        # Leave out the nodes that a queued cycle will examine again, since they are moving on.
+        moving, examined = planner.undecided if driver.queued else (), []
+        for name in names:
+            if name in moving:
+                continue
+            node = nodes.get(name)
+            is_plain = node is not None and (node.pending or node.record.ready)
+            if with_steps or not is_plain or name in waits or name in planner.waiting:
+                examined.append(name)
+        return self._examine(examined) if examined else []
 
     def _present_limits(self) -> object:
         state = self._driver.state
@@ -65,13 +65,8 @@ class WaitWatcher:
         """Find the present wait of each node, and return those that differ from the last."""
         driver, changes = self._driver, []
         state, now, planner = driver.state, driver.now, driver.planning
-        # Skip the nodes that have just taken a step in the state, since another cycle follows.
-        actions = planner.latest.actions if planner.latest else ()
-        moving = {step.node for step in actions if type(step) not in (Dispatch, Reap)}
-        if moving.issuperset(names):
-            return []
         causes = WaitCauses(state, driver.desired, now, planner, driver.host_judges)
-        for name in filterfalse(moving.__contains__, names):
+        for name in names:
             before = self._waits.get(name, _NO_WAIT)
             wait = causes.wait_of(name, before[1])
             if wait is None or (not self._with_steps and wait.cause in ORDINARY_STEPS):

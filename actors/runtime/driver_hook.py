@@ -17,11 +17,12 @@ class DriverHooks:
     def __init__(self, background: BackgroundRunner, hooks: Mapping[str, Hook]) -> None:
         """`hooks` has each monitor's function under the name that its warning uses."""
         self._background, self._hooks = background, tuple(hooks.items())
-        self._missed: dict[str, set[LogicalNodeId]] = {}
+        self.missed: dict[str, set[LogicalNodeId]] = {}
+        """The nodes that each failing monitor has yet to get."""
 
     def run(self, touched: Collection[LogicalNodeId]) -> None:
         """Pass on the nodes that have changed, and those of an earlier call that failed."""
-        missed = self._missed
+        missed = self.missed
         for name, update in self._hooks:
             try:
                 if name in missed:

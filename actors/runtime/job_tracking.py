@@ -123,12 +123,12 @@ class JobTracking:
                 lambda touched: withdrawals.cancel_in_halted_groups(touched, ends.halted)
             )
         self.cycle_hooks: dict[str, Hook] = {
-            "the start of early stopping": lambda _: self._start_pruning_if_needed()
+            "the start of early stopping": self._start_pruning_if_needed
         }
         """The hooks to run after each planning cycle."""
-        self.on_amended = DriverHooks(
+        self.amendment_hooks = DriverHooks(
             background, {"the change of a running job's settings": self._send_changed_settings}
-        ).run
+        )
         """Takes the nodes that a planning cycle has given new settings without a restart."""
 
     def start_monitors(self) -> None:
@@ -139,11 +139,12 @@ class JobTracking:
     # -- in the driver's thread -------------------------------------------------------------------
 
     def _queue_result_events(self, _touched: Collection[LogicalNodeId]) -> None:
-        for event in self._ends.collect_result_events() + self._host.held:
-            self._results.put(event)
-        self._host.held.clear()
+        if (results := self._ends.collect_result_events()) or self._host.held:
+            for event in results + self._host.held:
+                self._results.put(event)
+            self._host.held.clear()
 
-    def _start_pruning_if_needed(self) -> None:
+    def _start_pruning_if_needed(self, _touched: Collection[LogicalNodeId] = ()) -> None:
         """Start the monitor for `prune` once a shape has that key."""
         shape = self._view.desired.shape
         if self._pruning is not None or shape is self._shape_without_prune:

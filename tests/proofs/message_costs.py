@@ -68,15 +68,15 @@ class SteppedRun:
                 pass
 
 
-def start_a_service(stack):
-    run = SteppedRun(stack, count=NODES)
+def start_a_service(stack, nodes):
+    run = SteppedRun(stack, count=nodes)
     run.settle()
-    assert len(run.provider.world.live) == NODES
+    assert len(run.provider.world.live) == nodes
     return run
 
 
-def repair_one_node_at_a_time(stack):
-    run = SteppedRun(stack, count=NODES // 5)
+def repair_one_node_at_a_time(stack, nodes):
+    run = SteppedRun(stack, count=nodes // 5)
     run.settle(around=lambda work: work())
     run.messages = 0
     for identity in sorted(run.provider.world.live, key=str):
@@ -89,13 +89,13 @@ def repair_one_node_at_a_time(stack):
     return run
 
 
-def run_a_sweep(stack):
-    run = SteppedRun(stack, count=NODES // 2, restart="never", parallel=4)
+def run_a_sweep(stack, nodes):
+    run = SteppedRun(stack, count=nodes // 2, restart="never", parallel=4)
     run.settle()
     while live := sorted(run.provider.world.live, key=str):
         assert run.provider.exit(live[0], 0)
         run.settle()
-    assert len(run.parts.view.nodes()) == NODES // 2
+    assert len(run.parts.view.nodes()) == nodes // 2
     return run
 
 
@@ -107,9 +107,9 @@ WORKLOADS = {
 
 def run_workload(name):
     gc.disable()
-    # Load the modules with a first cluster, while Valgrind still runs at its fast speed.
+    # Load the modules and fill the caches with a small run, before Valgrind begins to count.
     with ExitStack() as stack:
-        SteppedRun(stack).settle(around=lambda work: work())
+        WORKLOADS[name](stack, 10)
     switch = subprocess.Popen(
         ["callgrind_control", "--instr=on", str(os.getpid())], stdout=sys.stderr
     )
@@ -117,7 +117,7 @@ def run_workload(name):
     while switch.poll() is None:
         pass
     with ExitStack() as stack:
-        print(WORKLOADS[name](stack).messages)
+        print(WORKLOADS[name](stack, NODES).messages)
 
 
 def instructions_per_message(python, name):
