@@ -13,7 +13,7 @@ from cluster_reconciler.messages.codes import WaitCause
 _STEPS = {
     WaitCause.MACHINE: "its provider to create a machine",
     WaitCause.ADDRESS: "its machine to get an address",
-    WaitCause.START: "its provider to start its command",
+    WaitCause.START: "its provider to complete the start of its command",
     WaitCause.SETUP: "its setup to end",
     WaitCause.READY: "its command to pass its checks and report that it is ready",
     WaitCause.MACHINE_CHECK: "its provider to say whether its machine still exists",

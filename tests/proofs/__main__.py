@@ -201,6 +201,7 @@ PROOFS = {
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
+    "message-costs": Proof("what a message costs the driver", "tests.proofs.message_costs"),
     "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
     "replaced-rows": Proof(
         "what a task costs a host after many replaced rows", "tests.proofs.replaced_rows"

@@ -1,6 +1,7 @@
 """Each record of the mailbox log says what the driver has done with its message."""
 
 from concurrent.futures import Future
+from itertools import chain
 
 import pytest
 
@@ -9,8 +10,9 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver import story
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
-from cluster_reconciler.actors.system.mailbox import LoggedAction
-from cluster_reconciler.actors.testing.cluster import SteppingCluster
+from cluster_reconciler.actors.reports.node_waits import NodeWait
+from cluster_reconciler.actors.system.mailbox import LoggedAction, MailboxRecord
+from cluster_reconciler.actors.testing.cluster import DEFAULT_START, SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
@@ -238,3 +240,17 @@ def test_a_wait_that_only_the_provider_knows_is_logged_once_and_without_its_text
     assert [wait.cause for wait in log.waits if wait.by_provider] == ["queue", None]
     assert sum("its provider reports that it waits for its turn" in line for line in told) == 1
     assert SECRET not in "".join(log.lines)
+
+
+def test_the_reference_names_every_field_and_code_of_the_log(repository):
+    page = (repository / "docs/reference/mailbox-log.md").read_text()
+    fields = (kind.__struct_fields__ for kind in (MailboxRecord, LoggedAction, NodeWait))
+
+    names = chain(*fields, msg.Refusal, msg.WaitCause)
+
+    assert [name for name in names if f"`{name}`" not in page] == []
+
+
+@pytest.mark.parametrize("cause", msg.WaitCause)
+def test_every_cause_of_a_wait_has_a_text(cause):
+    assert NodeWait(DEFAULT_START, "w-0", 1, cause, ("x",)).text.startswith("waits for ")
