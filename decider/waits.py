@@ -46,7 +46,7 @@ class Wait(NamedTuple):
     names: tuple[str, ...] = ()
     """The nodes, groups or providers for which it waits."""
     until: datetime | None = None
-    """The end of a backoff, or the deadline of a startup."""
+    """The end of the backoff before a restart."""
 
 
 _CALLS = {
@@ -65,7 +65,25 @@ _PARALLEL = Wait(WaitCause.PARALLEL)
 _UNUSABLE = SET_ASIDE | {Availability.CLOSED}
 
 
-def usable_providers(group: NodeGroupId, state: ClusterState) -> tuple[str, ...]:
+def shared_causes(
+    state: ClusterState, desired: ExpandedShape, now: datetime, planner: IncrementalReconciler
+) -> object:
+    """Return the facts that can change why a node waits without the planner deciding about it."""
+    usable = [_usable_providers(group, state) for group in state.backlogs]
+    skipped = _skipped_groups(state, desired, now, planner)
+    return planner.short_of_money, bool(state.account.doubt), usable, skipped
+
+
+def _skipped_groups(
+    state: ClusterState, desired: ExpandedShape, now: datetime, planner: IncrementalReconciler
+) -> dict[NodeGroupId, NodeGroupId]:
+    """Return the groups that cannot run, each with the earlier job or the pool that has failed."""
+    if not (desired.followers or desired.pools):
+        return {}
+    return planner.groups(state, desired, now).skipped_groups(desired)
+
+
+def _usable_providers(group: NodeGroupId, state: ClusterState) -> tuple[str, ...]:
     """Return the providers in the group's list that take a node as soon as they have capacity."""
     entries = state.backlogs[group].entries if group in state.backlogs else {}
     return tuple(name for name, entry in entries.items() if entry.availability not in _UNUSABLE)
@@ -87,6 +105,7 @@ class WaitCauses:
     ) -> None:
         self._state, self._desired, self._now = state, desired, now
         self._planner, self._host_judges = planner, host_judges
+        self._skipped = _skipped_groups(state, desired, now, planner)
 
     def wait_of(self, name: LogicalNodeId, before: Wait | None) -> Wait | None:
         """Return why the node waits, or None if it does not.  `before` is its previous wait."""
@@ -122,6 +141,8 @@ class WaitCauses:
             is_stopped = name in desired.stopped and not desired.is_cancelled(name)
             return Wait(WaitCause.STOPPED) if is_stopped and not has_result else None
         is_queued = name in self._planner.waiting
+        if group in self._skipped and not has_result:
+            return Wait(WaitCause.SKIPPED, (self._skipped[group],))
         if not is_queued and group in desired.lives:
             groups = self._planner.groups(self._state, desired, self._now)
             if Condition.NEEDS_MACHINE not in groups.members[group][name]:
@@ -146,7 +167,7 @@ class WaitCauses:
         peers = {peer for _, peer in desired.references.get(group, ()) if group_of(peer) != group}
         if awaited := sorted(p for p in peers if address_of(p, self._state, desired) is None):
             return Wait(WaitCause.NAMED_NODES, tuple(awaited))
-        providers = usable_providers(group, self._state)
+        providers = _usable_providers(group, self._state)
         if life is not None and life.goes_to:
             providers = tuple(one for one in providers if one in life.goes_to)
         return Wait(WaitCause.CAPACITY if providers else WaitCause.NO_PROVIDER, providers)
@@ -166,9 +187,8 @@ class WaitCauses:
             return Wait(WaitCause.STOP)
         if node.active_bootstrap is None or record.swactor is not None:
             return Wait(WaitCause.START)
-        deadline = node.progress.deadline if node.progress else None
         if self._host_judges and awaits_ready_report(node):
-            return Wait(WaitCause.REPORT_READY, until=deadline)
+            return Wait(WaitCause.REPORT_READY)
         return Wait(WaitCause.SETUP if life and life.is_setup else WaitCause.READY)
 
     def _wait_for_backoff_or_gang(self, node: ManagedNode | None) -> Wait | None:

@@ -172,6 +172,7 @@ class WaitCause(StrEnum):
     NO_PROVIDER = auto()
     RESTART = auto()
     AFTER = auto()
+    SKIPPED = auto()
     NAMED_NODES = auto()
     DEPENDENTS = auto()
     GANG = auto()

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.outputs import Defect, Expire, Output, Reply
 from cluster_reconciler.actors.system.mailbox import LoggedAction, MailboxRecord
 from cluster_reconciler.decider import BeginDelete, Conclude, Dispatch, NodeAction, Reap
-from cluster_reconciler.messages import DeadlineDue, LogicalNodeId, RunPass, kind_of
+from cluster_reconciler.messages import DeadlineDue, LogicalNodeId, Refusal, RunPass, kind_of
 
 
 def completed_record(
@@ -16,6 +16,9 @@ def completed_record(
 ) -> MailboxRecord:
     """Return `record` with the result of `driver.handle(message)`, which returned `outputs`."""
     if driver.refusal is not None:
+        if driver.refusal is Refusal.MALFORMED:
+            # Any field of such a message may hold any text, which could be secret.
+            record = replace(record, attempt=None, operation=None, outcome="")
         return replace(record, accepted=False, refusal=driver.refusal)
     for output in outputs:
         if isinstance(output, Defect | Reply) and output.error is not None:
@@ -53,7 +56,9 @@ def _logged(action: NodeAction, driver: Driver) -> LoggedAction:
 def _why_deleted(name: LogicalNodeId, driver: Driver) -> str:
     """Return a code for the reason why the node's cleanup has begun."""
     desired, node = driver.desired, driver.state.nodes[name]
-    if desired.out_of_budget or desired.is_unfunded(node.record.desired):
+    if (driver.draining and driver.state.account.used_up) or desired.is_unfunded(
+        node.record.desired
+    ):
         return "budget_spent"
     if name in desired.stopped:
         return "cancelled" if desired.is_cancelled(name) else "stopped"

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import datetime
 
 from msgspec import Struct
@@ -68,7 +69,9 @@ class History:
             if isinstance(entry, ClusterEvent | NodeWait):
                 if entry.node == node:
                     yield entry.at, f"     {one_line(entry.text)}"
-            else:
+                continue
+            # Leave out a message that is too malformed to name its node.
+            with suppress(Exception):
                 summary = summarize_message(entry) if isinstance(entry, Delivery) else entry
                 if line := _history_heading(summary, node):
                     line += " (refused)" if summary.is_refused else ""

@@ -6,7 +6,7 @@ from itertools import chain
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.node_waits import ORDINARY_STEPS, NodeWait
 from cluster_reconciler.decider.state import DESTROYED
-from cluster_reconciler.decider.waits import Wait, WaitCauses, usable_providers
+from cluster_reconciler.decider.waits import Wait, WaitCauses, shared_causes
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId
 
 _NO_WAIT = None, None
@@ -23,8 +23,8 @@ class WaitWatcher:
         self._driver = driver
         self._waits: dict[LogicalNodeId, tuple[NodeAttemptId | None, Wait | None]] = {}
         self._decided: Collection[LogicalNodeId] = ()
-        self._limits: object = None
-        """The facts that can change the cause for which the planner holds a node back."""
+        self._shared: object = None
+        """The latest `shared_causes`.  When they change, all waiting nodes are examined."""
         self._with_steps = False
 
     def changes(self, *, with_steps: bool = True) -> list[NodeWait]:
@@ -38,12 +38,13 @@ class WaitWatcher:
         if planner.decided is self._decided:
             return []
         names = self._decided = planner.decided
-        has_shared_limits = driver.state.backlogs or driver.desired.shape.budget
         if with_steps and not self._with_steps:
             names = dict.fromkeys(chain(driver.desired.nodes, driver.desired.stopped, nodes, waits))
             self._waits = dict.fromkeys(waits, _NO_WAIT)
-        elif has_shared_limits and waits and (limits := self._present_limits()) != self._limits:
-            names, self._limits = dict.fromkeys(chain(names, waits)), limits
+        elif waits and (driver.desired.lives or driver.desired.shape.budget):
+            shared = shared_causes(driver.state, driver.desired, driver.now, planner)
+            if shared != self._shared:
+                names, self._shared = dict.fromkeys(chain(names, waits)), shared
         self._with_steps = with_steps
         # Leave out the nodes that a queued cycle will examine again, since they are moving on.
         moving, examined = planner.undecided if driver.queued else (), []
@@ -55,11 +56,6 @@ class WaitWatcher:
             if with_steps or not is_plain or name in waits or name in planner.waiting:
                 examined.append(name)
         return self._examine(examined) if examined else []
-
-    def _present_limits(self) -> object:
-        state = self._driver.state
-        usable = [usable_providers(group, state) for group in state.backlogs]
-        return self._driver.planning.short_of_money, bool(state.account.doubt), usable
 
     def _examine(self, names: Collection[LogicalNodeId]) -> list[NodeWait]:
         """Find the present wait of each node, and return those that differ from the last."""

@@ -25,7 +25,7 @@ _PHRASES = _STEPS | {
     WaitCause.IN_FLIGHT: "its turn, because its provider runs as many calls as in_flight allows",
     WaitCause.PARALLEL: "its turn, because its group runs as many nodes as `parallel` allows",
     WaitCause.REPAIR_SHARE: "its repair, because repair_share allows no more repairs at once",
-    WaitCause.MAX_UNAVAILABLE: "its update, because max_unavailable lets no further node go down",
+    WaitCause.MAX_UNAVAILABLE: "its turn in a rolling update or restart (max_unavailable)",
     WaitCause.MAX_FAILURES: "the user, because its group has reached max_failures",
     WaitCause.BUDGET_PER_HOUR: "money, because its machine would exceed budget.per_hour",
     WaitCause.BUDGET_TOTAL: "money, because budget.total is spent or may be",
@@ -33,11 +33,12 @@ _PHRASES = _STEPS | {
     WaitCause.NO_PROVIDER: "a provider, because those that it may use are set aside or not open",
     WaitCause.RESTART: "its restart after a failure, in {time}",
     WaitCause.AFTER: "{names} to succeed (`after`)",
+    WaitCause.SKIPPED: "the user: it is skipped, because {names} has failed or was cancelled",
     WaitCause.NAMED_NODES: "{names} to be ready, because it needs the address",
     WaitCause.DEPENDENTS: "the nodes that use its address to stop first",
     WaitCause.GANG: "the other members of its gang",
     WaitCause.POOL: "a machine of its pool (`reuse`)",
-    WaitCause.REPORT_READY: "the host program to call report_ready, for up to {time}",
+    WaitCause.REPORT_READY: "the host program to call report_ready",
     WaitCause.STOPPED: "a request to start it, because it was stopped",
     WaitCause.QUEUE: "its turn in a queue, or a quota",
     WaitCause.SCHEDULER: "the scheduler to answer, or to prepare its machine",
@@ -91,7 +92,7 @@ class NodeWait(Struct, frozen=True, gc=False):
         source = "its provider reports that it " if self.by_provider else ""
         if self.cause is None:
             return f"{source}waits no longer"
-        time = format_duration(self.until - self.at) if self.until else "an unknown time"
+        time = format_duration(self.until - self.at) if self.until else ""
         phrase = _PHRASES[self.cause].format(names=short_name_list(self.names), time=time)
         return f"{source}waits for {phrase}"
 

@@ -140,14 +140,10 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     @property
     def text(self) -> str:
         """Return the line that the mailbox log prints."""
-        words = [self.order, *self.names] if self.order else [self.node or ""]
-        if self.attempt is not None:
-            words.append(f"attempt {self.attempt}")
-        if self.provider:
-            words.append(f"on {self.provider}")
-        operation = f"{self.call or ''} {self.operation or ''}"
-        facts = [" ".join(map(str, words)), operation, self.outcome]
-        about = ", ".join(filter(None, map(str.strip, facts)))
+        try:
+            about = self._subject()
+        except Exception:  # noqa: BLE001 - a malformed message may hold values that have no text
+            about = ""
         head = f"{self.actor} handles {self.message_type} #{self.sequence}"
         line = RunLabel(self.run_id, self.cluster).prefix + head
         line += f": {one_line(about)}" if about else ""
@@ -158,6 +154,17 @@ class MailboxRecord(Struct, frozen=True, gc=False):
         if self.actions:
             return f"{line} -> {join_first_few([*map(str, self.actions)], ACTIONS_SHOWN)}"
         return f"{line} -> accepted" if self.accepted else line
+
+    def _subject(self) -> str:
+        """Say what the message is about, such as "w-0 attempt 1 on lab, NodeLost"."""
+        words = [self.order, *self.names] if self.order else [self.node or ""]
+        if self.attempt is not None:
+            words.append(f"attempt {self.attempt}")
+        if self.provider:
+            words.append(f"on {self.provider}")
+        operation = f"{self.call or ''} {self.operation or ''}"
+        facts = [" ".join(map(str, words)), operation, self.outcome]
+        return ", ".join(filter(None, map(str.strip, facts)))
 
 
 @final
@@ -195,17 +202,19 @@ class Delivery(Struct, frozen=True):
 
         `context_of` looks up the provider and the kind of call from the ids in the message.
         """
-        record = replace(self.record(), run_id=run.run_id, cluster=run.cluster)
-        message = unwrap_request(self.message)
+        kind, stats = type(self.message).__name__, (self.depth, self.latency)
+        head = self.sequence, self.at, self.actor, kind, self.sender
+        record = MailboxRecord(*head, None, None, None, *stats)
         # Ignore errors in describing a malformed message, so that logging cannot stop its delivery.
         with suppress(Exception):
+            record, message = self.record(), unwrap_request(self.message)
             provider, call = context_of(message_ids(self.message))
             if isinstance(message, RoomSeen):
                 provider = message.provider
             elif isinstance(message, PlannedEffect):
                 call = kind_of(message.command)
             record = replace(record, provider=provider, call=call, outcome=_outcome_of(message))
-        return record
+        return replace(record, run_id=run.run_id, cluster=run.cluster)
 
 
 def _outcome_of(message: object) -> str:

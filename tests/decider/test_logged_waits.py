@@ -43,6 +43,11 @@ def story_of_waits(world, node):
     return [line.split(None, 1)[1] for line in world.cluster.story(node) if "  waits for" in line]
 
 
+def reasons_for_deletions(log):
+    actions = (action for record in log.records for action in record.actions)
+    return {action.node: action.detail for action in actions if action.kind == "BeginDelete"}
+
+
 def test_each_step_of_a_start_and_a_stop_is_logged_once_however_often_it_is_tried(log):
     world = world_of(("g", {}))
     world.provider.endpoint_delay = timedelta(minutes=1)
@@ -103,13 +108,17 @@ def test_a_service_waits_for_report_ready_until_the_host_program_admits_it(log):
     world = world_of(("g", {}), membership="host")
     world.run(60)
     assert log.lines[-1].endswith(
-        "g-0 attempt 1 on memory: waits for the host program to call report_ready, for up to 10m"
+        "g-0 attempt 1 on memory: waits for the host program to call report_ready"
     )
 
+    session = world.node("g-0").active_bootstrap
+    world.cluster.observe("g-0", 1, msg.BootstrapObserved(session, "swactor_starting", 5))
+    world.settle()
+    assert not world.cluster.report_ready("g-7", 1)
     world.cluster.report_ready("g-0", 1)
     world.settle()
 
-    assert log.causes("g-0")[-3:] == ["report_ready", "start", None]
+    assert log.causes("g-0") == ["machine", "start", "report_ready", "start", None]
 
 
 def test_a_node_that_does_not_join_waits_to_be_ready_and_then_for_its_restart(log):
@@ -168,6 +177,24 @@ def test_queued_tasks_wait_for_the_earlier_step_and_then_for_parallel(log):
 
     assert log.causes("train-1") == ["after", "parallel"]
     assert log.last_wait("prepare-0") is None
+
+
+def test_later_steps_are_named_as_skipped_until_the_failed_job_runs_again(log):
+    world = World(job("a", restart="never"), job("b", after=("a",)), job("c", after=("b",)))
+
+    world.exit("a-0", code=1)
+    assert log.last_wait("b-0") == log.last_wait("c-0") == ("skipped", "a")
+
+    world.order("rerun", "a")
+    assert (log.last_wait("b-0"), log.last_wait("c-0")) == (("after", "a"), ("after", "b"))
+
+
+def test_tasks_are_named_as_skipped_if_their_pool_cannot_be_set_up(log):
+    world = World(job(count=2, reuse=True, parallel=1, setup="prepare", restart="never"))
+
+    world.exit("g.pool-0", code=1)
+
+    assert log.last_wait("g-0") == log.last_wait("g-1") == ("skipped", "g.pool")
 
 
 def test_queued_tasks_wait_for_the_user_at_max_failures(log):
@@ -258,6 +285,14 @@ def test_a_job_on_paid_machines_waits_for_money_once_the_total_is_spent(log):
     world.run(4 * 3600)
 
     assert log.last_wait("paid-0") == "budget_total"
+    world.order("cancel", "g-0")
+    assert reasons_for_deletions(log) == {"paid-0": "budget_spent", "g-0": "cancelled"}
+
+
+def test_the_end_of_a_run_at_its_total_budget_is_named_as_the_reason_for_each_deletion(log):
+    world_of(("g", {}), price=1.0, budget=Budget(total=1)).run(7200)
+
+    assert reasons_for_deletions(log) == {"g-0": "budget_spent"}
 
 
 def test_a_log_that_is_turned_on_later_shows_the_present_waits_at_the_next_cycle():

@@ -20,6 +20,7 @@ from cluster_reconciler.executors.provider import Wait
 from tests.kits.mailbox_log import mailbox_log
 
 SECRET = "hunter2"
+OPERATION = msg.OperationId(1, 1)
 LEASE = msg.LeaseCreated(msg.LeaseFacts("memory", "lease-1"), None)
 
 
@@ -73,7 +74,13 @@ def test_a_duplicate_result_is_refused_and_the_first_is_accepted(log):
         (msg.NodeObserved("w-0", 1, msg.BootstrapFailed(99, SECRET)), "not_running"),
         (msg.OrderNodes("restart", ("nobody",)), "invalid_request"),
         (SECRET, "unknown_type"),
+        (msg.RunPass, "unknown_type"),
+        (msg.NodeObserved(None, 1, msg.OutputsAbandoned()), "malformed"),
+        (msg.NodeObserved("w-0", 10**5000, msg.NodeLost("")), "malformed"),
+        (msg.NodeObserved("w-0", msg.NodeLost(SECRET), 1), "malformed"),
+        (msg.ExecutorResult("w-0", OPERATION, None, msg.EffectError("", SECRET)), "malformed"),
     ],
+    ids=lambda value: type(value).__name__,
 )
 def test_a_refused_message_has_a_code_and_no_text_of_its_own(log, message, code):
     world = running()
@@ -83,6 +90,7 @@ def test_a_refused_message_has_a_code_and_no_text_of_its_own(log, message, code)
 
     assert results(log, type(message).__name__)[-1] == (False, code, "")
     assert SECRET not in repr(log.records) + "".join(log.lines)
+    assert world.cluster.story("w-0")
 
 
 def test_a_report_of_the_host_program_is_refused_if_it_comes_too_late(log):
