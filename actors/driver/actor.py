@@ -103,9 +103,8 @@ class DriverActor(ContainedActor):
                     self._handled(message)
             finally:
                 self.handling = None
-        if type(message) is RunPass:
-            for wait in self._waits.changes(with_steps=record is not None):
-                (self.note_wait if record else self._history.add_wait)(wait)
+        if type(message) is RunPass and (waits := self._waits.changes(with_steps=bool(record))):
+            self.note_waits(*waits)
 
     def _finish_request(
         self, asked: Asked, delivery: Delivery, outputs: list[Output]
@@ -123,13 +122,16 @@ class DriverActor(ContainedActor):
         """Keep the record until the driver has handled its message, and the result is known."""
         self._record = record
 
-    def note_wait(self, wait: NodeWait) -> None:
-        """Add a change of a node's wait to its history and to the log.  Any thread may call it."""
-        self._history.add_wait(wait)
+    def note_waits(self, *waits: NodeWait) -> None:
+        """Add changes of waits to the nodes' histories and to the log.  Any thread may call it."""
+        for wait in waits:
+            self._history.add_wait(wait)
         if logger.is_enabled("TRACE"):
             run = self.system.run
-            wait = replace(wait, run_id=run.run_id, cluster=run.cluster)
-            logger.trace("{}{}: {}", run.prefix, wait.subject, wait.text, wait=wait)
+            labelled = (replace(wait, run_id=run.run_id, cluster=run.cluster) for wait in waits)
+            logger.trace_batch(
+                (f"{run.prefix}{wait.subject}: {wait.text}", {"wait": wait}) for wait in labelled
+            )
 
     def context_of(self, about: MessageIds, /) -> ProviderCallInfo:
         """Look up the provider and the kind of operation that a message is about, for the log."""

@@ -49,6 +49,9 @@ class History:
         before = self._waits.get(key)
         if wait.cause is None or wait.cause in ORDINARY_STEPS:
             self._waits.pop(key, None)
+            # The end of a provider's wait need not be followed by any event, so show it.
+            if before and wait.by_provider:
+                self.add(replace(wait, cause=None))
         elif before is None or replace(before, at=wait.at) != wait:
             self._waits[key] = wait
             self.add(wait)

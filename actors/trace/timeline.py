@@ -30,6 +30,9 @@ from cluster_reconciler.decider.state import DELETING, DESTROYED, is_live
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.pools import is_pool_machine_holder
 
+TIMELINE_PREFIX = b'{"otherData":{"started_at":'
+"""The first bytes of every timeline."""
+
 _MARKED = frozenset({
     EventKind.FAILED, EventKind.RETRY, EventKind.GIVEN_UP, EventKind.BLOCKED, EventKind.WARNING,
     EventKind.BUDGET_SPENT, EventKind.SUCCEEDED,
@@ -83,7 +86,7 @@ class Timeline:
         self._counts: dict[str, int] = {}
         self.is_doubtful = False
         """Whether the replay has differed from the recording, or the file was altered."""
-        write(b'{"otherData":%b,"traceEvents":[\n' % _encode({"started_at": start}))
+        write(b'%b%b},"traceEvents":[\n' % (TIMELINE_PREFIX, _encode(start)))
         write(_encode({"ph": "M", "name": "process_name", "pid": 1, "args": {"name": "cluster"}}))
         self._emit("M", _CLUSTER, "thread_name", {"name": "events"})
         for name in replay.state.nodes:

@@ -10,7 +10,7 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from datetime import timedelta
@@ -80,6 +80,16 @@ class Log:
     def trace(self, text: str, /, *values: object, **extra: object) -> None:
         """Log a message at the level TRACE."""
         self._queue_message("TRACE", text, values, extra)
+
+    def trace_batch(self, messages: Iterable[tuple[str, dict[str, object]]]) -> None:
+        """Log texts with their extra fields at the level TRACE.  They take one place in the queue,
+        so that a large batch is not mistaken for the backlog of a blocked sink.
+        """
+        caller, size = sys._getframe(1), 1
+        for text, extra in messages if self.is_enabled("TRACE") else ():
+            message = _message_with_caller_info(caller, "TRACE", "{}", text, extra)
+            if self._messages.put(message, size):
+                size = 0
 
     def debug(self, text: str, /, *values: object, **extra: object) -> None:
         """Log a message at the level DEBUG."""

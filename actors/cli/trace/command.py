@@ -143,7 +143,7 @@ def _write_timeline(options: Options, path: Path, output: Output) -> int:
             raise TraceError(f"--timeline cannot be combined with --{flag}; leave one of them out")
     items = read_trace(options.log)
     header, replay = _start_replay(items, quick=True)
-    with open_timeline_file(path, options.log) as file:
+    with open_timeline_file(path) as file:
         timeline = Timeline(replay, header.started_at, file.write, options.node)
         for replayed in replay.run(items):
             timeline.add(replayed)

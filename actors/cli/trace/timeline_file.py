@@ -1,17 +1,19 @@
-"""Writes the file of `trace --timeline`, without ever damaging a trace or an older timeline."""
+"""Writes the file of `trace --timeline`, without damaging another file or an older timeline."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from cluster_reconciler.actors.trace.format import TRACE_PREFIX, TraceError
+from cluster_reconciler.actors.trace.format import TraceError
+from cluster_reconciler.actors.trace.timeline import TIMELINE_PREFIX
 
 
 @contextmanager
-def open_timeline_file(path: Path, log: Path) -> Iterator[BinaryIO]:
-    """Open a draft that replaces `path` if the block succeeds.  `log` is the trace being read.
+def open_timeline_file(path: Path) -> Iterator[BinaryIO]:
+    """Open a draft that replaces `path` if the block succeeds.
 
     Raises TraceError if `path` cannot be written, or must not be replaced.
     """
@@ -25,11 +27,12 @@ def open_timeline_file(path: Path, log: Path) -> Iterator[BinaryIO]:
                 raise refusal("it is not a regular file")
             # Open the old file for writing too, so that a write-protected file is refused.
             with path.open("r+b") as old:
-                if path.samefile(log) or old.read(len(TRACE_PREFIX)) == TRACE_PREFIX:
-                    raise refusal("that would overwrite a trace")
+                if old.read(len(TIMELINE_PREFIX)) not in {b"", TIMELINE_PREFIX}:
+                    raise refusal("it exists, and is not a timeline")
         target = Path(os.path.realpath(path))
         draft = target.with_name(f".timeline-{os.urandom(6).hex()}.new")
-        file = draft.open("xb")
+        # Keep the file private like its trace, because it has the nodes' error messages.
+        file = open(draft, "xb", opener=partial(os.open, mode=0o600))  # noqa: SIM115
         try:
             with file:
                 yield file

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.executors.support.log import logger
 from tests.kits.mailbox_log import mailbox_log
 
 SECRET = "hunter2"
@@ -168,6 +169,14 @@ def test_a_line_names_ten_actions_and_its_record_all(log):
     assert "15 more" in log.lines[0]
 
 
+def test_a_cycle_with_more_waits_than_the_logs_queue_holds_loses_none(log, monkeypatch):
+    monkeypatch.setattr(logger._messages, "_capacity", 10)
+
+    SteppingCluster(shape(count=500, restart="never", parallel=1)).step()
+
+    assert (len(log.records), len(log.waits)) == (1, 499)
+
+
 def test_a_deletion_names_its_reason(log):
     tasks = Group("j", count=2, command="work", restart="never", provider="memory")
     world = SteppingWorld(ClusterShape(groups=[*shape(count=3).groups, tasks]))
@@ -246,7 +255,10 @@ def test_a_wait_that_only_the_provider_knows_is_logged_once_and_without_its_text
         told = cluster.story("w-0")
 
     assert [wait.cause for wait in log.waits if wait.by_provider] == ["queue", None]
-    assert sum("its provider reports that it waits for its turn" in line for line in told) == 1
+    assert [line.partition("reports that it ")[2] for line in told if "reports that" in line] == [
+        "waits for its turn in a queue, or a quota",
+        "waits no longer",
+    ]
     assert SECRET not in "".join(log.lines)
 
 

@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 RELEASED = Path(__file__).parents[3] / "compat" / "data"
 
+OLDER = '{"otherData":{"started_at":"earlier"}}'
+
 
 @pytest.fixture
 def log(tmp_path):
@@ -38,7 +40,7 @@ def old(log):
     """An older timeline beside a recorded trace."""
     record_tight_budget(log)
     path = log.with_name("old.json")
-    path.write_text("older")
+    path.write_text(OLDER)
     return path
 
 
@@ -228,7 +230,7 @@ def test_a_timeline_never_overwrites_a_trace(log, make):
     said = trace(log, "--timeline", target)
 
     assert said.code == 2
-    assert "that would overwrite a trace" in said.err
+    assert "it exists, and is not a timeline" in said.err
     assert log.read_bytes() == target.read_bytes() == before
 
 
@@ -242,6 +244,15 @@ def test_a_file_that_cannot_be_written_is_named_with_the_cause(log, name, cause)
 
     assert said.code == 2
     assert f"cannot write the timeline to {log.parent / name}: {cause}" in said.err
+
+
+def test_a_timeline_is_private_and_replaces_no_file_of_another_kind(log, old):
+    notes = log.with_name("notes.txt")
+    notes.write_text("notes")
+
+    codes = [trace(log, "--timeline", path).code for path in (notes, old)]
+
+    assert (codes, notes.read_text(), old.stat().st_mode & 0o777) == ([2, 0], "notes", 0o600)
 
 
 def test_a_timeline_replaces_the_file_that_a_link_leads_to(log, old):
@@ -259,7 +270,7 @@ def test_an_unreadable_line_leaves_the_older_timeline_and_no_draft(log, old):
 
     said = trace(log, "--timeline", old)
 
-    assert (said.code, old.read_text()) == (2, "older")
+    assert (said.code, old.read_text()) == (2, OLDER)
     assert set(log.parent.iterdir()) == {log, old}
 
 
@@ -269,7 +280,7 @@ def test_an_unreadable_line_leaves_the_older_timeline_and_no_draft(log, old):
 def test_a_flag_that_does_not_fit_is_refused_by_name(log, old, flags):
     said = trace(log, "--timeline", old, *flags.split())
 
-    assert (said.code, old.read_text()) == (2, "older")
+    assert (said.code, old.read_text()) == (2, OLDER)
     assert flags.split()[0] in said.err
 
 

@@ -91,6 +91,7 @@ def test_found_blames_the_provider_that_cannot_take_healthy_machines_over(store)
     with started(provider, 2, store=store) as cluster:
         assert cluster.found.replaced == ("g-0", "g-1")
         assert cluster.found.reasons == {"g-0": "no_takeover", "g-1": "no_takeover"}
+        assert hash(cluster.found) == hash(cluster.found)
         assert str(cluster.found).endswith("2 to replace; a provider does not support takeovers")
 
 
