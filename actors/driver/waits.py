@@ -41,7 +41,7 @@ class WaitWatcher:
         if with_steps and not self._with_steps:
             names = dict.fromkeys(chain(driver.desired.nodes, driver.desired.stopped, nodes, waits))
             self._waits = dict.fromkeys(waits, _NO_WAIT)
-        elif waits and (driver.desired.lives or driver.desired.shape.budget):
+        elif waits and not driver.queued and (driver.desired.lives or driver.desired.shape.budget):
             shared = shared_causes(driver.state, driver.desired, driver.now, planner)
             if shared != self._shared:
                 names, self._shared = dict.fromkeys(chain(names, waits)), shared

@@ -106,9 +106,12 @@ class Timeline:
         for event in replayed.events:
             if event.kind in _MARKED:
                 self._mark(event.node, event.kind, text=event.summary, attempt=event.attempt)
-        if replayed.refusal is not None:
+        # Routine refusals have no event, such as that of a host program's repeated `report_ready`.
+        if replayed.refusal and (
+            said := [e for e in replayed.events if e.kind is EventKind.REFUSED]
+        ):
             node, attempt, _ = message_ids(line.message)
-            text = "; ".join(e.summary for e in replayed.events if e.kind is EventKind.REFUSED)
+            text = "; ".join(event.summary for event in said)
             self._mark(node, "refused", refusal=replayed.refusal, text=text, attempt=attempt)
         if type(line.message) is OpaqueMessage:
             self._mark(None, "unrecorded message", type=line.message.message_type)

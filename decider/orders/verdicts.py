@@ -24,20 +24,27 @@ class ReadinessVerdicts:
         self._vouched: dict[LogicalNodeId, tuple[int, int]] = {}
         """The attempt and restart count of each node that is reported ready and has not joined."""
 
-    def should_ignore_join(self, node: ManagedNode | None, news: NodeObservation) -> bool:
+    def should_ignore_join(
+        self, node: ManagedNode | None, attempt: int, news: NodeObservation
+    ) -> bool:
         """Return whether the report `news` is a service's own claim to have started.
 
         Such a claim is ignored, because the embedding program decides when a service is ready.
         """
-        return type(news) is SwactorJoined and node is not None and not lifecycle_of(node).is_job
+        if type(news) is not SwactorJoined or node is None or node.attempt != attempt:
+            return False
+        return not lifecycle_of(node).is_job
 
-    def record_ready(self, node: ManagedNode, restarts: int) -> None:
+    def record_ready(self, node: ManagedNode, restarts: int) -> Refusal | None:
         """Remember that the embedding program has reported the node's current process ready.
 
-        That report may arrive before the provider has confirmed the start.
+        That report may arrive before the provider has confirmed the start.  Return why the report
+        has no effect, if it has none.
         """
-        if node.record.swactor is None:
-            self._vouched[node.record.logical_node_id] = node.attempt, restarts
+        if node.record.swactor is not None:
+            return Refusal.NOTHING_NEW
+        self._vouched[node.record.logical_node_id] = node.attempt, restarts
+        return Refusal.NOT_APPLICABLE if lifecycle_of(node).is_job else None
 
     def pop_join_report(self, node: ManagedNode, restarts: int) -> SwactorJoined | None:
         """Return the message that lets a node finish its startup, if it was reported ready.

@@ -179,6 +179,28 @@ def test_queued_tasks_wait_for_the_earlier_step_and_then_for_parallel(log):
     assert log.last_wait("prepare-0") is None
 
 
+def test_a_step_names_only_the_earlier_jobs_that_have_not_succeeded(log):
+    world = World(job("a"), job("b"), job("c", after=("a", "b")))
+
+    world.exit("b-0")
+
+    assert log.last_wait("c-0") == ("after", "a")
+
+
+def test_a_report_that_cannot_make_a_node_ready_is_refused_in_the_log(log):
+    world = world_of(("g", {}), ("j", {"restart": "never"}), membership="host")
+    world.provider.auto_join = False
+    world.settle()
+
+    answers = [world.cluster.report_ready(*ids) for ids in (("g-0", 1), ("g-0", 1), ("j-0", 2))]
+    world.cluster.observe("g-0", 9, msg.SwactorJoined(1, "old"))
+    world.settle()
+
+    assert answers == [True, True, True]
+    refusals = [r.refusal for r in log.records if r.order or r.outcome == "SwactorJoined"]
+    assert refusals == [None, "nothing_new", "not_applicable", "other_attempt"]
+
+
 def test_later_steps_are_named_as_skipped_until_the_failed_job_runs_again(log):
     world = World(job("a", restart="never"), job("b", after=("a",)), job("c", after=("b",)))
 

@@ -53,9 +53,9 @@ def test_a_verdict_about_a_node_that_has_joined_is_not_kept():
 def test_only_a_services_own_claim_to_have_joined_is_overruled():
     joined = SwactorJoined(5, "itself")
 
-    assert ReadinessVerdicts().should_ignore_join(starting_service(), joined)
-    assert not ReadinessVerdicts().should_ignore_join(starting_service(), NodeLost("gone"))
-    assert not ReadinessVerdicts().should_ignore_join(World(job()).node("g-0"), joined)
+    assert ReadinessVerdicts().should_ignore_join(starting_service(), 1, joined)
+    assert not ReadinessVerdicts().should_ignore_join(starting_service(), 1, NodeLost("gone"))
+    assert not ReadinessVerdicts().should_ignore_join(World(job()).node("g-0"), 1, joined)
 
 
 def ended(result, **fields):
