@@ -101,10 +101,12 @@ class DriverActor(ContainedActor):
             try:
                 if self._handled is not None:
                     self._handled(message)
+                if type(message) is RunPass:
+                    waits = self._waits.changes(with_steps=record is not None)
+                    if waits:
+                        self.note_waits(*waits)
             finally:
                 self.handling = None
-        if type(message) is RunPass and (waits := self._waits.changes(with_steps=bool(record))):
-            self.note_waits(*waits)
 
     def _finish_request(
         self, asked: Asked, delivery: Delivery, outputs: list[Output]

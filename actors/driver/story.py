@@ -47,6 +47,9 @@ class History:
         """Remember a change of a node's wait, unless the events show that step anyway."""
         key = wait.node, wait.by_provider
         before = self._waits.get(key)
+        if wait.by_provider and before and (wait.attempt or 0) < (before.attempt or 0):
+            # Late news about an old attempt must not replace the present attempt's wait.
+            return
         if wait.cause is None or wait.cause in ORDINARY_STEPS:
             self._waits.pop(key, None)
             # The end of a provider's wait need not be followed by any event, so show it.

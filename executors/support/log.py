@@ -30,6 +30,12 @@ if TYPE_CHECKING:
 MESSAGES_MAX = 10_000
 """The most log messages that are queued while a sink blocks."""
 
+BATCH_MESSAGES_PER_PLACE = 10
+"""How many messages of a batch count as one against `MESSAGES_MAX`."""
+
+EXIT_WAITS_MAX, PROGRESS_MIN = 60, 100
+"""The exit repeats its wait for as long as the sinks take `PROGRESS_MIN` messages in each."""
+
 COMPLETE_S = 1.0
 """The seconds to wait for a blocked log sink when a cluster, a command or the process ends."""
 
@@ -61,7 +67,8 @@ class Log:
     """A non-blocking logger with the methods of loguru that this package uses."""
 
     def __init__(self) -> None:
-        self._messages = BackgroundQueue("log", _write_all, MESSAGES_MAX, _dropped_notice)
+        self._messages = BackgroundQueue("log", self._write_all, MESSAGES_MAX, _dropped_notice)
+        self._written = 0
         self.first_sink_hides: tuple[str, ...] = ()
         """The log levels, such as DEBUG, that are filtered out of loguru's default output.  To save
         time, such messages are dropped early unless another log sink was added.
@@ -82,14 +89,14 @@ class Log:
         self._queue_message("TRACE", text, values, extra)
 
     def trace_batch(self, messages: Iterable[tuple[str, dict[str, object]]]) -> None:
-        """Log texts with their extra fields at the level TRACE.  They take one place in the queue,
-        so that a large batch is not mistaken for the backlog of a blocked sink.
+        """Log texts with their extra fields at the level TRACE.  Several share a place in the
+        queue, so that a large batch is not mistaken for the backlog of a blocked sink.
         """
-        caller, size = sys._getframe(1), 1
-        for text, extra in messages if self.is_enabled("TRACE") else ():
+        caller, has_room = sys._getframe(1), True
+        for number, (text, extra) in enumerate(messages if self.is_enabled("TRACE") else ()):
             message = _message_with_caller_info(caller, "TRACE", "{}", text, extra)
-            if self._messages.put(message, size):
-                size = 0
+            size = int(number % BATCH_MESSAGES_PER_PLACE == 0 or not has_room)
+            has_room = self._messages.put(message, size, is_bulk=True)
 
     def debug(self, text: str, /, *values: object, **extra: object) -> None:
         """Log a message at the level DEBUG."""
@@ -125,10 +132,29 @@ class Log:
 
     def _flush_at_exit(self) -> None:
         """Flush the log at exit, and keep loguru from waiting for ever for a sink that blocks."""
-        if not self.complete() and _core is not None:
+        for _ in range(EXIT_WAITS_MAX):
+            before = self._written
+            if self.complete():
+                return
+            if self._written - before < PROGRESS_MIN:
+                break
+        if _core is not None:
             # A sink is blocked, and loguru's own exit handler would wait for it.  Python 3.14 does
             # not let us unregister that handler during the exit, so remove the sinks instead.
             _core.handlers = {}
+
+    def _write_all(self, messages: list[_LogMessage]) -> None:
+        """Pass the queued messages to loguru, and continue even if writing one of them fails."""
+        for message in messages:
+            self._written += 1
+            try:
+                message.context.run(_write_to_loguru, message)
+            except BaseException:  # noqa: BLE001  a sink with catch=False; the others must follow
+                raised = threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread()))
+                # Report the sink's error through `threading.excepthook`.  Ignore errors from that
+                # hook, which the user's program may have replaced.
+                with suppress(Exception):
+                    threading.excepthook(raised)
 
     def _queue_message(
         self, level: str, text: str, values: tuple[object, ...], extra: dict[str, object]
@@ -155,19 +181,6 @@ def _dropped_notice(messages: int) -> _LogMessage:
     """Build the warning that this many log messages were dropped because the queue was full."""
     text = f"{messages} messages are missing here: a sink of the log blocked for too long"
     return _message_with_caller_info(sys._getframe(), "WARNING", text, text, {})
-
-
-def _write_all(messages: list[_LogMessage]) -> None:
-    """Pass the queued log messages to loguru, and continue even if writing one of them fails."""
-    for message in messages:
-        try:
-            message.context.run(_write_to_loguru, message)
-        except BaseException:  # noqa: BLE001  a sink with catch=False; the others must be written
-            raised = threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread()))
-            # Report the sink's error through `threading.excepthook`.  Ignore errors from that hook,
-            # which the user's program may have replaced.
-            with suppress(Exception):
-                threading.excepthook(raised)
 
 
 def _write_to_loguru(message: _LogMessage) -> None:

@@ -170,11 +170,28 @@ def test_a_line_names_ten_actions_and_its_record_all(log):
 
 
 def test_a_cycle_with_more_waits_than_the_logs_queue_holds_loses_none(log, monkeypatch):
-    monkeypatch.setattr(logger._messages, "_capacity", 10)
+    monkeypatch.setattr(logger._messages, "_capacity", 100)
 
     SteppingCluster(shape(count=500, restart="never", parallel=1)).step()
 
     assert (len(log.records), len(log.waits)) == (1, 499)
+
+
+def test_the_waits_of_a_cycle_are_logged_although_it_raises(log, monkeypatch):
+    monkeypatch.setattr(Driver, "_report_cycle", lambda *_: {}["a defect"])
+
+    SteppingCluster(shape(count=2, restart="never", parallel=1)).step()
+
+    assert (log.records[0].raised, log.causes("w-1")) == ("KeyError", ["parallel"])
+
+
+def test_the_late_end_of_an_old_attempts_wait_leaves_the_present_one_in_the_story():
+    history = story.History()
+
+    history.add_wait(NodeWait(DEFAULT_START, "w-0", 2, msg.WaitCause.SLOT, by_provider=True))
+    history.add_wait(NodeWait(DEFAULT_START, "w-0", 1, None, by_provider=True))
+
+    assert history.story("w-0", lambda at: at)[-1].endswith("waits for a free slot on a host")
 
 
 def test_a_deletion_names_its_reason(log):

@@ -57,6 +57,36 @@ def test_a_blocked_log_sink_does_not_block_callers_and_dropped_messages_are_coun
     assert blocked.lines == ["first", "message 0", "message 1", missing]
 
 
+def test_batches_for_a_blocked_sink_are_bounded_too(monkeypatch):
+    sink = Blocked()
+    number = loguru.logger.add(sink, format="{message}", level="TRACE")
+    monkeypatch.setattr(logger._messages, "_capacity", 2)
+    logger.info("first")
+    assert sink.reached.wait(DEADLINE_S)
+
+    logger.trace_batch((str(line), {}) for line in range(25))
+
+    sink.free.set()
+    assert logger.complete(DEADLINE_S)
+    loguru.logger.remove(number)
+    assert sink.lines[1:-1] == [str(line) for line in range(20)]
+    assert sink.lines[-1].startswith("5 messages are missing")
+
+
+def test_the_exit_goes_on_waiting_while_the_sinks_make_progress(monkeypatch):
+    is_complete = [False, False, True]
+
+    def write_for_a_second():
+        logger._written += 1000
+        return is_complete.pop(0)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(logger, "complete", write_for_a_second)
+        logger._flush_at_exit()
+
+    assert is_complete == []
+
+
 def test_a_delayed_log_record_keeps_its_source_location_time_thread_and_context(blocked):
     # given a message that waits for another sink
     text = "{name} {function} {line} {file} {thread.name} {extra} {message}"
