@@ -70,9 +70,9 @@ def shared_causes(
 ) -> object:
     """Return the facts that can change why a node waits without the planner deciding about it."""
     usable = [_usable_providers(group, state) for group in state.backlogs]
-    awaited = desired.followers and planner.groups(state, desired, now).pending_dependencies(
-        desired
-    )
+    awaited = None
+    if desired.followers:
+        awaited = planner.groups(state, desired, now).pending_dependencies(desired)
     skipped = _skipped_groups(state, desired, now, planner)
     return planner.short_of_money, bool(state.account.doubt), usable, awaited, skipped
 

@@ -27,7 +27,7 @@ class WaitWatcher:
         """The latest `shared_causes`.  When they change, all waiting nodes are examined."""
         self._with_steps = False
 
-    def changes(self, *, with_steps: bool = True) -> list[NodeWait]:
+    def changes(self, *, with_steps: bool) -> list[NodeWait]:
         """Return the waits that have begun, changed or ended in the latest planning cycle.
 
         Without `with_steps`, the `ORDINARY_STEPS` count as no wait, which saves most of the work.

@@ -33,10 +33,18 @@ from cluster_reconciler.messages.pools import is_pool_machine_holder
 TIMELINE_PREFIX = b'{"otherData":{"started_at":'
 """The first bytes of every timeline."""
 
-_MARKED = frozenset({
-    EventKind.FAILED, EventKind.RETRY, EventKind.GIVEN_UP, EventKind.BLOCKED, EventKind.WARNING,
-    EventKind.BUDGET_SPENT, EventKind.SUCCEEDED,
-})  # fmt: skip
+_MARKED = frozenset(
+    {
+        EventKind.FAILED,
+        EventKind.RETRY,
+        EventKind.GIVEN_UP,
+        EventKind.BLOCKED,
+        EventKind.WARNING,
+        EventKind.BUDGET_SPENT,
+        EventKind.SUCCEEDED,
+    }
+)
+"""The events that get a mark on the timeline."""
 _MICROSECOND = timedelta(microseconds=1)
 _encode = msgspec.json.Encoder().encode
 
