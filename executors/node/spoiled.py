@@ -11,12 +11,18 @@ import json
 import os
 import stat
 import zlib
+from collections import Counter
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.globs import glob_covers
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.machine import read_file
-from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, delivered_paths
+from cluster_reconciler.executors.node.trees.delivery import (
+    CODE,
+    INPUTS,
+    delivered_at,
+    delivered_paths,
+)
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpack_entries
 
 TYPE_CHECKING = False
@@ -146,9 +152,12 @@ def _changed_and_missing_inputs(
     changed: set[str] = set()
     missing: set[str] = set()
     folders = {""}
+    since = max(delivered_at(folder, INPUTS), delivered_at(folder, RESTORED))
     # Report no changes if the saved list of uploaded files is damaged, as after a full disk.
     with suppress(BadStream):
-        for entry in unpack_entries([read_file(f"{folder}/{INPUTS}.entries")]):
+        entries = unpack_entries([read_file(f"{folder}/{INPUTS}.entries")])
+        hard_links = Counter(entry.link for entry in entries if stat.S_ISREG(entry.mode))
+        for entry in entries:
             if os.path.dirname(entry.path) not in folders:
                 # A parent folder is missing from `folders` if it has become a symlink.  Skip its
                 # files: the link might lead to the user's originals, which we must not touch.
@@ -164,7 +173,10 @@ def _changed_and_missing_inputs(
                 info = os.lstat(full)
                 # Use size 0 for a hard link, as the list of uploaded files does.
                 size = 0 if entry.link else info.st_size
-                if (info.st_mode, size, info.st_mtime_ns) != entry[1:4]:
+                # A new or removed hard link explains a new ctime.
+                has_same_links = info.st_nlink == 1 + hard_links[entry.link or entry.path]
+                is_rewritten = has_same_links and info.st_ctime_ns > since
+                if is_rewritten or (info.st_mode, size, info.st_mtime_ns) != entry[1:4]:
                     changed.add(entry.path)
     return changed, missing
 

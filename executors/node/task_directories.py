@@ -24,8 +24,13 @@ from cluster_reconciler.executors.node.keeper.layer_record import (
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX as TASK_PREFIX  # noqa: PLC0414
 from cluster_reconciler.executors.node.machine import names_in, read_file, read_json_object
-from cluster_reconciler.executors.node.trees.delivery import CODE
-from cluster_reconciler.executors.node.trees.listing import BadStream, unpack_entries
+from cluster_reconciler.executors.node.trees.delivery import (
+    CODE,
+    INPUTS,
+    delivered_at,
+    delivered_paths,
+)
+from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream, unpack_entries
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,12 +107,18 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
             "cannot reset the machine: the list of files that `setup` created is missing or damaged"
         )
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
+    # The record of release 0.9.0 or earlier has no ctimes.
+    ctimes, since = left_by_setup.get("ctimes", {}), delivered_at(folder, CODE)
     layer = PackageBuildRecord(machine)
     seen: set[str] = set()
-    task_files = []
+    task_files, relinked = [], []
     for path, info in _walk(work, code, seen.__contains__):
-        is_prepared = stat_fingerprint(info) in (listed.get(path), layer.files.get(path))
-        if is_prepared or (path in code and _is_unchanged(code[path], info, work)):
+        ctime, links = ctimes.get(path) or _ctime_and_links(info)
+        relinked += [path] * (links != info.st_nlink)
+        is_rewritten = links == info.st_nlink and ctime != info.st_ctime_ns
+        expected = (None if is_rewritten else listed.get(path), layer.files.get(path))
+        is_prepared = stat_fingerprint(info) in expected
+        if is_prepared or (path in code and _is_unchanged(code[path], info, work, since)):
             seen.add(path)
             if stat.S_ISDIR(info.st_mode) and modes.get(path, info.st_mode) != info.st_mode:
                 os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
@@ -146,6 +157,12 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
     take(task_files)
     for path in removed:
         os.makedirs(f"{work}/{path}", exist_ok=True)
+    if relinked:
+        # Removing the task's hard links has changed these ctimes again.  Record the new values, or
+        # the next task would be blamed for them.
+        remaining = seen.intersection(relinked)
+        ctimes.update((path, _ctime_and_links(os.lstat(f"{work}/{path}"))) for path in remaining)
+        write_atomically(f"{machine}/{SETUP_FILE}", encode_json_line(left_by_setup))
     _copy_upload_metadata(folder, machine)
     os.unlink(f"{folder}/work")
 
@@ -164,27 +181,37 @@ def _snapshot_after_setup(machine: str) -> dict[str, object]:
     """Take a snapshot of the working folder of `machine` after its setup script has run, so that
     the folder can be reset to it between tasks.
 
-    The result has two dicts, both keyed by path:
+    The result has three dicts, all keyed by path:
 
     - "files": the mode, size and mtime of whatever the script created or changed.  An uploaded
       or built file that the script deleted has None.
     - "modes": the mode of each folder.
+    - "ctimes": the ctime and link count of those files, to detect a write that keeps the size and
+      mtime, as `cp -p` may.  A file that the script has hard-linked, as uv does from its cache, has
+      none, because other machines on the host change its ctime.
     """
     work, code = f"{machine}/work", _uploaded_code_entries(machine)
     built = PackageBuildRecord(machine).files
     listed: dict[str, list[int] | None] = dict.fromkeys((*code, *built))
-    modes = {}
+    inputs, since = set(delivered_paths(machine, INPUTS)), delivered_at(machine, CODE)
+    modes, ctimes = {}, {}
     for path, info in _walk(work, code, bool):
         listed[path] = stat_fingerprint(info)
         if stat.S_ISDIR(info.st_mode):
             modes[path] = info.st_mode
         elif (
             listed[path] == built.get(path)
-            or (path in code and _is_unchanged(code[path], info, work))
+            or (path in code and _is_unchanged(code[path], info, work, since))
             or (_BYTECODE in path and path not in code)
         ):
             del listed[path]
-    return {"files": listed, "modes": modes}
+        elif stat.S_ISREG(info.st_mode) and info.st_size and (info.st_nlink == 1 or path in inputs):
+            ctimes[path] = _ctime_and_links(info)
+    return {"files": listed, "modes": modes, "ctimes": ctimes}
+
+
+def _ctime_and_links(info: os.stat_result) -> tuple[int, int]:
+    return info.st_ctime_ns, info.st_nlink
 
 
 def _walk(
@@ -207,9 +234,9 @@ def _walk(
             yield from _walk(work, code, enters, f"{path}/")
 
 
-def _is_unchanged(entry: Entry, info: os.stat_result, work: str) -> bool:
+def _is_unchanged(entry: Entry, info: os.stat_result, work: str, since: int) -> bool:
     """Return whether an uploaded file in the folder `work` is unchanged.  `entry` describes the
-    file as it was uploaded, and `info` as it is now.
+    file as it was uploaded at the time `since`, and `info` as it is now.
     """
     if stat.S_IFMT(entry.mode) != stat.S_IFMT(info.st_mode):
         return False
@@ -217,7 +244,24 @@ def _is_unchanged(entry: Entry, info: os.stat_result, work: str) -> bool:
         return os.readlink(f"{work}/{entry.path}") == entry.link
     # Do not compare the size of a hard link, because the upload's file list gives it size 0.
     size = info.st_size if entry.link else entry.size
-    return stat_fingerprint(info) in (FOLDER_SIGNATURE, [entry.mode, size, size and entry.mtime_ns])
+    if stat_fingerprint(info) not in (
+        FOLDER_SIGNATURE,
+        [entry.mode, size, size and entry.mtime_ns],
+    ):
+        return False
+    # A new ctime may come from `cp -p`, but also from a harmless `chmod +x`, so read the file.
+    return not entry.key or info.st_ctime_ns <= since or _has_uploaded_content(entry, work)
+
+
+def _has_uploaded_content(entry: Entry, work: str) -> bool:
+    """Return whether a code file still has the content whose SHA-256 begins with its key."""
+    from hashlib import sha256  # noqa: PLC0415 - seldom needed
+
+    content = sha256()
+    with open(f"{work}/{entry.path}", "rb") as file:
+        for piece in iter(lambda: file.read(PIECE_BYTES), b""):
+            content.update(piece)
+    return content.hexdigest().startswith(entry.key)
 
 
 def _uploaded_code_entries(folder: str) -> dict[str, Entry]:

@@ -6,7 +6,7 @@ has these records for each kind of tree, "code" or "inputs":
     KIND.name      which tree was delivered completely; it is written last
     KIND.list      the paths delivered so far, each ended by a NUL
     KIND.entries   the entries of that tree, so that the next one leaves equal files alone; a small
-                   local tree has none
+                   local tree has none.  A file with a ctime after this record's mtime has changed.
 
 The tree is the user's own, so its links may lead anywhere.  Functions raise OSError.
 """
@@ -76,11 +76,22 @@ def forget_uploaded_file_states(folder: str) -> None:
         os.unlink(os.path.join(folder, SENT_FILE))
 
 
+def delivered_at(folder: str, kind: str) -> int:
+    """Return when the last upload of `kind` was complete, in nanoseconds, or 0 if that is unknown.
+
+    Compare this with a file's ctime, which reveals a write that kept the size and the mtime.
+    """
+    with suppress(OSError):
+        info = os.stat(os.path.join(folder, f"{kind}.entries"))
+        return info.st_mtime_ns if info.st_size else 0
+    return 0
+
+
 def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
     """Return the files of the node's latest upload that are still unchanged in its working folder,
     `work`.
     """
-    unchanged, folders = set(), {""}
+    unchanged, folders, since = set(), {""}, delivered_at(folder, kind)
     with suppress(BadStream):
         for entry in unpack_entries([read_file(os.path.join(folder, f"{kind}.entries"))]):
             if os.path.dirname(entry.path) not in folders:
@@ -92,7 +103,7 @@ def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
                 is_same = entry[1:4] == (info.st_mode, info.st_size, info.st_mtime_ns)
                 if stat.S_ISDIR(info.st_mode):
                     folders.add(entry.path)
-                elif is_same and entry.size and info.st_nlink == 1:
+                elif is_same and entry.size and info.st_nlink == 1 and info.st_ctime_ns <= since:
                     unchanged.add(entry)
     return unchanged
 
