@@ -23,15 +23,22 @@ def _glob_parts_cover_path(globs: list[str], names: list[str], is_open: bool = F
     With `is_open`, also return True if the glob could match something inside the path, as
     `logs/*.txt` could inside `logs`.
     """
-    if not globs or not names:
-        return is_open or not globs
-    if globs[0] != "**":
-        return matches_name(globs[0], names[0]) and _glob_parts_cover_path(
-            globs[1:], names[1:], is_open
-        )
-    if _glob_parts_cover_path(globs[1:], names, is_open):
-        return True
-    return matches_name("*", names[0]) and _glob_parts_cover_path(globs, names[1:], is_open)
+    # Track all numbers of names that the globs so far can consume.  Trying one number after another
+    # would take exponential time with many `**`.
+    consumed = {0}
+    for glob in globs:
+        if glob == "**":
+            for count, name in enumerate(names):
+                if count in consumed and not name.startswith("."):
+                    consumed.add(count + 1)
+        if is_open and len(names) in consumed:
+            return True
+        consumed.discard(len(names))
+        if glob != "**":
+            consumed = {count + 1 for count in consumed if matches_name(glob, names[count])}
+        if not consumed:
+            return False
+    return True
 
 
 def may_match_in(pattern: str, folder: str) -> bool:

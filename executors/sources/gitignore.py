@@ -4,12 +4,14 @@ import fnmatch
 import os
 import re
 from collections.abc import Callable, Iterable
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec import Struct
 
 _PART = re.compile(r"(?<![^/])\*\*(?:/|$)|\*|\\.|\[[!^]?.[^\]]*\]|.")
-_WILDCARDS = {"**/": "(?:.*/)?", "**": ".+", "*": "[^/]*", "?": "[^/]"}
+_GLOBSTARS = {"**/": "(?:[^/]*/)*", "**": ".+"}
+_STAR = {"*": "[^/]*"}
 
 
 class Rule(Struct, frozen=True):
@@ -76,15 +78,32 @@ def _strip_trailing_spaces(line: str) -> str:
 def _parse_rule(folder: str, line: str) -> Rule:
     glob = line.removeprefix("!").removesuffix("/")
     glob = glob.removeprefix("/") if "/" in glob else f"**/{glob}"
-    path = re.escape(os.path.join(folder, "")) + "".join(
-        map(_glob_part_to_regex, _PART.findall(glob))
-    )
+    path = re.escape(os.path.join(folder, "")) + _to_regex(_PART.findall(glob), _GLOBSTARS, _STAR)
     return Rule(re.compile(path, re.DOTALL), line.endswith("/"), not line.startswith("!"))
 
 
-def _glob_part_to_regex(part: str) -> str:
+def _to_regex(parts: list[str], *levels: dict[str, str]) -> str:
+    """Translate the parts of a glob into a regex that matches in polynomial time.
+
+    Split the glob at the wildcards of the first level, and translate the pieces with the other
+    levels.  If another wildcard follows a piece, the piece's earliest match is as good as any later
+    one.  So an atomic group stops the regex from trying the later ones, whose combinations would
+    take exponential time.
+    """
+    if not levels:
+        return "".join(map(_character_to_regex, parts))
+    wildcards, *inner = levels
+    cuts = [index for index, part in enumerate(parts) if part in wildcards] + [len(parts)]
+    regex = _to_regex(parts[: cuts[0]], *inner)
+    for start, end in pairwise(cuts):
+        wildcard, piece = wildcards[parts[start]], _to_regex(parts[start + 1 : end], *inner)
+        regex += wildcard + piece if end == len(parts) else f"(?>{wildcard}?{piece})"
+    return regex
+
+
+def _character_to_regex(part: str) -> str:
     if part.startswith("["):
         choice = fnmatch.translate(re.sub(r"^\[\^", "[!", part))
         # Cut off the end anchor that `fnmatch.translate` appends.
         return "(?!/)" + choice[:-2]
-    return _WILDCARDS.get(part) or re.escape(part[-1])
+    return "[^/]" if part == "?" else re.escape(part[-1])

@@ -112,6 +112,8 @@ def test_the_store_of_a_program_is_not_copied_but_other_locks_and_logs_are(tmp_p
         ("notes", {"notes/a b.md", "lib/notes"}),
         ("**/*.md", {"notes/a b.md"}),
         ("lib/*.py ", {"lib/eval.py"}),
+        ("**/*i*/**/*e*s", {"lib/notes"}),
+        ("*l*.p*y", {"eval.py", "lib/eval.py"}),
     ],
 )
 def test_copy_exclude_reads_patterns_like_git_and_applies_to_tracked_files(
@@ -121,3 +123,16 @@ def test_copy_exclude_reads_patterns_like_git_and_applies_to_tracked_files(
 
     assert {*files_to_copy(app)} - {*files_to_copy(app, mark_copy_exclude([pattern]))} == excluded
     assert differences_from_git(app, mark_copy_exclude([pattern])) == NONE
+
+
+@pytest.mark.parametrize(
+    ("pattern", "above"),
+    [("*a" * 12 + "b", "a" * 100), ("**/a/" * 15 + "b", "a/" * 60), ("**/" * 30 + "b", "a/" * 60)],
+)
+def test_a_pattern_with_many_wildcards_is_matched_without_hanging(tmp_path, pattern, above):
+    write(tmp_path, {f"{above}b": "", f"{above}c": ""})
+
+    assert files_to_copy(tmp_path, mark_copy_exclude([pattern])) == [f"{above}c"]
+    assert files_to_copy(tmp_path, [pattern]) == [f"{above}c"]
+    write(tmp_path, {".gitignore": pattern})
+    assert files_to_copy(tmp_path) == [".gitignore", f"{above}c"]
