@@ -28,8 +28,15 @@ INHERITED_VARIABLE = "_RECONCILER_INHERITED"
 tell, because its spec also has the login's variables.
 """
 _R_PATHS = "R_LIBS", "R_LIBS_USER", "R_LIBS_SITE"
-PACKAGE_PATHS = "PYTHONPATH", *_R_PATHS
+PACKAGE_PATHS = "PYTHONPATH", "LD_LIBRARY_PATH", *_R_PATHS
 _FIRST_R_LIBS = "_RECONCILER_R_LIBS"
+_OWN_CUDNN = "_RECONCILER_CUDNN"
+"""The folder of the environment's cuDNN, unless the group has set LD_LIBRARY_PATH itself."""
+_FINDS_CUDNN = (
+    'IFS=:; for folder in $LD_LIBRARY_PATH; do for file in "$folder"/libcudnn*; do '
+    '[ -e "$file" ] && exit 0; done; done; exit 1'
+)
+"""Does in a shell what `_has_cudnn` does."""
 _HOST_PYTHONPATH = "_RECONCILER_HOST_PYTHONPATH"
 OWN_PYTHONPATH = "_RECONCILER_OWN_PYTHONPATH"
 NAMED_PYTHONPATH = "_RECONCILER_NAMED_PYTHONPATH"
@@ -126,7 +133,7 @@ def activated_variables(
     # that other jobs are using.
     of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python" if _is_conda(environment) else "any"}
     active = {**of_uv, **env, "VIRTUAL_ENV": environment}
-    for name in LAYER_VARIABLE, INHERITED_VARIABLE, _FIRST_R_LIBS:
+    for name in LAYER_VARIABLE, INHERITED_VARIABLE, _FIRST_R_LIBS, _OWN_CUDNN:
         active.pop(name, None)
     if _is_conda(environment):
         variables = read_json_object(environment, "conda-meta/state").get("env_vars", {})
@@ -141,6 +148,12 @@ def activated_variables(
     if os.path.isdir(library := f"{environment}/lib/R/library"):
         active[_FIRST_R_LIBS] = _join_search_path(*map(chosen.get, _R_PATHS), library)
         active["R_LIBS"] = _join_search_path(active[_FIRST_R_LIBS], env.get("R_LIBS"))
+    # PyTorch needs the cuDNN that was installed with it, but the dynamic linker would prefer one on
+    # the login's LD_LIBRARY_PATH, as in EC2's GPU images.
+    if "LD_LIBRARY_PATH" not in chosen and (cudnn := _cudnn_folder(environment)):
+        active[_OWN_CUDNN] = cudnn
+        if _has_cudnn(of_login := env.get("LD_LIBRARY_PATH", "")):
+            active["LD_LIBRARY_PATH"] = _join_search_path(cudnn, of_login)
     if folder := env.get(LEASE_VARIABLE):
         active[_UV_SYNCED] = os.path.join(folder, SYNCED_FILE)
     if layer:
@@ -149,6 +162,18 @@ def activated_variables(
     active[_HOST_PYTHONPATH] = env.get("PYTHONPATH", "")
     active[OWN_PYTHONPATH] = chosen.get("PYTHONPATH", "")
     return active
+
+
+def _cudnn_folder(environment: str) -> str:
+    """Return the folder with the libraries of the environment's cuDNN package, or "" if none."""
+    pythons = (name for name in names_in(f"{environment}/lib") if name.startswith("python"))
+    folders = (f"{environment}/lib/{name}/site-packages/nvidia/cudnn/lib" for name in pythons)
+    return next(filter(os.path.isdir, folders), "")
+
+
+def _has_cudnn(search_path: str) -> bool:
+    folders = search_path.split(":")
+    return any(name.startswith("libcudnn") for folder in folders for name in names_in(folder))
 
 
 def _join_search_path(*entries: str | None) -> str:
@@ -195,6 +220,9 @@ def reactivation_prefix(shell: list[str], active: dict[str, str]) -> str:
         if entries:
             prelude += f'[ "${{{name}-}}" = {quote(entries)} ] || '
             prelude += f'export {name}={quote(entries)}"${{{name}:+:${name}}}"; '
+    if cudnn := active.get(_OWN_CUDNN):
+        prelude += f"if /bin/sh -c {quote(_FINDS_CUDNN)}; then "
+        prelude += f'export LD_LIBRARY_PATH={quote(cudnn)}":$LD_LIBRARY_PATH"; fi; '
     for name in "UV_NO_PROJECT", "UV_PYTHON", "PYTHONNOUSERSITE":
         if name in active:
             prelude += f'[ "${{{name}+set}}" ] || export {name}={quote(active[name])}; '

@@ -31,7 +31,9 @@ def host(user, monkeypatch):
         (home / folder / "tiny.py").write_text(f"VERSION = {folder!r}")
         (home / folder / "other.py").write_text(f"VERSION = {folder!r}")
     (home / "own/other.py").unlink()
-    (home / ".profile").write_text("export PYTHONPATH=~/profile VIRTUAL_ENV=/usr PATH=/usr/bin\n")
+    (home / ".profile").write_text(
+        "export PYTHONPATH=~/profile VIRTUAL_ENV=/usr PATH=/usr/bin LD_LIBRARY_PATH=~/profile\n"
+    )
     (home / ".local/bin").mkdir(parents=True)
     (home / ".local/bin/uv").symlink_to(UV)
     (home / "code").mkdir()
@@ -41,6 +43,7 @@ def host(user, monkeypatch):
     with Lab(home / "lab", QUICK) as lab:
         lab.host(
             f"SetEnv PYTHONPATH={home}/login HOME={home} PATH={path} PIP_CONFIG_FILE=/dev/null"
+            f" LD_LIBRARY_PATH=/absent:{home}/login"
         )
         yield
 
@@ -93,6 +96,51 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
         "inline": "own login",
         "named": "login login",
         "local": "1.0 login",
+    }
+
+
+def write_cudnn(folder, version):
+    """Compile a library that has cuDNN's name, and reports `version`."""
+    path, source = folder / "libcudnn.so.9", f"int cudnnGetVersion() {{ return {version}; }}"
+    words = "gcc", "-shared", "-fPIC", "-o", path, "-x", "c", "-"
+    subprocess.run(words, input=source, text=True, check=True)
+    return path
+
+
+def test_the_environments_cudnn_outranks_the_logins_but_not_the_groups(user):
+    # given a cuDNN in the environment, at the login, in the profile and in a folder of the group
+    home = user.folder
+    with zipfile.ZipFile(wheel(home / "wheels", "tiny"), "a") as archive:
+        archive.write(write_cudnn(home, 1), "nvidia/cudnn/lib/libcudnn.so.9")
+    for version, folder in enumerate(["login", "profile", "own"], 2):
+        write_cudnn(home / folder, version)
+    (home / "code/load.py").write_text(
+        "import ctypes; print(ctypes.CDLL('libcudnn.so.9').cudnnGetVersion())"
+    )
+    job = 'command = "python load.py >seen"\n'
+    write(
+        user,
+        plain=job,
+        login=f'{job}shell = "bash -l"',
+        own=f'{job}env.LD_LIBRARY_PATH = "{home}/own"',
+    )
+
+    user("up")
+
+    assert seen(user) == {"plain": "1", "login": "1", "own": "4"}
+
+
+def test_a_logins_library_path_without_a_cudnn_stays_as_it_is(user):
+    with zipfile.ZipFile(wheel(user.folder / "wheels", "tiny"), "a") as archive:
+        archive.writestr("nvidia/cudnn/lib/libcudnn.so.9", "")
+    job = 'command = "printenv LD_LIBRARY_PATH >seen"\n'
+    write(user, plain=job, login=f'{job}shell = "bash -l"')
+
+    user("up")
+
+    assert seen(user) == {
+        "plain": f"/absent:{user.folder}/login",
+        "login": f"{user.folder}/profile",
     }
 
 
