@@ -227,6 +227,9 @@ PROOFS = {
     "edit-loop": Proof(
         "editing and running, compared with rsync and ssh", "tests.proofs.edit_loop"
     ),
+    "many-files": Proof(
+        "`validate` and `up` with 20 000 files, in turns with 0.9.0", "tests.proofs.many_files"
+    ),
     "transfer-breaks": Proof(
         "cuts of the link and kills of the reconciler during transfers",
         "tests.proofs.transfer_breaks --seed SEED",
