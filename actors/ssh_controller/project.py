@@ -45,6 +45,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX, needs_resolving
 from cluster_reconciler.executors.sources import copied_files, named_inputs
+from cluster_reconciler.executors.sources.input_links import FollowedLink, InputLinks
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import folder_and_extras, may_be_tensorboard_path
 
@@ -76,6 +77,10 @@ class ProjectFiles(Struct, frozen=True):
     accounts: frozenset[str]
     packages: frozenset[tuple[str, str]] = frozenset()
     """Pairs of a `copy` folder and a package folder in it that nodes install."""
+    links: tuple[InputLinks, ...] = ()
+    """For each group, the judge of the links in its inputs."""
+    notices: tuple[str, ...] = ()
+    """What to tell the user before the upload."""
 
     def listings_to_upload(self, scratch: str) -> Iterator[tuple[str, Tree]]:
         """Yield (path, file listing) for each file or folder to upload, parents before subfolders.
@@ -104,7 +109,12 @@ class ProjectFiles(Struct, frozen=True):
                 ["", *(f"/{relative}" for relative in paths)] if os.path.exists(top) else ()
             ):
                 about = os.lstat(top + path) if path else os.stat(top)
-                if about[1:3] not in barred and os.path.dirname(name + path) in folders:
+                if about[1:3] in barred or os.path.dirname(name + path) not in folders:
+                    continue
+                link = self._followed_link(top, path) if stat.S_ISLNK(about.st_mode) else None
+                if link and link.info[1:3] not in barred:
+                    lister.add(name + path, link.target, link.info, is_shared=True)
+                else:
                     folders.add(name + path)
                     lister.add(name + path, top + path, about)
             if is_code and name in folders:
@@ -116,6 +126,16 @@ class ProjectFiles(Struct, frozen=True):
                     content = msgspec.json.encode(own, order="sorted")
                     _add_generated_file(lister, f"{name}/{MIRRORED_VERSIONS}", content, scratch)
             yield top, lister.tree
+
+    def _followed_link(self, top: str, path: str) -> FollowedLink | None:
+        """Return the target of the link `top + path`, if a node gets that file in its place."""
+        answers = (
+            links.judge(name + path, links.real_path(top) + path)
+            for links in self.links
+            for name, source in links.inputs.items()
+            if os.path.normpath(source) == top
+        )
+        return next((link for link in answers if isinstance(link, FollowedLink)), None)
 
     def _source_files(self, top: str) -> list[str]:
         """List the source files to upload from the folder `top`, leaving out data, outputs and
@@ -313,6 +333,10 @@ def project_to_upload(loaded: LoadedShape, files: tuple[str, ...], run: RemoteRu
         data=written.local_paths(needs.data),
         accounts=frozenset(accounts),
         packages=_local_package_folders(loaded),
+        links=tuple(
+            named_inputs.input_links_of(group, loaded.shape)
+            for group in loaded.shape.on_each_provider()
+        ),
     )
 
 

@@ -46,6 +46,7 @@ from cluster_reconciler.executors.sources.copied_files import (
 )
 from cluster_reconciler.executors.sources.fingerprints import FolderScan, HashedFile
 from cluster_reconciler.executors.sources.fingerprints import scan_tree as scan_tree  # noqa: PLC0414
+from cluster_reconciler.executors.sources.input_links import InputLinks
 from cluster_reconciler.executors.sources.shared_checkpoints import merge_checkpoints
 from cluster_reconciler.executors.sources.snapshot_store import SnapshotDraft
 from cluster_reconciler.executors.support.synced import sync_files, sync_folder
@@ -166,9 +167,10 @@ def inputs_tree(
     except OSError as error:
         cause = f"the fetched outputs that the job needs cannot be copied: {error}"
         raise ProviderError(f"{cause}; check that those files can be read") from error
+    links = InputLinks(life.named_inputs, life.env_files, life.copy, partial(_code_paths, life))
     try:
         named_inputs.add_inputs_to_listing(
-            lister, life.named_inputs if only is None else only, stop
+            lister, life.named_inputs if only is None else only, links, stop
         )
         _add_checkpoints_inside_inputs(lister, sources, life)
     except OSError as error:
@@ -177,6 +179,11 @@ def inputs_tree(
             f"one of the node's inputs cannot be read: {error}; {remedy}"
         ) from error
     return Tree([*map(fingerprints.with_writable_folder, lister.tree.entries)], lister.tree.sources)
+
+
+def _code_paths(life: LifeSpec) -> list[str]:
+    """Return the paths in the node's snapshot of `copy`, or none if it has no snapshot."""
+    return [entry.path for entry in saved_tree(life.code).entries] if life.code else []
 
 
 def _add_checkpoints_inside_inputs(

@@ -13,7 +13,8 @@ from threading import Event
 from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.trees.listing import Entry, TreeBuilder
 from cluster_reconciler.executors.origins import LIVE, PROJECT_COPY, RESULTS
-from cluster_reconciler.executors.sources.copied_files import mark_copy_exclude
+from cluster_reconciler.executors.sources.copied_files import mark_copy_exclude, paths_to_copy
+from cluster_reconciler.executors.sources.input_links import FollowedLink, InputLinks
 from cluster_reconciler.executors.sources.matrix_files import copy_exclusions
 from cluster_reconciler.messages import BootSpec, ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, output_folder_name
@@ -49,12 +50,12 @@ def parent_folders(name: str) -> list[str]:
 
 
 def add_inputs_to_listing(
-    lister: TreeBuilder, inputs: Mapping[str, str], stop: Event | None = None
+    lister: TreeBuilder, inputs: Mapping[str, str], links: InputLinks, stop: Event | None = None
 ) -> None:
     """Add the files and folders in `inputs` (destination name -> local path) to a file listing.
 
-    An input that is itself a symbolic link is followed.  Links inside a folder stay links, unless
-    they are inputs too.
+    An input that is itself a symbolic link is followed.  `links` decides about those inside a
+    folder, unless they are inputs too.
     """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
     # Cache `realpath`, because a task may have many input files in the same few folders.
@@ -81,8 +82,12 @@ def add_inputs_to_listing(
                     "copying the inputs was cancelled before all files were read"
                 )
             inner = f"{name}/{path}"
-            if child.is_symlink() and inner in inputs:
-                continue
+            if child.is_symlink():
+                if inner in inputs:
+                    continue
+                if isinstance(link := links.judge(inner, child.path), FollowedLink):
+                    lister.add(inner, link.target, link.info, is_shared=True)
+                    continue
             if child.is_dir(follow_symlinks=False):
                 folders.add(inner)
             lister.add(inner, child.path, child.stat(follow_symlinks=False))
@@ -112,15 +117,29 @@ def walk_folder(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
                 waiting.append((f"{prefix}{entry.name}/", entry.path))
 
 
-def links_outside(source: str, stop: Event) -> Iterator[str]:
-    """Yield the links that point outside the folder, and so would break on another machine."""
-    for path, entry in walk_folder(source):
+def links_in(source: str, stop: Event) -> Iterator[tuple[str, str]]:
+    """Yield the relative and the full path of each symbolic link in the input `source`."""
+    for path, entry in walk_folder(os.path.realpath(source)):
         if stop.is_set():
             return
         if entry.is_symlink():
-            target = os.path.join(os.path.dirname(path), os.readlink(entry.path))
-            if os.path.normpath(target).partition("/")[0] in {"", ".."}:
-                yield path
+            yield path, entry.path
+
+
+def input_links_of(group: RunNodeGroupSpec, shape: ClusterShape) -> InputLinks:
+    """Return the judge of the links in the group's `inputs`."""
+    copy = group.shape.options.get(COPY, "")
+    return InputLinks(
+        group.boot.lifecycle.inputs if group.boot.lifecycle else {},
+        env_files_of(shape),
+        copy,
+        lambda: paths_to_copy(copy, group_copy_exclusions(group, shape)),
+    )
+
+
+def env_files_of(shape: ClusterShape) -> tuple[str, ...]:
+    """Return the `env_file` paths of all groups."""
+    return tuple(file for group in shape.on_each_provider() for file in group.boot.env_file)
 
 
 def describe_blocking_path(workdir: str, name: str, source: str) -> str | None:
@@ -185,7 +204,7 @@ def group_copy_exclusions(group: RunNodeGroupSpec, shape: ClusterShape) -> list[
         *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
         *_checkpoint_patterns(group.shape.options.get(COPY), shape),
-        *(file for other in shape.on_each_provider() for file in other.boot.env_file),
+        *env_files_of(shape),
         *output_and_record_folders(shape),
         *_matrix_source_paths(group, shape),
         *_earlier_step_output_patterns(group),

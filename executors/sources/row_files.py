@@ -4,6 +4,7 @@ import glob
 import os
 from collections.abc import Iterable, Iterator
 
+from cluster_reconciler.executors.sources.input_links import InputLinks
 from cluster_reconciler.messages.lifecycle import has_wildcard, normalize_input_name
 from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.row_files import HOMES, RowFiles, row_file_path_on_node
@@ -41,20 +42,24 @@ def row_file_locations(files: RowFiles, row: Row) -> Iterator[tuple[str, str, st
         )
 
 
-def with_row_files(files: RowFiles, row: Row, own: dict[str, str]) -> dict[str, str]:
+def with_row_files(
+    files: RowFiles, row: Row, own: dict[str, str], env_files: Iterable[str] = ()
+) -> dict[str, str]:
     """Return a task's files to upload, `own`, plus the files that its matrix row names.  Both map
     paths on the node to local paths.
 
     A file inside one of the row's folders gets no entry, because it is uploaded with that folder.
     A symlink that points outside the folder does get one: a copy of the link would be broken, or
-    point to the original file.
+    point to the original file.  A link to secrets, such as one of `env_files`, gets none.
     """
     named = {name: source for _, name, source in row_file_locations(files, row)}
     folders = tuple(f"{name}/" for name in named)
     found = {name: path for name, path in (own | named).items() if not name.startswith(folders)}
+    is_secret = InputLinks({}, env_files).is_secret
     for name, source in named.items():
         if not name.startswith(folders) and os.path.isdir(source):
-            found.update(_external_link_targets(name, [os.path.realpath(source)]))
+            targets = _external_link_targets(name, [os.path.realpath(source)])
+            found.update((path, at) for path, at in targets if not is_secret(os.stat(at)))
     return found
 
 

@@ -1,6 +1,7 @@
 """Data and a `.env` that Git ignores reach real nodes, and stay out of everything else."""
 
 import json
+import os
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -75,6 +76,49 @@ def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user
 
     assert user("logs w-0").endswith(f"rows\nweights\n*** {len(TOKEN)} {MODE} env\n")
     assert all((user.folder / name).read_text() == text for name, text in FILES.items())
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh", "docker"], indirect=True)
+def test_a_job_gets_the_targets_of_links_in_an_input_but_no_env_file(user, provider):
+    # given a snapshot with links to a blob, to the code, and to the `env_file` of another group
+    (snapshot := user.folder / "code/snapshot").mkdir()
+    (user.folder / "code/keys").write_text("A=1")
+    links = {"1": "../../base.pt", "2": "../../base.pt", "3": "../.gitignore", "4": "../keys"}
+    for name, target in links.items():
+        (snapshot / name).symlink_to(target)
+    (user.folder / "cluster.toml").write_text(
+        '[groups.v]\ncommand = "true"\nrestart = "never"\nenv_file = "code/keys"\nprovider = "process"\n'
+        '[groups.w]\ncommand = "cd m; cat 1 2 3; test -L 3 && test -L 4 && ! test -e 4"\n'
+        f'restart = "never"\ncopy = "code"\ninputs.m = "code/snapshot"\n{provider}'
+    )
+
+    user("up")
+
+    assert user("logs w-0").endswith("weights\nweights\ndata/\n")
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["process", "ssh", "docker"], indirect=True)
+def test_a_retry_gets_the_original_of_a_file_overwritten_with_the_same_size_and_date(
+    user, provider
+):
+    (user.folder / "own").mkdir()
+    for name in "xy":
+        (user.folder / "own" / name).write_text(f"{name}\n")
+        os.utime(user.folder / "own" / name, (1e9, 1e9))
+    tick = (
+        'touch a b; until [ "$(stat -c %Y a)" != "$(stat -c %Y b)" ]; do touch b; sleep 0.1; done'
+    )
+    command = f"cat own/x; mkdir tried 2>&- || exit 0; {tick}; cp -p own/y own/x; exit 1"
+    (user.folder / "cluster.toml").write_text(
+        f"[groups.w]\ncommand = {json.dumps(command)}\nmatrix.f = ['own']\nrow_files = ['f']\n"
+        f"retries = 1\n{provider}"
+    )
+
+    user("up")
+
+    assert user("logs w-0").splitlines()[0] == "x"
 
 
 @pytest.mark.server

@@ -144,6 +144,8 @@ def _send_files_and_secrets(
     if project is not None:
         from cluster_reconciler.actors.ssh_controller import mirror
 
+        if options.verb == "apply":
+            output.alert(*project.notices)
         mirror.lock_mirror(link, project, output.inform_escaped)
         mirror.upload_project(link, project)
         records[0] = project.run
@@ -370,6 +372,7 @@ def _upload_and_run_on_controller(
 
     starts = options.verb in {"up", "run"}
     run = project.run
+    output.alert(*project.notices)
     with _open_controller_link(run, output) as link, ExitStack() as start_lock:
         mirror.lock_mirror(link, project, output.inform_escaped)
         is_named = starts and getattr(options, "run", None)
@@ -447,7 +450,7 @@ def _load_project(
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
     from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-    from cluster_reconciler.actors.shapes.faults import format_faults
+    from cluster_reconciler.actors.shapes.faults import UploadNotice, format_faults
     from cluster_reconciler.actors.shapes.shape_file import load
     from cluster_reconciler.actors.ssh_controller.project import project_to_upload
 
@@ -474,7 +477,11 @@ def _load_project(
                 f"or remove `controller` from {file}"
             )
     new = earlier or RemoteRun(loaded.controller, file=path, directory=os.getcwd())
-    return project_to_upload(loaded, loading.files, replace(new, python=loaded.controller_python))
+    project = project_to_upload(
+        loaded, loading.files, replace(new, python=loaded.controller_python)
+    )
+    notices = (str(each) for each in loading.cautions if isinstance(each, UploadNotice))
+    return replace(project, notices=tuple(notices))
 
 
 @contextmanager

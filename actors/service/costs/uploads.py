@@ -12,9 +12,9 @@ from cluster_reconciler.actors.prices.estimates import Key, offer_key
 from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.sources import copied_files, matrix_files, named_inputs
+from cluster_reconciler.executors.sources.input_links import FollowedLink, InputLinks
 from cluster_reconciler.executors.sources.named_inputs import group_copy_exclusions
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
-from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
@@ -86,8 +86,9 @@ def _upload_sources(
     """
     if folder := group.shape.options.get(COPY):
         yield folder, partial(_copied_paths, folder, group_copy_exclusions(group, shape))
-    for name, source in lifecycle_of(group).inputs.items():
-        yield f"{source} as {name}", partial(_paths_under_input, source)
+    links = named_inputs.input_links_of(group, shape)
+    for name, source in links.inputs.items():
+        yield f"{source} as {name}", partial(_paths_under_input, name, source, links)
     if files := group.boot.matrix_files:
         yield f"{files.pattern}, divided among the tasks", partial(_matrix_file_paths, files)
     if named := group.boot.row_files:
@@ -99,7 +100,8 @@ def _row_file_paths(files: RowFiles, rows: Rows) -> Iterator[str]:
     from cluster_reconciler.executors.sources import row_files  # noqa: PLC0415
 
     for cell in files.paths_in_rows(rows):
-        yield from _paths_under_input(row_files.absolute_row_file_path(files, cell))
+        source = row_files.absolute_row_file_path(files, cell)
+        yield from _paths_under_input("row", source, InputLinks({"row": source}))
 
 
 def _matrix_file_paths(files: MatrixFiles) -> Iterator[str]:
@@ -113,7 +115,14 @@ def _copied_paths(folder: str, left_out: Sequence[str]) -> Iterator[str]:
     return (os.path.join(folder, path) for path in copied_files.paths_to_copy(folder, left_out))
 
 
-def _paths_under_input(source: str) -> Iterator[str]:
-    """Yield the real path of an input, and of everything inside it if it is a folder."""
+def _paths_under_input(name: str, source: str, links: InputLinks) -> Iterator[str]:
+    """Yield the real path of an input, and of everything that is uploaded from inside it."""
     yield (real := os.path.realpath(source))
-    yield from (entry.path for _, entry in named_inputs.walk_folder(real))
+    targets = set()
+    for path, entry in named_inputs.walk_folder(real):
+        link = entry.is_symlink() and links.judge(f"{name}/{path}", entry.path)
+        if not isinstance(link, FollowedLink):
+            yield entry.path
+        elif link.target not in targets:
+            targets.add(link.target)
+            yield link.target

@@ -2,19 +2,16 @@
 
 import os
 import pathlib
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checks.jobs import (
-    SEARCH_S,
     key_path_of,
     look_up_folder_setting,
     output_entries,
 )
-from cluster_reconciler.actors.shapes.checks.searching import search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, requirements_path_of
@@ -48,7 +45,8 @@ def check_inputs(
     If `takes_over()` says that an existing run is being resumed, such problems are notices instead
     of errors, so that its running machines are not left without a reconciler.
     """
-    sent: dict[str, Path] = {}
+    sent: dict[Path, dict[str, tuple[str, Path]]] = {}
+    is_mirrored = checked.file.controller and not is_controller()
     for path, group in checked.groups.items():
         _check_task_inputs(document, checked, path)
         if group.matrix_files or group.lifecycle_setting("row_files"):
@@ -82,8 +80,8 @@ def check_inputs(
             problems += source_problems or _input_name_clashes(
                 document, checked, key_path, path, name, full
             )
-            if checked.providers[group.provider].kind != "process":
-                sent.setdefault(full, key_path)
+            if is_mirrored or checked.providers[group.provider].kind != "process":
+                sent.setdefault(path, {})[name] = full, key_path
         for key_path, expected, found_text, hint in problems:
             if takes_over():
                 document.add_notice(key_path, f"expected {expected}, found {found_text}; {hint}")
@@ -91,7 +89,9 @@ def check_inputs(
                 document.add_fault(key_path, expected, found_text, hint=hint)
     _check_results_files(document, checked, takes_over)
     if sent:
-        _warn_of_outside_symlinks(document, sent)
+        from cluster_reconciler.actors.shapes.checks.input_links import report_input_links
+
+        report_input_links(document, checked, sent)
 
 
 def _check_results_files(
@@ -417,35 +417,6 @@ def _input_name_clashes(
         if files:
             found = f"{join_first_few([*map(quoted, files)], 3)} in the folder of copy"
             yield key_path, wanted, found, "choose another name, or move those files"
-
-
-def _warn_of_outside_symlinks(document: Document, sources: dict[str, Path]) -> None:
-    """Warn about symlinks in an input folder whose targets are outside that folder, because the
-    targets are not uploaded.
-
-    `sources` maps each folder to its key in the shape file.  The search gives up after `SEARCH_S`
-    seconds.
-    """
-    from cluster_reconciler.executors.sources.named_inputs import links_outside
-
-    links, stop = {source: list[str]() for source in sources}, threading.Event()
-
-    def collect_outside_symlinks() -> None:
-        """Collect, in `links`, the symlinks that point outside each input folder."""
-        for source, outside in links.items():
-            # Ignore unreadable files here, because the upload reports them.
-            with suppress(OSError):
-                outside.extend(links_outside(source, stop))
-
-    search_briefly("search of inputs", collect_outside_symlinks, SEARCH_S)
-    stop.set()
-    for source, key_path in sources.items():
-        if outside := links[source].copy():
-            cause = "links that lead out of this folder are copied without their targets"
-            named = join_first_few([*map(quoted, outside)], 3)
-            document.add_notice(
-                key_path, f"{cause}: {named}; name a folder that has the targets too"
-            )
 
 
 def _shadowed_files(copy: str, name: str, source: str, excluded: tuple[str, ...]) -> list[str]:

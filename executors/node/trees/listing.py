@@ -141,15 +141,15 @@ class TreeBuilder:
         self.tree, self._hash, self._checks_ctime = Tree([], {}), sha256, checks_ctime
         self._first_names: dict[tuple[int, int], str] = {}
 
-    def add(self, path: str, full: str, info: os.stat_result) -> None:
+    def add(self, path: str, full: str, info: os.stat_result, *, is_shared: bool = False) -> None:
         """Add the local file `full` to the list of files to transfer, under the name `path`.
 
         A symbolic link is followed if `info` comes from `os.stat`, and kept as a link if it comes
-        from `os.lstat`.
+        from `os.lstat`.  `is_shared` lists further names of this file as hard links to the first.
         """
         kind, size, holes, link, key = stat.S_IFMT(info.st_mode), 0, 0, "", ""
         if kind == stat.S_IFREG:
-            if info.st_nlink > 1:
+            if info.st_nlink > 1 or is_shared:
                 first = self._first_names.setdefault((info.st_dev, info.st_ino), path)
                 link = "" if first == path else first
             if info.st_size and not link:

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import ClusterState, expand_shape
 from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.executors.node.trees.listing import TreeBuilder
+from cluster_reconciler.executors.sources.input_links import InputLinks
 from cluster_reconciler.executors.sources.named_inputs import add_inputs_to_listing
 from cluster_reconciler.messages import ClusterShape, Lifecycle
 from cluster_reconciler.messages.records import JobRecord
@@ -138,7 +139,7 @@ def test_the_files_of_a_shard_resolve_their_folder_once(tmp_path):
 
     with counted(os.path, "realpath") as lookups:
         add_inputs_to_listing(
-            lister, {f"texts/{name}": f"{tmp_path}/texts/{name}" for name in "abcd"}
+            lister, {f"texts/{name}": f"{tmp_path}/texts/{name}" for name in "abcd"}, InputLinks({})
         )
 
     tree = lister.tree

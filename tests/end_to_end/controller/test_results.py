@@ -108,6 +108,21 @@ def test_an_input_inside_the_outputs_folder_is_not_overwritten_by_a_fetch(laptop
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
+def test_the_controller_gets_the_targets_of_links_in_an_input(laptop, go):
+    laptop.write("../blobs/1", "weights")
+    (snapshot := laptop.project / "snapshot").mkdir()
+    for name in "ab":
+        (snapshot / name).symlink_to("../../blobs/1")
+    edit(laptop, "cp input result", "cat m/a m/b >result")
+    edit(laptop, "restart", 'inputs = { m = "snapshot" }\nrestart')
+    go.touch()
+
+    assert "uploaded too: 1 file, 7 bytes" in laptop("up", "-d").stderr
+    laptop("wait")
+
+    assert laptop.outputs("result") == {"job-0": "weightsweights"}
+
+
 def test_a_second_laptop_with_the_same_project_path_cannot_replace_the_run_or_its_results(
     laptop, go
 ):

@@ -163,12 +163,25 @@ def test_the_rent_prompt_lists_uploaded_folders_and_env_files(user, shop, monkey
         assert line.replace(" ", "") in shown
 
 
+def test_the_quote_counts_a_file_that_links_add_to_an_input_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(uploads, "COUNT_S", NEVER_S)
+    (tmp_path / "set").mkdir()
+    (tmp_path / "blob").write_bytes(bytes(2000))
+    for name in "ab":
+        (tmp_path / "set" / name).symlink_to("../blob")
+    group = Group("w", command="go", inputs={"data": tmp_path / "set"})
+
+    [line] = uploads.quote_upload_lines([group], ClusterShape(groups=[group]))["w", "process"]
+
+    assert line.endswith("as data: 1 file, 2.0 kB")
+
+
 def test_the_rental_confirmation_prompt_stops_counting_files_to_upload_after_a_time_limit(
     tmp_path, monkeypatch
 ):
     (tmp_path / "file").write_text("1")
     monkeypatch.setattr(uploads, "COUNT_S", 0.01)
-    monkeypatch.setattr(uploads, "_paths_under_input", lambda source: repeat(f"{source}/file"))
+    monkeypatch.setattr(uploads, "_paths_under_input", lambda *_: repeat(f"{tmp_path}/file"))
     group = Group("w", command="go", inputs={"data": tmp_path})
 
     [line] = uploads.quote_upload_lines([group], ClusterShape(groups=[group]))["w", "process"]
