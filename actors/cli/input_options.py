@@ -1,9 +1,14 @@
 """Reads the `--inputs` of `run` and `init`."""
 
 import os
+import shlex
+import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
+from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.support.text import quoted
 
 
 def parse_inputs(given: list[str], here: Path) -> dict[str, str]:
@@ -27,6 +32,25 @@ def parse_inputs(given: list[str], here: Path) -> dict[str, str]:
                 f"--inputs: two inputs have the name {name!r}; give each its own NAME="
             )
     return inputs
+
+
+def notices_on_stray_path(options: Options) -> Iterator[str]:
+    """Yield a notice if a second path after `--inputs` or `--outputs` has become the command."""
+    first = next(iter(options.command), "--")
+    if first == "--" or shutil.which(first):
+        return
+    has_later_command = "--" in options.command
+    named = os.path.expanduser(first.partition("=")[2]) if has_later_command else ""
+    if options.inputs and (os.path.exists(first) or os.path.exists(named)):
+        flag = "--inputs"
+    elif options.outputs and has_later_command:
+        flag = "--outputs"
+    else:
+        return
+    yield (
+        f"warning: {quoted(first)} is taken as the start of the command, because {flag} takes one "
+        f"path; if it is another path, repeat the option: {flag} {shlex.quote(first)}"
+    )
 
 
 def relative_if_in_project(source: str, project: Path) -> str:

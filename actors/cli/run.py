@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.actors.cli.arguments import Options, start_mode_from_options
-from cluster_reconciler.actors.cli.input_options import parse_inputs
+from cluster_reconciler.actors.cli.input_options import notices_on_stray_path, parse_inputs
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
 from cluster_reconciler.actors.cli.up.command import up
@@ -301,6 +301,7 @@ def _option_mistake_warnings(options: Options) -> Iterator[str]:
             )
     if warning := outputs_to_url_warning(options.outputs_to or ""):
         yield f"warning: --outputs-to: {warning}"
+    yield from notices_on_stray_path(options)
 
 
 def _exact_duration_text(span: timedelta | None) -> str | None:

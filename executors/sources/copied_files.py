@@ -13,12 +13,14 @@ generated, belong to a program's state file, or a `.gitignore` matches them.
 The functions are thread-safe.  They raise ProviderError on failure, and soon after `stop` is set.
 """
 
+import json
 import os
 import re
 import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
+from glob import escape as glob_escape
 from operator import attrgetter
 from pathlib import Path
 from threading import Event
@@ -58,12 +60,23 @@ def paths_to_copy(
     """Return the sorted relative paths in `folder` that are copied to nodes, each folder before its
     content.
     """
+    return [path for path, _ in entries_to_copy(folder, left_out, asks_git=asks_git, stop=stop)]
+
+
+def entries_to_copy(
+    folder: Folder,
+    left_out: Sequence[str] = (),
+    *,
+    asks_git: bool = True,
+    stop: Event | None = None,
+) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield each of `paths_to_copy` with its entry, which knows its type without a system call."""
     folder = os.path.abspath(folder)
     is_left_out = copy_exclusion_matcher(folder, left_out)
 
     def walk_selected(
         here: str, above: str, rules: list[gitignore.Rule] | None, tracked: _GitTrackedFiles
-    ) -> Iterator[str]:
+    ) -> Iterator[tuple[str, os.DirEntry[str]]]:
         """Walk the folder `here`, and yield the paths to copy, each with the prefix `above`.
 
         Paths that git tracks are always copied.  Other paths are filtered by `rules`, the inherited
@@ -94,8 +107,9 @@ def paths_to_copy(
             is_dir = entry.is_dir(follow_symlinks=False)
             is_ignored = rules is None or _is_generated(entry) or gitignore.is_ignored(entry, rules)
             if not is_ignored or entry.path in tracked.paths:
-                yield path
+                yield path, entry
                 if is_dir:
+                    _require_readable(entry.path, path)
                     yield from walk_selected(
                         entry.path, f"{path}/", None if is_ignored else rules, tracked
                     )
@@ -104,11 +118,29 @@ def paths_to_copy(
         around = _GitTrackedFiles(
             folder if asks_git and _has_parent_repository(folder) else "", None
         )
-        paths = list(walk_selected(folder, "", gitignore.inherited_rules(folder), around))
-        if not paths and any(walk_selected(folder, "", [], around)):
+        entries = walk_selected(folder, "", gitignore.inherited_rules(folder), around)
+        if first := next(entries, None):
+            yield first
+            yield from entries
+        elif any(walk_selected(folder, "", [], around)):
             advice = "to copy them, give it a .gitignore with the line `!*`"
             raise ProviderError(f"git ignores all files of {folder}; {advice}")
-        return paths
+
+
+def _require_readable(subfolder: str, path: str) -> None:
+    """Raise ProviderError if the user may not read a subfolder, such as a database's volume."""
+    if not os.access(subfolder, os.R_OK | os.X_OK, effective_ids=True) and os.path.isdir(subfolder):
+        pattern = json.dumps(f"/{glob_escape(path)}/", ensure_ascii=False)
+        raise ProviderError(
+            f"the folder cannot be copied: you may not read {subfolder}; "
+            f"to leave it out, add {pattern} to copy_exclude or to .gitignore"
+        )
+
+
+def tracked_paths(folder: str) -> set[str]:
+    """Return the absolute paths of the files that git tracks in `folder`, and of their parents."""
+    is_in_repository = os.path.lexists(f"{folder}/.git") or _has_parent_repository(folder)
+    return _GitTrackedFiles(folder if is_in_repository else "", None).paths
 
 
 def walk_all_paths(folder: str, stop: Event | None = None) -> Iterator[str]:
@@ -226,31 +258,10 @@ def _relative_globs(left_out: Sequence[str]) -> list[str]:
     ]
 
 
-def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
-    """Return the relative paths of the symbolic links that would break in a copy of `folder`,
-    because they are absolute or point outside it.
-    """
-    with explain_copy_errors():
-        real, links = os.path.realpath(folder), []
-        for path in paths_to_copy(folder, left_out):
-            if os.path.islink(full_path := os.path.join(real, path)):
-                target = os.path.normpath(
-                    os.path.join(os.path.dirname(path), os.readlink(full_path))
-                )
-                is_inside = os.path.commonpath([real, os.path.realpath(full_path)]) == real
-                if not is_inside or target.partition("/")[0] in {"", ".."}:
-                    links.append(path)
-        return links
-
-
 def files_to_copy(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
     """Return the relative paths of the files and symlinks in `folder` that are copied to nodes."""
-    paths = ((path, os.path.join(folder, path)) for path in paths_to_copy(folder, left_out))
-    return [
-        path
-        for path, full_path in paths
-        if os.path.islink(full_path) or not os.path.isdir(full_path)
-    ]
+    entries = entries_to_copy(folder, left_out)
+    return [path for path, entry in entries if not entry.is_dir(follow_symlinks=False)]
 
 
 def paths_matching_outputs(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
@@ -309,8 +320,9 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> GitDif
     """
     folder = os.path.abspath(folder)
     differences, is_left_out = GitDifferences([], [], []), copy_exclusion_matcher(folder, left_out)
-    ours = set(files_to_copy(folder, left_out))
-    folders = {"", *(f"{path}/" for path in set(paths_to_copy(folder, left_out)) - ours)}
+    entries = dict(entries_to_copy(folder, left_out))
+    ours = {path for path, entry in entries.items() if not entry.is_dir(follow_symlinks=False)}
+    folders = {"", *(f"{path}/" for path in entries.keys() - ours)}
     tops = [top for top in folders if os.path.lexists(f"{folder}/{top}.git")]
     tops += [""] if "" not in tops and _has_parent_repository(folder) else []
 

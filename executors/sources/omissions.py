@@ -1,121 +1,264 @@
-"""Finds the local files that a command asks for, but that `copy` does not send to its nodes.
+"""Finds the local files that the nodes of a group with `copy` lack, and the cause for each.
 
-Only `.gitignore` and `copy_exclude` count as causes.  Files that are left out for another reason
-are outputs, are generated, or reach the node in another way.
+`omission_texts` puts the answers into words.
 """
 
 import glob
-import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from functools import cached_property
-from itertools import islice
+from itertools import chain, count, islice
+from pathlib import Path
 from threading import Event
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.globs import is_generated_folder
-from cluster_reconciler.executors.sources import copied_files
+from cluster_reconciler.executors.sources import copied_files, pointers
 from cluster_reconciler.executors.sources.listings import is_editor_or_desktop_file
 from cluster_reconciler.executors.sources.named_inputs import parent_folders
-from cluster_reconciler.executors.support.text import printable, quoted
 
 FILES_MAX = 10_000
 """Counting stops here, because an ignored data set can have millions of files."""
-_FROM_TOOLS = ".egg-info", ".ipynb_checkpoints", ".pytest_cache", ".gitignore", ".gitkeep", ".keep"
+_FROM_TOOLS = (
+    *(".egg-info", ".ipynb_checkpoints", ".pytest_cache", "compile_commands.json"),
+    *(".gitignore", ".gitkeep", ".keep"),
+)
+_NOT_FOR_JOBS = frozenset({"doc", "docs", "test", "tests", ".github"})
+_PICTURES = ".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp", ".mp4", ".pdf"
 
 
-class UncopiedFiles(Struct, frozen=True):
-    """Counts the files at a path or glob that `.gitignore` or `copy_exclude` keeps from nodes."""
+class Cause(Enum):
+    """Why a node lacks a file."""
 
-    path: str
-    holder: str
-    """The file or folder that an entry of `inputs` must name to send all of the files."""
-    total: int
-    ignored: int
-    excluded: int
-
-    def message_for_shape_file(self, copy: str) -> str:
-        """Return a message that names the uncopied files, and suggests an `inputs` entry for them.
-
-        `copy` is the code folder's path, as the shape file would write it.
-        """
-        source = os.path.normpath(os.path.join(copy, self.holder))
-        name, value = (json.dumps(path, ensure_ascii=False) for path in (self.holder, source))
-        return self.message_with_advice(f"inputs = {{ {name} = {value} }}")
-
-    def message_with_advice(self, addition: str) -> str:
-        """Return a message that says which files are not sent to nodes and why.
-
-        `addition` is the setting that the user is advised to add in order to send them.
-        """
-        files = quoted(self.path)
-        if self.total > 1:
-            first = "first " if self.total == FILES_MAX else ""
-            files = f"{self.ignored + self.excluded} of the {first}{self.total} files in {files}"
-        causes = {"Git's ignore rules": self.ignored, "copy_exclude": self.excluded}
-        cause = " and ".join(filter(causes.get, causes))
-        remedy = f"add {addition}" if self.ignored else f"remove that pattern, or add {addition}"
-        return printable(
-            f"the copy lacks {files} because of {cause}; to send what is missing, {remedy}"
-        )
+    IGNORED = auto()
+    """Git ignores some of the files, and `copy_exclude` may match others."""
+    EXCLUDED = auto()
+    NOT_CODE = auto()
+    """The file matches `outputs`, is generated, or is meant to reach the node in another way."""
+    IN_OUTPUTS_FOLDER = auto()
+    """Git tracks the files, but they are in the folder to which outputs are fetched."""
+    OUTSIDE = auto()
+    RENAMED = auto()
+    """An entry of `inputs` sends the files, but to another path."""
+    REPOSITORY = auto()
+    LINK_LEADS_OUT = auto()
+    LINK_TARGET_UNSENT = auto()
+    """The link's target is in the folder but is not copied, or git-annex holds it."""
+    ANNEX_UNFETCHED = auto()
+    LFS_UNFETCHED = auto()
 
 
-class UncopiedFileFinder:
-    """Finds the files in the `copy` folder that are not sent to nodes, listing it only once."""
+class Omission(Struct, frozen=True):
+    """Files that a node lacks for one cause.  All paths are relative to the `copy` folder."""
 
-    def __init__(self, folder: str, left_out: Sequence[str], stop: Event | None = None) -> None:
-        self._folder, self._left_out, self._stop = folder, left_out, stop
+    cause: Cause
+    paths: tuple[str, ...]
+    """The files, or the one path or glob that was asked for."""
+    inputs: tuple[tuple[str, str], ...] = ()
+    """The name and source of each new entry of `inputs` that is needed to send the files."""
+    on_node: str = ""
+    """The path at which `inputs` puts the files, if that differs from the local path."""
+    total: int = 1
+    """How many files are at the path.  Of these, `ignored` and `excluded` are missing."""
+    ignored: int = 0
+    excluded: int = 0
+
+
+class OmissionFinder:
+    """Finds what nodes lack of the files in and beside the `copy` folder, listing it only once.
+
+    `inputs` maps names to absolute paths, and `fetched_to` has the `outputs_to` of all groups.  The
+    methods raise OSError or ProviderError.
+    """
+
+    def __init__(
+        self,
+        folder: str,
+        left_out: Sequence[str],
+        inputs: Mapping[str, str],
+        fetched_to: Collection[str],
+        stop: Event | None = None,
+    ) -> None:
+        self._folder, self._left_out, self._inputs, self._stop = folder, left_out, inputs, stop
+        self._real = os.path.realpath(folder)
+        self._fetched_to = {self._relative(path) for path in fetched_to if path}
         self._is_excluded = copied_files.copy_exclude_matcher(folder, left_out)
+        others = copied_files.without_copy_exclude(left_out)
         self._is_no_code = copied_files.copy_exclusion_matcher(
-            folder, copied_files.without_copy_exclude(left_out)
+            folder, [entry for entry in others if entry not in fetched_to]
         )
 
     @cached_property
-    def _copied_paths(self) -> set[str]:
-        return {*copied_files.paths_to_copy(self._folder, self._left_out, stop=self._stop)}
+    def _copied(self) -> dict[str, os.DirEntry[str]]:
+        return dict(copied_files.entries_to_copy(self._folder, self._left_out, stop=self._stop))
 
-    def find(self, path: str) -> UncopiedFiles | None:
-        """Count the files at a path or glob that are not sent to nodes, or return None if all are.
+    @cached_property
+    def _tracked(self) -> set[str]:
+        return copied_files.tracked_paths(self._folder)
 
-        Raises OSError or ProviderError.
-        """
-        if path.partition("/")[0] in {"", ".", ".."} or "\0" in path:
+    def find(self, path: str) -> Omission | None:
+        """Return what nodes lack at a relative path or glob, apart from expected omissions."""
+        if path.partition("/")[0] in {"", "."} or "\0" in path or self._is_input(path):
             return None
         if os.path.lexists(f"{self._folder}/{path}"):
             matches, holder = [path], path
         else:
-            matches = [*islice(glob.iglob(path, root_dir=self._folder), FILES_MAX)]
+            matches = sorted(islice(glob.iglob(path, root_dir=self._folder), FILES_MAX))
             holder = os.path.dirname(re.split(r"[*?[]", path)[0])
+        if not matches:
+            return None
+        if path.partition("/")[0] == "..":
+            return self._renamed(path) or self._outside(path, holder, matches[0])
         wanted = (
             match
             for match in matches
             if not any(map(self._is_expected_omission, parent_folders(match)))
         )
-        files = [
-            *islice(
-                (file for match in wanted for file in self._relevant_files_at(match)), FILES_MAX
-            )
-        ]
+        files = [*islice(chain.from_iterable(map(self._relevant_files_at, wanted)), FILES_MAX)]
         missing = [file for file in files if not self._is_copied(file)]
         if not missing:
+            return None if files else self._renamed(path)
+        if any(map(self._is_in_outputs_folder, missing)):
+            return Omission(Cause.IN_OUTPUTS_FOLDER, (path,))
+        excluded, holder = sum(map(self._is_excluded, missing)), holder or min(missing)
+        ignored = len(missing) - excluded
+        cause = Cause.IGNORED if ignored else Cause.EXCLUDED
+        return Omission(cause, (path,), ((holder, holder),), "", len(files), ignored, excluded)
+
+    def find_expected(self, path: str) -> Omission | None:
+        """Return the omission of a local file that is left out on purpose, such as an output."""
+        is_inside = path.partition("/")[0] not in {"", ".", ".."} and not self._is_input(path)
+        if is_inside and os.path.isfile(f"{self._folder}/{path}") and not self._is_copied(path):
+            return Omission(Cause.NOT_CODE, (path,))
+        return None
+
+    def find_repository(self) -> Omission | None:
+        """Return the omission of `.git`, unless there is none or `inputs` sends it."""
+        above = (top / ".git" for top in (Path(self._real), *Path(self._real).parents))
+        git = next(filter(os.path.exists, above), None)
+        if git is None or ".git" in self._inputs:
             return None
-        excluded = sum(map(self._is_excluded, missing))
-        return UncopiedFiles(
-            path, holder or min(missing), len(files), len(missing) - excluded, excluded
+        # In a worktree or submodule, `.git` is a file with a local path, which is of no use there.
+        inputs = ((".git", os.path.relpath(git, self._real)),) if git.is_dir() else ()
+        return Omission(Cause.REPOSITORY, (".git",), inputs)
+
+    def find_placeholders(
+        self, named: Collection[str], made: Collection[str] = ()
+    ) -> Iterator[Omission]:
+        """Yield the links and pointer files that nodes get without the content that they stand for.
+
+        Files of the documentation and the tests count only if they are among the `named` paths.
+        `made` has the paths that the node creates itself, so that links to them work.
+        """
+        found: dict[Cause, list[str]] = {}
+        for path, cause in sorted(self._placeholders(made), key=lambda pair: pair[0]):
+            is_named = _is_within(path, named)
+            if cause is Cause.LINK_LEADS_OUT or is_named or not self._is_incidental(path):
+                found.setdefault(cause, []).append(path)
+        for cause, paths in found.items():
+            holders = self._holders_of(paths) if cause is Cause.LINK_TARGET_UNSENT else ()
+            yield Omission(cause, tuple(paths), tuple((holder, holder) for holder in holders))
+
+    def _placeholders(self, made: Collection[str]) -> Iterator[tuple[str, Cause]]:
+        may_be_pointer = pointers.candidate_matcher(self._real, self._copied)
+        files = []
+        for path, entry in self._copied.items():
+            if entry.is_symlink():
+                if cause := self._why_link_breaks(path, made):
+                    yield path, cause
+            elif may_be_pointer(path):
+                files.append(entry.path)
+        for file in chain(files, *map(pointers.first_files, self._inputs.values())):
+            copied_files.raise_if_stopped(self._stop)
+            if tool := pointers.tool_of_pointer(file):
+                cause = Cause.LFS_UNFETCHED if tool == "lfs" else Cause.ANNEX_UNFETCHED
+                yield os.path.relpath(file, self._folder), cause
+
+    def _why_link_breaks(self, link: str, made: Collection[str]) -> Cause | None:
+        """Return why a copied symlink leads nowhere on a node, or None if nothing is lost."""
+        copied_files.raise_if_stopped(self._stop)
+        full_path = f"{self._real}/{link}"
+        target = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(full_path)))
+        if pointers.ANNEX_OBJECTS in target:
+            if not os.path.exists(full_path):
+                return Cause.ANNEX_UNFETCHED
+            return None if self._is_input(target) else Cause.LINK_TARGET_UNSENT
+        if self._is_input(target):
+            return None
+        if {target.partition("/")[0], self._relative(full_path).partition("/")[0]} & {"", ".."}:
+            return Cause.LINK_LEADS_OUT
+        omission = (
+            None if self._is_copied(target) or _is_within(target, made) else self.find(target)
         )
+        # The user has chosen to do without a target that is in `copy_exclude`.
+        is_lost = omission and omission.cause is not Cause.EXCLUDED
+        return Cause.LINK_TARGET_UNSENT if is_lost else None
+
+    def _holders_of(self, files: Iterable[str]) -> Iterator[str]:
+        """Yield few paths that cover the `files`, and that overlap with no input."""
+        by_top: dict[str, list[str]] = {}
+        for file in files:
+            by_top.setdefault(file.partition("/")[0], []).append(file)
+        for group in by_top.values():
+            holder = os.path.commonpath(group)
+            is_taken = any(name.startswith(f"{holder}/") for name in self._inputs)
+            yield from group if is_taken else [holder]
+
+    def _is_incidental(self, path: str) -> bool:
+        """Return whether the file belongs to the documentation or the tests of a project."""
+        is_shown = path.lower().endswith(_PICTURES) and os.path.basename(path) in self._readme
+        return is_shown or (path.partition("/")[0] in _NOT_FOR_JOBS and path in self._copied)
+
+    @cached_property
+    def _readme(self) -> str:
+        files = (file for file in Path(self._folder).glob("README*") if file.is_file())
+        return "".join(file.read_text(errors="replace") for file in files)
+
+    def _renamed(self, path: str) -> Omission | None:
+        """Return the omission of a path that `inputs` sends under another name."""
+        real = Path(os.path.realpath(os.path.join(self._real, path)))
+        for name, source in self._inputs.items():
+            if real.is_relative_to(source := os.path.realpath(source)):
+                return Omission(Cause.RENAMED, (path,), (), str(name / real.relative_to(source)))
+        return None
+
+    def _outside(self, path: str, holder: str, first_match: str) -> Omission | None:
+        """Return the omission of a path that begins with `..`, unless it has no files to miss."""
+        holder = first_match if os.path.basename(holder) == ".." else holder
+        real = Path(os.path.realpath(os.path.join(self._real, holder)))
+        if real.is_relative_to(self._real) or Path(self._real).is_relative_to(real):
+            return None
+        if not (real.is_file() or (real.is_dir() and any(real.iterdir()))):
+            return None
+        base, taken = os.path.basename(holder), {name.partition("/")[0] for name in self._inputs}
+        names = chain([base], (f"{base}-{number}" for number in count(2)))
+        name = next(n for n in names if n not in taken and not os.path.lexists(f"{self._real}/{n}"))
+        on_node = name + path.removeprefix(holder) if path.startswith(holder) else name
+        return Omission(Cause.OUTSIDE, (path,), ((name, holder),), on_node)
+
+    def _relative(self, path: str) -> str:
+        return os.path.relpath(os.path.realpath(path), self._real)
+
+    def _is_input(self, path: str) -> bool:
+        """Return whether `inputs` puts something at this path of the node, or at a parent."""
+        return _is_within(path, self._inputs)
+
+    def _is_in_outputs_folder(self, path: str) -> bool:
+        return _is_within(path, self._fetched_to)
 
     def _is_copied(self, file: str) -> bool:
         """Return whether the file is sent to nodes, or lies below a symlink that is."""
-        links = (
-            parent for parent in parent_folders(file) if os.path.islink(f"{self._folder}/{parent}")
-        )
-        return file in self._copied_paths or next(links, None) in self._copied_paths
+        parents = (self._copied.get(parent) for parent in parent_folders(file))
+        return file in self._copied or any(entry and entry.is_symlink() for entry in parents)
 
     def _is_expected_omission(self, path: str) -> bool:
         """Return whether this path is not meant to be copied as code, as with an output file."""
         if path.endswith(_FROM_TOOLS) or is_editor_or_desktop_file(path, is_code=True):
+            return True
+        if self._is_in_outputs_folder(path) and f"{self._folder}/{path}" not in self._tracked:
             return True
         return self._is_no_code(path) or is_generated_folder(f"{self._folder}/{path}")
 
@@ -131,3 +274,14 @@ class UncopiedFileFinder:
         with os.scandir(full_path) as entries:
             for entry in entries:
                 yield from self._relevant_files_at(f"{path}/{entry.name}")
+
+
+def _is_within(path: str, places: Collection[str]) -> bool:
+    """Return whether the relative path, or one of its parent folders, is among the `places`."""
+    return bool(places) and any(part in places for part in (path, *parent_folders(path)))
+
+
+def free_outputs_folder(project: str) -> str:
+    """Return a name for `outputs_to` that nothing in the folder `project` has yet."""
+    names = chain(["fetched"], (f"fetched-{number}" for number in count(2)))
+    return next(name for name in names if not os.path.lexists(f"{project}/{name}"))

@@ -5,6 +5,7 @@ import re
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.init.discovery import DiscoveredDependencies
+from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 
 _HEAD = """\
 #:schema ./cluster.schema.json
@@ -58,7 +59,12 @@ _Line = tuple[str, str]
 
 
 def shape_file_text(
-    name: str, command: str, inputs: dict[str, str], options: Options, found: DiscoveredDependencies
+    name: str,
+    command: str,
+    inputs: dict[str, str],
+    outputs_to: str,
+    options: Options,
+    found: DiscoveredDependencies,
 ) -> str:
     """Return the shape file's text.  Without `--host`, the SSH settings are commented out."""
     is_remote = bool(options.hosts)
@@ -89,7 +95,9 @@ def shape_file_text(
         # rely on the Python environment that the user has activated.
         software=_format_toml_lines(_requirements_and_install_lines(found), is_active=is_remote),
         inputs=_format_toml_lines(_inputs_toml_lines(inputs, options), is_active=bool(inputs)),
-        outputs=_format_toml_lines(_outputs_toml_lines(options), is_active=bool(options.outputs)),
+        outputs=_format_toml_lines(
+            _outputs_toml_lines(options, outputs_to), is_active=bool(options.outputs)
+        ),
     )
 
 
@@ -120,10 +128,13 @@ def _inputs_toml_lines(inputs: dict[str, str], options: Options) -> list[_Line]:
     return [(line, "the data that each node gets")] if inputs else []
 
 
-def _outputs_toml_lines(options: Options) -> list[_Line]:
+def _outputs_toml_lines(options: Options, folder: str) -> list[_Line]:
     """Return the new shape file's lines about outputs, as (TOML, comment) pairs."""
     paths = _toml_value(options.outputs or ["model.pt"])
-    lines = [(f"outputs = {paths}", "fetched to outputs/worker-0/ at the end")]
+    lines = [(f"outputs = {paths}", f"fetched to {folder}/worker-0/ at the end")]
+    if folder != OUTPUTS_TO:
+        about = f"not {OUTPUTS_TO}/, whose files the nodes would then lack"
+        lines.append((f"outputs_to = {_toml_value(folder)}", about))
     if options.job:
         about = "a job that exits with 0 without writing its outputs has failed"
         lines.append(('require_outputs = "written"', about))

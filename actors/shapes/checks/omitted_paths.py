@@ -1,113 +1,146 @@
-"""Adds a notice if a command names a path that `copy` omits, wholly or partly."""
+"""Adds notices about the local files that a group's nodes will lack."""
 
 import os
 import re
-import shlex
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import islice
-from threading import Event, Timer
+from threading import Event
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.faults import LoggedNotice
+from cluster_reconciler.actors.shapes.checks.searching import search_briefly
+from cluster_reconciler.actors.shapes.faults import LoggedNotice, Notice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import shape_file_base_folder
 from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.sources.named_inputs import group_copy_exclusions
-from cluster_reconciler.executors.sources.omissions import UncopiedFileFinder, UncopiedFiles
+from cluster_reconciler.executors.sources.omission_texts import Settings, describe_omission
+from cluster_reconciler.executors.sources.omissions import Cause, Omission, OmissionFinder
 from cluster_reconciler.executors.sources.workdir_code import argument_paths, script_paths
 from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import substitute_variables
+from cluster_reconciler.messages.row_files import row_with_node_paths
 from cluster_reconciler.messages.spec_changes import COPY
 
 _ROWS_MAX = 200
 _NOTICES_MAX = 3
 _DESTINATION = (
-    r"(?:\bmkdir(?: -p)?|\btee(?: -a)?|\brm(?: -\w+)?|>|\s-o"
+    r"(?:\bmkdir(?: -p)?|\btee(?: -a)?|\brm(?: -\w+)?|>|\s-o|\b(?:cp|mv|rsync)(?: -\w+)* [^\s-]\S*"
     r"|[\s._-](?:out|output|save|log|logging|cache)(?:[-_]?(?:dir|file|path))?)"
     r"[ =]+[\"']?([^\s\"';&|]+)"
 )
 """Matches a path that the command writes, as in `--out runs`.  Its old content is not needed."""
 _NOT_A_PATH = r"(?:\bmake(?: -j\d*)?|--report[-_]to|\blogger)[ =]+(\w+)(?![\w./-])"
 """Matches a target or tracker that creates a folder of its own name, as in `make build`."""
+_READS_REPOSITORY = r"(?s)(?!.*\bgit (?:clone|init)\b).*\bgit (?:rev-parse|describe|log)\b"
+_FETCHES = {
+    Cause.LFS_UNFETCHED: r"\bgit[ -]lfs (?:pull|checkout)\b",
+    Cause.ANNEX_UNFETCHED: r"\b(?:git[ -]annex|datalad) get\b",
+}
 
 
 def check_omitted_paths(
     document: Document,
-    path: Path,
+    keys: tuple[Path, Path],
     group: RunNodeGroupSpec,
     shape: ClusterShape,
     limit: float | None,
 ) -> None:
-    """Warn if the group's command seems to read files that `copy` does not send to the nodes.
+    """Add notices for the files that the group probably reads, but that its nodes do not get.
 
-    `path` locates the group in the shape file.  The search of the folder is abandoned after `limit`
-    seconds, unless that is None.
+    `keys` locate the group's `command` and `copy` in the shape file.  The search of the folder is
+    abandoned after `limit` seconds, unless that is None.
     """
-    folder = group.shape.options[COPY]
-    # Ignore unreadable files here.  They are reported later, when the folder is copied.
-    with suppress(OSError, ProviderError), _timeout_event(limit) as stop:
-        finder = UncopiedFileFinder(folder, group_copy_exclusions(group, shape), stop)
-        for omission in islice(_uncopied_command_inputs(group, finder), _NOTICES_MAX):
-            if document.is_from_options:
-                source = os.path.relpath(f"{folder}/{omission.holder}")
-                text = omission.message_with_advice(
-                    shlex.join(["--inputs", f"{omission.holder}={source}"])
-                )
-            else:
-                text = omission.message_for_shape_file(
-                    os.path.relpath(folder, shape_file_base_folder(document.file))
-                )
-            document.add_caution((*path, "command"), text, LoggedNotice)
+    folder, (command_key, copy_key) = group.shape.options[COPY], keys
+    inputs = group.boot.lifecycle.inputs if group.boot.lifecycle else {}
+    fetched_to = {other.boot.lifecycle.outputs_to for other in shape.groups if other.boot.lifecycle}
+    found, stop = list[tuple[Path, Omission]](), Event()
+
+    def search() -> None:
+        """Collect each omission in `found`, with the key at which it is reported."""
+        # Ignore unreadable files here.  They are reported later, when the folder is copied.
+        with suppress(OSError, ProviderError):
+            left_out = group_copy_exclusions(group, shape)
+            finder = OmissionFinder(folder, left_out, inputs, fetched_to, stop)
+            named = _paths_read_by(group)
+            first = islice(_named_omissions(group, named, finder), _NOTICES_MAX)
+            found.extend((command_key, omission) for omission in first)
+            fetched = {
+                cause for cause, how in _FETCHES.items() if re.search(how, _script_of(group))
+            }
+            placeholders = finder.find_placeholders(named, _paths_in_setup(group))
+            found.extend((copy_key, each) for each in placeholders if each.cause not in fetched)
+
+    search_briefly("search of omissions", search, limit)
+    stop.set()
+    base = os.getcwd() if document.is_from_options else shape_file_base_folder(document.file)
+    settings = Settings(folder, base, bool(inputs), document.is_from_options)
+    for key, omission in found.copy():
+        text = describe_omission(omission, settings)
+        settings = replace(settings, has_inputs=settings.has_inputs or bool(omission.inputs))
+        # Several groups may copy one folder.  Say only once what needs no setting of each group.
+        is_shared = key == copy_key and not omission.inputs
+        if not (is_shared and any(caution.text == text for caution in document.cautions)):
+            kind = Notice if omission.cause is Cause.LINK_LEADS_OUT else LoggedNotice
+            document.add_caution(key, text, kind)
 
 
-@contextmanager
-def _timeout_event(seconds: float | None) -> Iterator[Event | None]:
-    """Yield an event that is set after `seconds`, or yield None if there is no time limit.
-
-    If the system refuses a thread, the event is set at once.
-    """
-    if seconds is None:
-        yield None
-        return
-    stop = Event()
-    timer = Timer(seconds, stop.set)
-    try:
-        timer.start()
-    except RuntimeError:
-        stop.set()
-    try:
-        yield stop
-    finally:
-        timer.cancel()
-        if timer.is_alive():
-            timer.join()
+def _script_of(group: RunNodeGroupSpec) -> str:
+    """Return the group's `setup` and command as one text."""
+    setup = group.boot.lifecycle.setup if group.boot.lifecycle else ""
+    return " ".join([f"{setup}\n", group.boot.start_swactor_command, *group.boot.args])
 
 
-def _uncopied_command_inputs(
-    group: RunNodeGroupSpec, finder: UncopiedFileFinder
-) -> Iterator[UncopiedFiles]:
-    """Yield the paths that the command probably reads, but that are not copied to the node."""
-    lifecycle = group.boot.lifecycle or Lifecycle()
-    rows = group.matrix[:_ROWS_MAX] or ({},)
+def _paths_read_by(group: RunNodeGroupSpec) -> set[str]:
+    """Return the words of the group's command that may be paths of files that it reads."""
+    variables = group.boot.row_files.variables if group.boot.row_files else ()
+    rows = [row_with_node_paths(row, variables) for row in group.matrix[:_ROWS_MAX]] or [{}]
     line = " ".join([group.boot.start_swactor_command, *group.boot.args])
     written = {*map(os.path.normpath, re.findall(_DESTINATION, line))}
-    named = _paths_in_commands(replace(group.boot, lifecycle=None)) - written
-    named -= {*re.findall(_NOT_A_PATH, line)}
-    of_setup = _paths_in_commands(BootSpec(lifecycle=lifecycle))
+    words = _paths_in_commands(replace(group.boot, lifecycle=None))
+    named = words - written - {*re.findall(_NOT_A_PATH, line)}
+    # Each word was also read as if no `cd` came before it.  After `cd src`, the path `../data` is
+    # not outside the copy, and after `cd $DIR` nobody knows.
+    for to in re.findall(r"\bcd\s+[\"']?([^\s\"';&|)]+)", line):
+        named -= {
+            word
+            for word in named
+            if word.startswith("../") and not to.startswith("..")
+            if to[0] in "/~$" or os.path.normpath(f"{to}/{word}") in words
+        }
+    return {os.path.normpath(substitute_variables(word, row)) for word in named for row in rows}
+
+
+def _named_omissions(
+    group: RunNodeGroupSpec, named: set[str], finder: OmissionFinder
+) -> Iterator[Omission]:
+    """Yield what nodes lack of the `named` paths, unless the group makes those files itself."""
+    lifecycle = group.boot.lifecycle or Lifecycle()
+    of_setup = _paths_in_setup(group)
+    rows = group.matrix[:_ROWS_MAX] or ({},)
     outputs = [glob for glob in lifecycle.outputs_of_all(rows) if glob[:1] not in "*."]
-    for path in sorted(
-        {os.path.normpath(substitute_variables(word, row)) for word in named for row in rows}
-    ):
+    advised = set()
+    for path in sorted(named):
         omission = finder.find(path)
         if omission is None or any(may_match_in(glob, path) for glob in outputs):
             continue
-        is_made_by_setup = path in of_setup and omission.ignored == omission.total
-        if not is_made_by_setup:
+        is_elsewhere = omission.cause in {Cause.OUTSIDE, Cause.RENAMED}
+        is_made_by_setup = (is_elsewhere or omission.ignored == omission.total) and path in of_setup
+        # The jobs in `after` put their results at `outputs/`.
+        is_made_earlier = group.after and path == "outputs"
+        if not (is_made_by_setup or is_made_earlier or omission.inputs in advised):
+            advised |= {omission.inputs} - {()}
             yield omission
+    script = _script_of(group)
+    if re.match(_READS_REPOSITORY, script) and not re.search(r"\bcd\s+[\"']?[/~$]", script):
+        yield from filter(None, [finder.find_repository()])
+
+
+def _paths_in_setup(group: RunNodeGroupSpec) -> set[str]:
+    return _paths_in_commands(BootSpec(lifecycle=group.boot.lifecycle))
 
 
 def _paths_in_commands(boot: BootSpec) -> set[str]:

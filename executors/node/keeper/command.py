@@ -45,7 +45,6 @@ OUT_OF_MEMORY = "it ran out of memory; give it more, as with `memory`, or let it
 LOST_A_PROCESS = "exited with code 0, but one of its processes ran out of memory; raise `memory`"
 KILLED = 128 + signal.SIGKILL
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
-PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
 LACKS_AN_ENVIRONMENT = (
     'requirements = "requirements.txt" gives nodes a `python` with your packages, '
     'and install = "." your own package'

@@ -15,7 +15,6 @@ from contextlib import nullcontext, suppress
 from cluster_reconciler.executors.node.containment import DescendantProcesses
 from cluster_reconciler.executors.node.keeper.command import (
     EMPTY_FOLDER,
-    PARTIAL_COPY,
     Command,
     Shell,
 )
@@ -291,9 +290,8 @@ class Keeper:
             with suppress(OSError):
                 # `delivery.py` writes the file `code.name` when it installs a `copy` folder.  The
                 # name is repeated here, because a keeper cannot import that module.
-                if os.path.exists(os.path.join(spec["folder"], "code.name")):
-                    shell.files_hint = PARTIAL_COPY
-                elif not os.listdir(shell.directory):
+                has_copy = os.path.exists(os.path.join(spec["folder"], "code.name"))
+                if not has_copy and not os.listdir(shell.directory):
                     shell.files_hint = EMPTY_FOLDER
         elif not os.path.isdir(shell.directory):
             raise Over("start", f"the workdir {shell.directory} is not a folder; create it")

@@ -423,3 +423,54 @@ def test_poetry_run_is_noticed_unless_the_setup_uses_poetry(capsys):
     assert "remove `poetry run`" in str(without_advice(load(str(FILE)).cautions))
     FILE.write_text(FILE.read_text() + 'setup = "poetry install"')
     assert not notices("")
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("--inputs a b -- train", "--inputs b"),
+        ("--inputs a b/labels.csv train", "--inputs b/labels.csv"),
+        ("--inputs a more=b -- train", "--inputs more=b"),
+        ("--outputs model.pt log.txt -- train", "--outputs log.txt"),
+        ("--inputs a -- b train", None),
+        ("--inputs a sh train.sh", None),
+        ("--inputs a ./b/train", None),
+        ("b train", None),
+    ],
+)
+def test_a_second_path_that_becomes_the_command_gets_a_warning(line, advice, capsys):
+    write({"a/1": "", "b/labels.csv": "", "b/train": "", "sh/1": ""})
+    Path("b/train").chmod(0o755)
+
+    assert init(f"--job {line}") == 0
+
+    found = re.findall("repeat the option: (.*)", capsys.readouterr().err)
+    assert found == ([advice] if advice else [])
+
+
+@pytest.mark.parametrize(("flag", "kind"), [("--job", "a job"), ("", "a service")])
+def test_init_says_whether_it_wrote_a_job_or_a_service(flag, kind, capsys):
+    init(f"{flag} --outputs model.pt -- train")
+
+    assert f"it describes {kind}" in capsys.readouterr().err
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("tracked", "untracked", "folder"),
+    [
+        ("outputs/seed1/score", "a", "fetched"),
+        ("outputs/seed1/score", "fetched/a", "fetched-2"),
+        ("outputs/worker-0/score", "outputs/.results/a", None),
+        ("outputs/.gitkeep", "outputs/old/score", None),
+    ],
+)
+def test_outputs_are_fetched_elsewhere_if_the_project_tracks_files_in_that_folder(
+    tracked, untracked, folder
+):
+    write({tracked: "", untracked: ""})
+    subprocess.run(f"git init -q && git add {tracked}", shell=True, check=True)
+
+    init("--job --host gpu1 --outputs model.pt -- train")
+
+    assert tomllib.loads(FILE.read_text())["groups"]["worker"].get("outputs_to") == folder

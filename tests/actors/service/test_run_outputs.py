@@ -57,7 +57,7 @@ def test_run_command_gives_a_hint_when_a_job_fails_because_a_file_was_not_copied
 
     # then the user hears why, before and after
     assert "warning: --outputs: files that match the outputs are left out" in said
-    assert "leaves out what git ignores" in said and "empty folder" not in said
+    assert 'lacks "config.json", because it leaves out' in said and "empty folder" not in said
 
 
 @pytest.mark.parametrize(

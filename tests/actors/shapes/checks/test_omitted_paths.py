@@ -1,12 +1,18 @@
 """A command that names files which its copy lacks gets a notice with the line that sends them."""
 
 import json
+import os
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.sources.copied_files import files_to_copy, mark_copy_exclude
 from tests.kits.file_trees import write
+from tests.kits.folder_searches import complete_folder_searches  # noqa: F401
 
 FILES = "scans/a.txt", "scans/b.dcm", "scans/c.dcm", "scans/d.dcm", 'é "x".dcm', "lab/run.py"
 GENERATED = "lab/__pycache__/run.pyc", "lab/.DS_Store", "env/pyvenv.cfg", "env/bin/tool", "runs/1/a"
@@ -61,3 +67,150 @@ def test_the_notice_counts_the_files_and_its_line_resolves_it(command, keys, exp
 )
 def test_files_that_the_command_does_not_miss_get_no_notice(command, keys):
     assert notices(command, keys) == []
+
+
+LFS = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'6' * 64}\nsize 3893\n"
+KEY = f"SHA256E-s292--{'9' * 64}.nii"
+OBJECT = f".git/annex/objects/0g/30/{KEY}/{KEY}"
+
+
+def add(tree):
+    write(Path("app"), tree)
+
+
+@pytest.mark.parametrize(
+    ("word", "on_node"),
+    [("../sets", "sets"), ("--data=../sets/x.nii", "x.nii"), ("../sets/*.nii", "sets/*.nii")],
+)
+def test_a_path_beside_the_copy_gets_an_inputs_line_and_its_path_on_the_node(word, on_node):
+    write(Path(), {"sets/x.nii": ""})
+
+    [notice] = notices(f"count {word}")
+    line = re.search(r"inputs = \{.*\}", notice)[0]
+    [renamed] = notices(f"count {word}", line)
+
+    assert f'read "{on_node}"' in notice and f'read "{on_node}"' in renamed
+    assert "another name" in renamed
+    assert notices(f"count {on_node}", line) == []
+
+
+def test_the_advised_input_avoids_a_taken_name_and_a_second_inputs_key():
+    write(Path(), {"scans/x.nii": "", "more/y": ""})
+
+    [notice] = notices("count ../scans", "inputs = { more = 'more' }")
+
+    assert 'add "scans-2" = "scans" to inputs' in notice
+
+
+def test_a_folder_of_the_project_that_is_sent_under_another_name_gets_that_name():
+    [notice] = notices("count scans/a.txt", "inputs = { data = 'app/scans' }")
+
+    assert 'read "data/a.txt"' in notice
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        ("count ../absent {here}/sets .. ../app/lab", ""),
+        ("count --out ../sets", ""),
+        ("count && cp -r model ../sets", ""),
+        ("cd lab && count ../sets", ""),
+        ("cd $SCRATCH/a && count ../sets", ""),
+        ("cd lab && make && cd .. && count sets", ""),
+        ("count ../sets", "setup = 'download ../sets'"),
+    ],
+)
+def test_a_path_that_may_exist_on_the_node_or_is_only_written_gets_no_notice(command, keys):
+    write(Path(), {"sets/x.nii": ""})
+
+    assert notices(command.format(here=Path.cwd()), keys) == []
+
+
+@pytest.mark.parametrize(
+    ("pattern", "file", "content"),
+    [
+        ("*.csv", "train.csv", LFS),
+        ("data/**", "data/test/x.npy", LFS.replace("\n", "\r\n")),
+        ("my[[:space:]]file.bin", "lab/my file.bin", LFS),
+        ("*.[pP][nN][gG]", "images/1.png", LFS),
+    ],
+)
+def test_an_unfetched_lfs_pointer_gets_a_notice_until_it_is_fetched(pattern, file, content):
+    add({".gitattributes": f"{pattern} filter=lfs diff=lfs merge=lfs -text\n", file: content})
+
+    [notice] = notices("train")
+    after_setup = notices("train", "setup = 'git lfs pull'")
+    add({file: "1,2\n" * 30})
+
+    assert f'LFS pointers in place of "{file}"' in notice and "git lfs pull" in notice
+    assert after_setup == notices("train") == []
+
+
+def test_a_pointer_in_an_input_gets_a_notice():
+    write(Path(), {"model/weights.bin": LFS})
+
+    [notice] = notices("train", "inputs = { model = 'model' }")
+
+    assert '"../model/weights.bin"' in notice
+
+
+@pytest.mark.parametrize("file", ["docs/a.png", "tests/a.png", "assets/teaser.png"])
+def test_a_pointer_of_the_documentation_gets_a_notice_only_if_the_command_names_it(file):
+    add({".gitattributes": "*.png filter=lfs\n", file: LFS, "README.md": "![](assets/teaser.png)"})
+
+    assert notices("train") == []
+    assert len(notices(f"train {Path(file).parent}")) == 1
+
+
+@pytest.mark.process
+def test_annexed_files_get_an_inputs_line_and_unfetched_ones_a_command():
+    add({OBJECT: "scan", "mri/1/a.nii": f"->../../{OBJECT}", "mri/2/a.nii": f"->../../{OBJECT}"})
+    add({".git/info/attributes": "\n* filter=annex\n", "u.nii": f"/annex/objects/{KEY}\n"})
+    add({"v.nii": f"->{OBJECT}.gone"})
+    subprocess.run(["git", "init", "-q", "app"], check=True)
+
+    unsent, unfetched = notices("train")
+
+    assert unsent.endswith('add inputs = { "mri" = "app/mri" }')
+    assert '"u.nii", "v.nii"' in unfetched and "`git annex get`" in unfetched
+    assert notices("train", unsent.partition(" add ")[2]) == [unfetched]
+    assert notices("train", "copy_exclude = ['*.nii']") == []
+
+
+def test_a_link_to_ignored_files_gets_a_notice_unless_the_node_gets_or_makes_them():
+    add({"best": "->runs/1", "gone": "->absent", "code": "->lab/run.py"})
+
+    [notice] = notices("train")
+
+    assert 'broken links in place of "best", because' in notice
+    for keys in (
+        notice.partition(" add ")[2],
+        "inputs = { runs = 'app/runs' }",
+        "setup = 'download runs'",
+        "copy_exclude = ['best', 'run.py']",
+    ):
+        assert notices("train", keys) == []
+
+
+def test_links_in_an_input_inside_the_project_are_not_blamed_on_the_copy():
+    write(Path(), {"blob": "", "app/data/1": "->../../blob"})
+
+    assert notices("train", "inputs = { data = 'app/data' }") == []
+
+
+def test_groups_that_copy_one_folder_share_the_notice_on_its_pointers():
+    add({".gitattributes": "*.csv filter=lfs\n", "a.csv": LFS})
+
+    assert len(notices("train", "[groups.u]\ncopy = 'app'\ncommand = 'serve'")) == 1
+
+
+def test_an_unreadable_folder_is_named_with_the_pattern_that_leaves_it_out(monkeypatch):
+    add({"pg[1]/base": ""})
+    # Root may read everything, so permissions alone would not do.
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: not path.endswith("pg[1]"))
+
+    with pytest.raises(ProviderError, match=r"may not read .*/pg\[1\];") as raised:
+        files_to_copy("app")
+    pattern = json.loads(re.search(r'add (".*") to copy_exclude', str(raised.value))[1])
+
+    assert "lab/run.py" in files_to_copy("app", mark_copy_exclude([pattern]))

@@ -1,0 +1,120 @@
+"""Puts into words what a node lacks, why, and which setting sends it."""
+
+import json
+import os
+import shlex
+from typing import assert_never
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.sources.omissions import (
+    FILES_MAX,
+    Cause,
+    Omission,
+    free_outputs_folder,
+)
+from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
+
+_NAMED_MAX = 3
+_ENTRIES_MAX = 20
+
+
+class Settings(Struct, frozen=True):
+    """Where and how the user writes a group's settings."""
+
+    copy: str
+    base: str
+    """The folder at which the relative paths of the settings begin."""
+    has_inputs: bool
+    """Whether the group has the key `inputs` already, which TOML does not allow twice."""
+    are_options: bool = False
+
+
+def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: PLR0912
+    """Return a message with the files that nodes lack, the cause and the remedy."""
+    files = join_first_few([*map(quoted, omission.paths)], _NAMED_MAX)
+    on_node = json.dumps(omission.on_node, ensure_ascii=False)
+    add = _advice_to_add_inputs(omission, settings)
+    match omission.cause:
+        case Cause.IGNORED | Cause.EXCLUDED:
+            if omission.total > 1:
+                first = "first " if omission.total == FILES_MAX else ""
+                missing = omission.ignored + omission.excluded
+                files = f"{missing} of the {first}{omission.total} files in {files}"
+            causes = {"Git's ignore rules": omission.ignored, "copy_exclude": omission.excluded}
+            remedy = add if omission.ignored else f"remove that pattern, or {add}"
+            text = (
+                f"the copy lacks {files} because of {' and '.join(filter(causes.get, causes))}; "
+                f"to send what is missing, {remedy}"
+            )
+        case Cause.NOT_CODE:
+            text = (
+                f"the copy lacks {files}, because it leaves out what matches `outputs`, fetched "
+                "results, env_file, the data of a matrix and virtual environments; if the command "
+                "needs that file, move it, or name the outputs more narrowly"
+            )
+        case Cause.IN_OUTPUTS_FOLDER:
+            name = free_outputs_folder(settings.base)
+            key = f'set outputs_to = "{name}" in each group that has outputs'
+            remedy = f"add --outputs-to {name}" if settings.are_options else key
+            text = (
+                f"the copy lacks {files}, because it leaves out the folder to which outputs are "
+                f"fetched; to send the files that Git tracks there, {remedy}"
+            )
+        case Cause.OUTSIDE:
+            text = (
+                f"nodes lack {files}, because it is outside the folder of copy; {add}, and let the "
+                f"command read {on_node} in the node's working folder"
+            )
+        case Cause.RENAMED:
+            text = (
+                f"nodes lack {files}, because inputs sends it under another name; let the command "
+                f"read {on_node} in the node's working folder"
+            )
+        case Cause.REPOSITORY if omission.inputs:
+            text = (
+                f"the copy has no .git; to send it, {add}; that sends the whole history and any "
+                "token in .git/config, and each commit or fetch then makes the results stale"
+            )
+        case Cause.REPOSITORY:
+            text = (
+                "the copy has no .git, and that of a worktree or submodule cannot be sent; "
+                "pass the commit to the command in a variable of env"
+            )
+        case Cause.LINK_LEADS_OUT:
+            text = (
+                f"links that lead out of this folder are copied without their targets: {files}; "
+                "put the targets into the folder, unless the nodes have them at the same paths"
+            )
+        case Cause.LINK_TARGET_UNSENT:
+            text = (
+                f"nodes get only broken links in place of {files}, because the targets are not "
+                f"copied; to send the content, {add}"
+            )
+        case Cause.ANNEX_UNFETCHED:
+            text = (
+                f"git-annex has not fetched the content of {files}; if the command needs it, run "
+                "`git annex get` in that repository"
+            )
+        case Cause.LFS_UNFETCHED:
+            text = (
+                f"nodes get only Git LFS pointers in place of {files}; to fetch the content, run "
+                "`git lfs install && git lfs pull` in that repository"
+            )
+        case _:
+            assert_never(omission.cause)
+    return printable(text)
+
+
+def _advice_to_add_inputs(omission: Omission, settings: Settings) -> str:
+    """Return the advice to add the entries of `inputs` that send the missing files."""
+    pairs = [
+        (name, os.path.relpath(os.path.join(settings.copy, source), settings.base))
+        for name, source in omission.inputs[:_ENTRIES_MAX]
+    ]
+    if settings.are_options:
+        return "add " + " ".join(shlex.join(["--inputs", "=".join(pair)]) for pair in pairs)
+    entries = ", ".join(
+        " = ".join(json.dumps(path, ensure_ascii=False) for path in pair) for pair in pairs
+    )
+    return f"add {entries} to inputs" if settings.has_inputs else f"add inputs = {{ {entries} }}"
