@@ -6,8 +6,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from cluster_reconciler.actors.control.api.reports import NodeView
+from cluster_reconciler.actors.control.run_dir.folder import is_generated_shape_file
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.groups import recorded_sources
+from cluster_reconciler.executors.kinds.paths import FROM_PYTHON
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.sources.omission_texts import Settings, describe_omission
 from cluster_reconciler.executors.sources.omissions import Omission, OmissionFinder
@@ -17,9 +19,16 @@ _OLD_HINT = "`copy` leaves out what git ignores and what matches `outputs`"
 
 
 def uncopied_file_hints(
-    start: StartRecord, lack_file: Iterable[NodeView], lack_repository: Iterable[NodeView]
+    start: StartRecord,
+    lack_file: Iterable[NodeView],
+    lack_repository: Iterable[NodeView],
+    file: str,
 ) -> Iterator[str]:
-    """Yield a hint for each group whose jobs failed on a local file or `.git` that they lacked."""
+    """Yield a hint for each group whose jobs failed on a local file or `.git` that they lacked.
+
+    `file` is the run's shape file, which decides whether the hints name keys or options of `run`.
+    """
+    are_options = os.path.basename(file) != FROM_PYTHON and is_generated_shape_file(file)
     errors = dict.fromkeys((job.group, job.error or "") for job in lack_file)
     use_git = {job.group for job in lack_repository}
     groups = {group.name: recorded_sources(group, start.project) for group in start.groups}
@@ -33,7 +42,7 @@ def uncopied_file_hints(
             finder = OmissionFinder(sources.copy, sources.left_out, sources.inputs, fetched_to)
             omission = finder.find_repository() if group in use_git else None
             if omission := omission or _first_omission(finder, paths):
-                settings = Settings(sources.copy, base, bool(sources.inputs), not start.file)
+                settings = Settings(sources.copy, base, bool(sources.inputs), are_options)
                 yield f"{group}: {describe_omission(omission, settings)}"
 
 

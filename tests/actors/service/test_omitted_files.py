@@ -105,6 +105,14 @@ def test_a_failure_is_blamed_on_the_copy_only_if_the_file_exists_here(user, job,
     assert hint in said if hint else not re.search(r"\bcopy\b", said)
 
 
+def test_the_hint_after_a_failed_run_command_names_an_option(user, monkeypatch):
+    monkeypatch.chdir(write(user.folder / "project", {"train.sh": "cat ../cluster.toml"}))
+
+    said = user("run --copy . -- sh train.sh", 5)
+
+    assert "add --inputs cluster.toml=../cluster.toml" in said
+
+
 def test_the_hint_that_older_keepers_add_to_an_error_is_not_searched_for_paths():
     hint = "`copy` leaves out what git ignores and what matches `outputs`"
 
