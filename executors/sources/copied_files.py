@@ -109,10 +109,12 @@ def entries_to_copy(
             if not is_ignored or entry.path in tracked.paths:
                 yield path, entry
                 if is_dir:
-                    _require_readable(entry.path, path)
-                    yield from walk_selected(
-                        entry.path, f"{path}/", None if is_ignored else rules, tracked
-                    )
+                    inherited = None if is_ignored else rules
+                    try:
+                        yield from walk_selected(entry.path, f"{path}/", inherited, tracked)
+                    except PermissionError:
+                        _require_readable(entry.path, path)
+                        raise
 
     with explain_copy_errors():
         around = _GitTrackedFiles(
@@ -129,7 +131,7 @@ def entries_to_copy(
 
 def _require_readable(subfolder: str, path: str) -> None:
     """Raise ProviderError if the user may not read a subfolder, such as a database's volume."""
-    if not os.access(subfolder, os.R_OK | os.X_OK, effective_ids=True) and os.path.isdir(subfolder):
+    if not os.access(subfolder, os.R_OK | os.X_OK):
         pattern = json.dumps(f"/{glob_escape(path)}/", ensure_ascii=False)
         raise ProviderError(
             f"the folder cannot be copied: you may not read {subfolder}; "

@@ -74,7 +74,8 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
         case Cause.REPOSITORY if omission.inputs:
             text = (
                 f"the copy has no .git; to send it, {add}; that sends the whole history and any "
-                "token in .git/config, and each commit or fetch then makes the results stale"
+                "token in .git/config, and each commit or other change in .git then makes the "
+                "results stale"
             )
         case Cause.REPOSITORY:
             text = (
@@ -89,7 +90,7 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
         case Cause.LINK_TARGET_UNSENT:
             text = (
                 f"nodes get only broken links in place of {files}, because the targets are not "
-                f"copied; to send the content, {add}"
+                f"copied; to send the folder or file with the targets, {add}"
             )
         case Cause.ANNEX_UNFETCHED:
             text = (

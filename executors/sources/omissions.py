@@ -159,7 +159,7 @@ class OmissionFinder:
             if cause is Cause.LINK_LEADS_OUT or is_named or not self._is_incidental(path):
                 found.setdefault(cause, []).append(path)
         for cause, paths in found.items():
-            holders = self._holders_of(paths) if cause is Cause.LINK_TARGET_UNSENT else ()
+            holders = self._inputs_for_links(paths) if cause is Cause.LINK_TARGET_UNSENT else ()
             yield Omission(cause, tuple(paths), tuple((holder, holder) for holder in holders))
 
     def _placeholders(self, made: Collection[str]) -> Iterator[tuple[str, Cause]]:
@@ -170,18 +170,21 @@ class OmissionFinder:
                 if cause := self._why_link_breaks(path, made):
                     yield path, cause
             elif may_be_pointer(path):
-                files.append(entry.path)
-        for file in chain(files, *map(pointers.first_files, self._inputs.values())):
+                files.append(path)
+        sampled = chain.from_iterable(map(pointers.first_files, self._inputs.values()))
+        for path in chain(files, (os.path.relpath(file, self._real) for file in sampled)):
             copied_files.raise_if_stopped(self._stop)
-            if tool := pointers.tool_of_pointer(file):
-                cause = Cause.LFS_UNFETCHED if tool == "lfs" else Cause.ANNEX_UNFETCHED
-                yield os.path.relpath(file, self._folder), cause
+            if tool := pointers.tool_of_pointer(f"{self._real}/{path}"):
+                yield path, Cause.LFS_UNFETCHED if tool == "lfs" else Cause.ANNEX_UNFETCHED
+
+    def _target_of(self, link: str) -> str:
+        text = os.readlink(f"{self._real}/{link}")
+        return os.path.normpath(os.path.join(os.path.dirname(link), text))
 
     def _why_link_breaks(self, link: str, made: Collection[str]) -> Cause | None:
         """Return why a copied symlink leads nowhere on a node, or None if nothing is lost."""
         copied_files.raise_if_stopped(self._stop)
-        full_path = f"{self._real}/{link}"
-        target = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(full_path)))
+        full_path, target = f"{self._real}/{link}", self._target_of(link)
         if pointers.ANNEX_OBJECTS in target:
             if not os.path.exists(full_path):
                 return Cause.ANNEX_UNFETCHED
@@ -197,12 +200,19 @@ class OmissionFinder:
         is_lost = omission and omission.cause is not Cause.EXCLUDED
         return Cause.LINK_TARGET_UNSENT if is_lost else None
 
-    def _holders_of(self, files: Iterable[str]) -> Iterator[str]:
-        """Yield few paths that cover the `files`, and that overlap with no input."""
-        by_top: dict[str, list[str]] = {}
-        for file in files:
-            by_top.setdefault(file.partition("/")[0], []).append(file)
-        for group in by_top.values():
+    def _inputs_for_links(self, links: Iterable[str]) -> Iterator[str]:
+        """Yield few paths that make the `links` work if they are inputs, and overlap with none.
+
+        They hold the targets, because an input's links into a hidden folder are not followed.
+        """
+        by_top: dict[str, set[str]] = {}
+        for link in links:
+            above, annex, _ = self._target_of(link).partition(pointers.ANNEX_OBJECTS)
+            if above.partition("/")[0] in {"", ".."}:
+                yield link
+            else:
+                by_top.setdefault(above.partition("/")[0], set()).add(above + annex.rstrip("/"))
+        for group in map(sorted, by_top.values()):
             holder = os.path.commonpath(group)
             is_taken = any(name.startswith(f"{holder}/") for name in self._inputs)
             yield from group if is_taken else [holder]

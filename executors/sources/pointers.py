@@ -20,7 +20,8 @@ def tool_of_pointer(file: str) -> Literal["lfs", "annex"] | None:
     """Return which tool has left this file as a pointer, or None for any other file."""
     with suppress(OSError):
         if os.stat(file).st_size in _SIZES:
-            content = Path(file).read_bytes().removeprefix(b"\xef\xbb\xbf")
+            with open(file, "rb", buffering=0) as opened:
+                content = opened.read(_SIZES.stop).removeprefix(b"\xef\xbb\xbf")
             return "lfs" if _LFS.fullmatch(content) else _ANNEX.fullmatch(content) and "annex"
     return None
 

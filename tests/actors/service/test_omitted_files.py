@@ -68,6 +68,22 @@ def test_data_beside_the_project_arrives_at_the_advised_path(user, job):
     assert Path("outputs/j-0/out").read_text() == "12"
 
 
+def test_annexed_files_of_a_project_in_the_home_folder_arrive_with_the_advised_input(
+    user, job, monkeypatch
+):
+    monkeypatch.setenv("HOME", str(user.folder))
+    for key in "12":
+        write(Path(), {(kept := f".git/annex/objects/0g/30/{key}/{key}"): key})
+        write(Path(), {f"scans/{key}.nii": f"->../{kept}"})
+        Path(kept).parent.chmod(0o555)
+    job(command := "cat scans/* > out")
+
+    job(command, re.search(r"inputs = \{.*\}", user("validate --strict"))[0])
+
+    assert "links" not in user("up")
+    assert Path("outputs/j-0/out").read_text() == "12"
+
+
 def test_a_script_that_asks_git_for_the_commit_works_with_the_advised_input(user, job):
     # given a script that fails without `.git`
     write(Path(), {"train.sh": "git rev-parse HEAD > out"})

@@ -10,6 +10,7 @@ import pytest
 
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.sources import gitignore
 from cluster_reconciler.executors.sources.copied_files import files_to_copy, mark_copy_exclude
 from tests.kits.file_trees import write
 from tests.kits.folder_searches import complete_folder_searches  # noqa: F401
@@ -171,7 +172,7 @@ def test_annexed_files_get_an_inputs_line_and_unfetched_ones_a_command():
 
     unsent, unfetched = notices("train")
 
-    assert unsent.endswith('add inputs = { "mri" = "app/mri" }')
+    assert unsent.endswith('add inputs = { ".git/annex/objects" = "app/.git/annex/objects" }')
     assert '"u.nii", "v.nii"' in unfetched and "`git annex get`" in unfetched
     assert notices("train", unsent.partition(" add ")[2]) == [unfetched]
     assert notices("train", "copy_exclude = ['*.nii']") == []
@@ -206,7 +207,14 @@ def test_groups_that_copy_one_folder_share_the_notice_on_its_pointers():
 
 def test_an_unreadable_folder_is_named_with_the_pattern_that_leaves_it_out(monkeypatch):
     add({"pg[1]/base": ""})
+
     # Root may read everything, so permissions alone would not do.
+    def read_rules(folder, *_):
+        if folder.endswith("pg[1]"):
+            raise PermissionError(f"{folder}/.gitignore")
+        return []
+
+    monkeypatch.setattr(gitignore, "read_rules", read_rules)
     monkeypatch.setattr(os, "access", lambda path, *_, **__: not path.endswith("pg[1]"))
 
     with pytest.raises(ProviderError, match=r"may not read .*/pg\[1\];") as raised:
