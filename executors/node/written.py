@@ -37,6 +37,11 @@ BEFORE_FILE = "before.json"
 EDITED_FILE = "edited.json"
 NOTED_MAX = 10_000
 """The most files that are noted for one entry of `outputs`, so that a start stays quick."""
+CALL_OUTCOME = "call.outcome"
+OUTPUTS_OF_CALLS = CALL_OUTCOME, "call.json", "hydra-job"
+"""The entries that `ClusterExecutor` and the launcher for Hydra add to the user's `outputs`.  They
+say nothing about where the user's function saves its results.
+"""
 
 
 class ExpectedOutputs(NamedTuple):
@@ -60,6 +65,11 @@ class ExpectedOutputs(NamedTuple):
         `is_written(entry, ignored)` must say whether the job wrote a file for that `outputs` entry,
         apart from files that match the globs `ignored`.
         """
+        ignored = (*self.summaries, *self.checkpoints)
+        if CALL_OUTCOME in self.required:
+            named = (glob for glob in self.required if glob not in OUTPUTS_OF_CALLS)
+            if not any(is_written(glob, ignored) for glob in named):
+                return True
         # With `require_outputs = "written"`, return True unless every output is a plain file.  A
         # folder might hold only a log, and a glob might match nothing, so the result could be
         # elsewhere.
@@ -67,7 +77,6 @@ class ExpectedOutputs(NamedTuple):
             return not all(map(is_file, self.required))
         if not (self.required and self.checkpoints):
             return False
-        ignored = (*self.summaries, *self.checkpoints)
         return not any(is_written(glob, ignored) for glob in self.required)
 
     def suggests_missed_results(self, missing: Sequence[str], unwritten: Sequence[str]) -> bool:
