@@ -49,6 +49,7 @@ from cluster_reconciler.executors.node.machine import (
     read_json_object,
     send_signal,
 )
+from cluster_reconciler.executors.node.spare_inputs import remove_spare_inputs, spare_inputs
 from cluster_reconciler.executors.node.stable_paths import (
     find_work_folder,
     move_back_from_stable_path,
@@ -364,8 +365,8 @@ class NodeDirectories:
         The logs of a failed node are saved first.  So is a working folder with unfetched outputs,
         unless `keep` is false.
 
-        The result may have two keys.  "kept" is the path to which the working folder was moved.
-        "lost" names some of the deleted files that the command had created.
+        The result may have these keys.  "kept" is the path to which the working folder was moved.
+        "made" and "lost" name some of the command's unlisted files that were kept or deleted.
         """
         folder, user = self.folder(name), self.current_task_directory(name)
         answer: dict[str, Any] = {}
@@ -374,7 +375,10 @@ class NodeDirectories:
         with suppress(FileNotFoundError), self.lock_files(name):
             work = find_work_folder(folder)
             if keep and is_worth_keeping(self.folder(user), work, self.folder(KEPT)):
+                answer["made"] = files_outside_outputs(self.folder(user), work)
+                spare = spare_inputs(self.folder(user), work, folder)
                 answer["kept"] = self._preserve_files(name, partial(os.rename, work))
+                remove_spare_inputs(answer["kept"], spare)
             move_back_from_stable_path(folder)
             answer["lost"] = files_outside_outputs(self.folder(user), self.working_folder(name))
             # The node is listed for as long as `RECORD_FILE` exists.  Delete that file last, so
@@ -401,7 +405,10 @@ class NodeDirectories:
 
         def preserve_or_delete_files(paths: list[str]) -> None:
             """Move the task's files aside if they may be unfetched results, or else delete them."""
+            spare = set()
             if keep and paths and is_worth_keeping(folder, work, self.folder(KEPT)):
+                answer["made"] = files_outside_outputs(folder, work)
+                spare = spare_inputs(folder, work, folder)
                 answer["kept"] = self._preserve_files(name, os.mkdir)
             else:
                 answer["lost"] = files_outside_outputs(folder, work)
@@ -413,6 +420,8 @@ class NodeDirectories:
                     os.rename(full, kept)
                 else:
                     (_remove_tree if is_folder(full) else os.unlink)(full)
+            if spare:
+                remove_spare_inputs(answer["kept"], spare)
 
         if os.path.islink(self.working_folder(name)):
             with self.lock_files(name):

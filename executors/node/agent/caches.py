@@ -16,6 +16,7 @@ import os
 import time
 from contextlib import contextmanager, suppress
 
+from cluster_reconciler.executors.node.agent.versions import remove_unrecorded_files
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
 from cluster_reconciler.executors.node.machine import is_locked, names_in, read_json_object
 from cluster_reconciler.executors.node.trees.cache import (
@@ -179,6 +180,7 @@ def _clear_cache_if_expired(folder: str) -> None:
     if "idle_since" in record:
         stays = abs(time.time() - record["idle_since"]) < record["seconds"]
     elif record:
+        remove_unrecorded_files(folder)
         size = sum(
             512 * file.stat(follow_symlinks=False).st_blocks for file in cached_files(folder)
         )

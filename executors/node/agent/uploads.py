@@ -18,6 +18,8 @@ from cluster_reconciler.executors.node.agent.caches import (
     caches_kept_after_runs,
     lock_cache_for_upload,
 )
+from cluster_reconciler.executors.node.agent.versions import replace_versions
+from cluster_reconciler.executors.node.spare_inputs import record_originals
 from cluster_reconciler.executors.node.trees.cache import UploadCache, clear_cache
 from cluster_reconciler.executors.node.trees.delivery import (
     copy_file,
@@ -61,6 +63,8 @@ class Upload:
     - "sender": an id of the uploading computer if the cache stays, or else "".
     - "shared_code" (optional): the run's name, if its nodes share one copy of the code.
     - "may_defer": the node is still queued, so copying the shared code can wait until it starts.
+    - "sources", "users" (optional): where the files come from; see `versions.py`.
+    - "originals" (optional): the paths that the uploading computer keeps; see `spare_inputs.py`.
     """
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
@@ -125,6 +129,11 @@ class Upload:
             files = UploadCache(
                 cache_folder, entries, present, is_shared=bool(shared), sender=sender
             )
+            # Remove the earlier versions first, since the disk may have space for only one.
+            if shared and (sources := self._request.get("sources")):
+                replace_versions(cache_folder, kind, entries, sources, self._request["users"])
+            if originals := self._request.get("originals"):
+                record_originals(folder, originals)
             idle = caches_kept_after_runs(self._directories) if shared else []
             self._receive_missing_files(
                 files.evict_and_open_receiver(self._progress, idle), reader, write

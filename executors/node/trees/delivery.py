@@ -189,7 +189,7 @@ def deliver(
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
     _invalidate_delivery_records(folder, kind)
     if gone := earlier.difference(entry.path for entry in tree.entries):
-        _remove_paths(os.path.realpath(work), gone)
+        remove_paths(os.path.realpath(work), gone)
     others = _preexisting_folders(folders, work, earlier)
     paths = (entry.path for entry in tree.entries if entry.path not in others)
     write_atomically(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
@@ -300,7 +300,7 @@ def _make_folder(full: str) -> None:
             os.mkdir(full, 0o700)
 
 
-def _remove_paths(work: str, paths: set[str]) -> None:
+def remove_paths(work: str, paths: set[str]) -> None:
     """Delete the relative `paths` from the directory `work`, ignoring errors.
 
     A folder is deleted only if it is empty.  A path is skipped if one of its parents is a symbolic

@@ -72,6 +72,7 @@ _AGENTS = (
     "checkpoints",
     "live",
     "spoiled",
+    "spare_inputs",
     "task_directories",
     "workdirs",
     "written",
@@ -84,6 +85,7 @@ _AGENTS = (
     "gpus.ledger",
     "agent.usage",
     "agent.bulk",
+    "agent.versions",
     "agent.caches",
     "agent.uploads",
     "agent.send",
@@ -249,7 +251,7 @@ def disk_inspection_program() -> bytes:
     """
     own = "disk.verdict", "disk.survey", "disk.users", "disk.main"
     names = *MODULES, *_AGENTS[: _AGENTS.index("shared_directories") + 1]
-    return _pack_modules((*names, "agent.caches", *own), compiled=False)
+    return _pack_modules((*names, "agent.versions", "agent.caches", *own), compiled=False)
 
 
 @cache

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from cluster_reconciler.executors.node.agent import caches
+from cluster_reconciler.executors.node.agent import caches, versions
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.trees import cache, stream
 from tests.kits.file_trees import write
@@ -118,3 +118,30 @@ def test_a_full_disk_empties_the_kept_caches_that_no_upload_is_reading(host):
         assert not caches.evict_kept_caches(host.directories)
 
     assert host.cached() == ["uploading"]
+
+
+def test_files_without_a_record_go_when_a_run_that_records_versions_has_left(host):
+    host.upload("a")
+    host.leave()
+    assert host.upload("a") == 0, "a cache of an earlier release stays usable"
+    folder = caches.cache_path(host.directories, "a")
+    host.tree = tree_of(write(host.folder / "project", {"data": "new"}))
+    host.upload("a")
+
+    versions.replace_versions(folder, "inputs", host.tree.entries, {"": "data"}, {"job": ["data"]})
+    host.leave()
+
+    assert [file.read_text() for file in host.folder.glob("cache/a/*/*")] == ["new"]
+
+
+def test_a_file_stays_while_another_input_has_it(host):
+    host.upload("a")
+    folder = caches.cache_path(host.directories, "a")
+    for name in "whole", "part":
+        versions.replace_versions(folder, "inputs", host.tree.entries, {"": name}, {name: [name]})
+
+    versions.replace_versions(folder, "inputs", [], {"": "part"}, {"part": ["part"]})
+    assert host.cached() == ["a"]
+
+    versions.replace_versions(folder, "inputs", [], {"": "whole"}, {"whole": ["whole"]})
+    assert host.cached() == []

@@ -16,6 +16,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from cluster_reconciler.executors.node.agent.caches import cache_name_from_tags
 from cluster_reconciler.executors.node.reasons import full_disk_advice
@@ -27,6 +28,7 @@ from cluster_reconciler.executors.providers.common.reporter import upload_progre
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk_connection
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Unreachable
 from cluster_reconciler.executors.providers.remote.agent.upload_parts import UploadPartSender
+from cluster_reconciler.executors.providers.remote.agent.upload_sources import UploadSources
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.sources.fingerprints import SETTLED_NS
@@ -72,6 +74,7 @@ class UploadPayload(Struct, frozen=True):
     """Whether a queued job may get these files only when it starts.  Until then they stay in the
     cache on the shared disk, and are not copied to the node's folder.
     """
+    origin: UploadSources = UploadSources()
 
 
 class _Unreadable(Exception):
@@ -276,7 +279,7 @@ class _Upload:
     def __init__(self, link: Link, cargo: UploadPayload, node: Mapping[str, str]) -> None:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
         self._request: dict[str, object] = {**node, "kind": cargo.kind, "version": cargo.version}
-        self._request["may_defer"] = cargo.may_defer
+        self._request.update(asdict(cargo.origin), may_defer=cargo.may_defer)
         self._request.update(keep_cache=link.settings.keep_cache, sender=link.settings.sender)
         self._progress = stream.TransferProgress()
         self._news = 0

@@ -8,10 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.executors.node.files import mark_outputs_fetched, record_unfetched_outputs
 from cluster_reconciler.executors.node.machine import is_locked
+from cluster_reconciler.executors.node.spare_inputs import record_originals, spare_inputs
+from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver
 from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.file_trees import write
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
+from tests.kits.trees import tree_of
 from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
@@ -153,3 +158,93 @@ def test_a_kept_cache_gives_way_to_another_project_on_a_small_or_full_disk(
     write_job(user, lab, "", megabytes=megabytes, name="second")
 
     assert "succeeded" in user("up")
+
+
+def cached_texts(host):
+    return sorted(file.read_text() for cache in caches(host) for file in cache.glob("*/*"))
+
+
+def write_readers(user, lab, **inputs):
+    """Write a group for each argument, which reads that folder as `data`."""
+    job = {"restart": "never", "command": "cat data/* > result", "outputs": ["result"]}
+    groups = {name: job | {"inputs.data": folder} for name, folder in inputs.items()}
+    write_project(user.folder, lab, groups, KEEP)
+
+
+def test_the_cache_has_one_version_of_each_input_after_edits_renames_and_another_path(user, lab):
+    host = lab.host()
+    write(user.folder, {"one/a": "a1", "one/b": "b1", "one/c": "c1", "two/a": "x", "new/a": "y"})
+    write_readers(user, lab, first="one", second="two")
+    run(user, host)
+    assert cached_texts(host) == ["a1", "b1", "c1", "x"]
+
+    # when files are edited, renamed and removed, and the other group does not run
+    Path("one/a").write_text("a2")
+    Path("one/b").rename("one/d")
+    Path("one/c").unlink()
+    write_readers(user, lab, first="one")
+    run(user, host)
+    assert Path("outputs/first-0/result").read_text() == "a2b1"
+    assert cached_texts(host) == ["a2", "b1", "x"]
+
+    # when the input is taken from another folder
+    write_readers(user, lab, first="new")
+    run(user, host)
+    assert cached_texts(host) == ["x", "y"]
+
+
+def test_a_disk_with_space_for_one_cached_version_runs_the_job_after_each_edit(user, lab):
+    lab.small_host(24)
+    Path("data").write_bytes(random.Random(0).randbytes(5 * MB))
+    command = "head -c 11000000 /dev/urandom > scratch && rm scratch"
+    job = {"restart": "never", "inputs.data": "data", "command": command}
+    write_project(user.folder, lab, {"job": job}, KEEP)
+
+    for mode in 0o644, 0o600:
+        Path("data").chmod(mode)
+
+        assert "job-0 succeeded" in user("up")
+
+
+@pytest.mark.parametrize("reuse", [False, True])
+def test_a_kept_folder_loses_only_the_inputs_that_the_job_has_left_alone(user, lab, reuse):
+    host = lab.host()
+    names = "same", "deep/same", "edited", "swapped", "moved", "linked"
+    write(user.folder, {f"data/{name}": name[:4] for name in names} | {"single": "text"})
+    command = (
+        "echo more >> data/edited && cp -p data/same twin && touch -r data/swapped twin && "
+        "cp -p twin data/swapped && rm twin && mv data/moved moved && ln data/linked link && "
+        "touch data/added train.log"
+    )
+    job = {"restart": "never", "command": command}
+    of_row = {
+        "reuse": True,
+        "matrix.a": ["data"],
+        "matrix.b": ["single"],
+        "row_files": ["a", "b"],
+    }
+    more = of_row if reuse else {"inputs.data": "data", "inputs.single": "single"}
+    write_project(user.folder, lab, {"job": job | more})
+
+    said = run(user, host)
+
+    [kept] = host.home.glob("**/kept/[!.]*")
+    left = sorted(str(path.relative_to(kept)) for path in kept.rglob("*"))
+    inside = [f"data/{name}" for name in ("added", "edited", "linked", "swapped")]
+    assert left == ["data", *inside, "link", "moved", "train.log"]
+    assert "the job wrote train.log, data/added, data/edited, which `outputs`" in said
+    assert Path("data/deep/same").exists()
+
+
+def test_a_folder_that_is_kept_because_its_fetch_has_failed_keeps_its_inputs(tmp_path):
+    tree = tree_of(write(tmp_path / "project", {"data": "x", "carried.pt": "y"}))
+    folder, work = str(tmp_path), str(tmp_path / "work")
+    deliver(tree, folder, work, "all", INPUTS)
+    assert spare_inputs(folder, work, folder) == set(), "an earlier release has sent the files"
+    record_originals(folder, ["data"])
+
+    record_unfetched_outputs(folder, ["result"])
+    assert spare_inputs(folder, work, folder) == set()
+
+    mark_outputs_fetched(folder, ["result"])
+    assert spare_inputs(folder, work, folder) == {"data"}

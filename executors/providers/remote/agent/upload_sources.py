@@ -1,0 +1,48 @@
+"""Tells a host where the files of an upload come from, so that it can remove spare copies.
+
+`node/agent/versions.py` explains sources and users.
+"""
+
+from hashlib import sha256
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.providers.common.restoring import copies_of_user_files
+from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
+
+
+class UploadSources(Struct, frozen=True):
+    """The origin of an upload's files.  `Upload` describes the fields."""
+
+    sources: dict[str, str] = {}
+    users: dict[str, list[str]] = {}
+    originals: list[str] = []
+
+
+def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
+    """Describe a node's code, which has one latest version for each group."""
+    group = _short_id(copy, start.logical_node_id.rpartition("-")[0])
+    return UploadSources({"": group}, {group: [group]})
+
+
+def sources_of_inputs(start: BootstrapSessionSpec, life: LifeSpec, copy: str) -> UploadSources:
+    """Describe a node's inputs.  Each is identified by its local path, whatever its name is.
+
+    The group uses its `inputs`.  The node uses all the rest, which may differ from node to node.
+    """
+    job, named = start.boot.lifecycle or Lifecycle(), life.named_inputs
+    # Two projects can have the same names for their run and group, so add a path of the project.
+    project, node = copy or job.outputs_to, start.logical_node_id
+    of_group = {name: _short_id(named[name]) for name in job.inputs if name in named}
+    # The other files form one source, because they may be too many to name in a request.
+    others = [path for name, path in named.items() if name not in of_group]
+    rest = _short_id(life.inputs, life.resumes, life.shared, others)
+    users = {
+        _short_id(project, "group", node.rpartition("-")[0]): [*of_group.values()],
+        _short_id(project, "node", node): [rest],
+    }
+    return UploadSources({**of_group, "": rest}, users, copies_of_user_files(life, job))
+
+
+def _short_id(*parts: object) -> str:
+    return sha256(ascii(parts).encode()).hexdigest()[:16]
