@@ -15,7 +15,8 @@ from cluster_reconciler.executors.node.written import OUTPUTS_OF_CALLS
 from tests.end_to_end.test_functions import vast  # noqa: F401
 from tests.kits.exec_kit import provider_table
 from tests.kits.file_trees import write
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.schedulers.alice import alice_on
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.timeout(400)]
 LAUNCHER = Path(__file__).parents[2] / "actors/hydra_plugins/cluster_reconciler_launcher.py"
@@ -73,7 +74,10 @@ def test_a_call_that_writes_none_of_the_users_outputs_keeps_its_files(
         assert not count or Path(places[0], "model.pt").read_text() == "weights"
 
 
-def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(user, tmp_path):
+@pytest.mark.parametrize("outputs", [[], [call.OUTCOME]], ids=["no outputs", "as a call"])
+def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(
+    user, tmp_path, outputs
+):
     names = "same", "deep/same", "edited", "swapped", "moved", "linked"
     write(Path(), {f"data/{name}": name[:4] for name in names})
     command = (
@@ -82,7 +86,7 @@ def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(user
     )
     with ExitStack() as stack:
         group = "[groups.job]\nprovider = 'docker'\nrestart = 'never'\ninputs.data = 'data'\n"
-        group += f"command = '{command}'"
+        group += f"command = '{command} && touch {call.OUTCOME}'\noutputs = {outputs}"
         Path("cluster.toml").write_text(f"{provider_table('docker', tmp_path, stack)}\n{group}")
 
         said = user("up")
@@ -93,5 +97,19 @@ def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(user
         subprocess.run(remove, check=True)
     with tarfile.open(fileobj=io.BytesIO(packed)) as tar:
         left = sorted(name.partition("/")[2] for name in tar.getnames()[1:])
-    assert left == ["data", "data/edited", "data/linked", "data/swapped", "link", "moved"]
+    inside = ["data/edited", "data/linked", "data/swapped"]
+    assert left == [call.OUTCOME, "data", *inside, "link", "moved"]
     assert re.search("the job wrote [^;]*moved", said)
+
+
+def test_a_shared_disk_keeps_the_files_of_a_call_without_its_inputs(tmp_path):
+    with alice_on("slurm", tmp_path) as alice:
+        alice.write("")
+        text = CALLS.replace("**keys)", "inputs={'data': 'data'}, **keys)")
+        write(alice.folder, {"calls.py": text, "data/set": "x"})
+
+        alice.run(sys.executable, "calls.py", "cluster", "hydra-job")
+        until(lambda: not alice.machines())
+
+        [kept] = alice.cluster.home.glob("**/kept/[!.]*")
+        assert {path.name for path in kept.iterdir()} == {*OUTPUTS_OF_CALLS, "model.pt"}
