@@ -40,6 +40,7 @@ from cluster_reconciler.executors.node.keeper.presence import KEEPER_PRESENCE
 from cluster_reconciler.executors.node.keeper.python_environment import (
     activate_python_environment,
     commands_and_scripts_text,
+    finished_environments,
     forget_environment,
     forget_uv_syncs,
     has_current_environment,
@@ -49,6 +50,7 @@ from cluster_reconciler.executors.node.keeper.python_environment import (
     prepare_environment_build,
     remove_build_files,
     remove_project_packages,
+    slow_build_advice,
     track_installed_files,
     will_run_user_setup,
 )
@@ -226,6 +228,7 @@ class Keeper:
         self._build: Command | None = None
         """The build of the Python environment, while that runs."""
         self._build_took = 0.0
+        self._build_has_progress: bool | None = None
         self._installs = "install" in spec.get("environment", ())
         self._software: UsedSoftware | None = None
         self._before_stop: Command | None = None
@@ -353,6 +356,7 @@ class Keeper:
 
         Raises `Over`, which ends the node, if the script fails or takes more than `seconds`.
         """
+        finished = finished_environments(self._spec)
         try:
             build = self._spawn_command(
                 prepare_environment_build(self._spec, only_uv=only_uv), self._logs.new_line_splitter
@@ -364,6 +368,12 @@ class Keeper:
                     build.has_ended, min(BUILD_REPORT_S, seconds - build.run_seconds())
                 ):
                     self.attachment.send_state()
+        except Over as over:
+            if self._build is not None and over.reason == REASON:
+                self._build_has_progress = bool(finished_environments(self._spec) - finished)
+                advice = slow_build_advice(self._spec, is_on_slurm=is_in_slurm_job())
+                over.reason += f" while its Python environment was still being built; {advice}"
+            raise
         finally:
             self._build = None
             remove_build_files(self._spec["folder"])
@@ -645,6 +655,8 @@ class Keeper:
         self._end = new_end_record(number, cause, self._reason or STOPPED, code, ran)
         if self._wall_time.has_notice and code != 0:
             self._end["is_last"] = True
+        if self._build_has_progress is not None:
+            self._end["build_has_progress"] = self._build_has_progress
         if KEEPER_PRESENCE.address and command is not None and command.earlier_kills:
             self._end["follows_kill"] = True
         if self._software and (report := self._software.packed_report(self._shell.mask)):

@@ -178,6 +178,31 @@ def will_run_user_setup(spec: Spec) -> bool:
     return spec.get("is_setup", False) and spec["command"] != "true"
 
 
+def _shared_state_dir(wanted: PythonEnvironmentSpec, folder: str) -> str:
+    return wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
+
+
+def finished_environments(spec: Spec) -> set[str]:
+    """Return the keys of the finished environments that the node could share with other nodes."""
+    wanted = spec["environment"]
+    if not wanted.get("is_private"):
+        home = f"{_shared_state_dir(wanted, _machine_folder(spec['folder']))}/environments"
+        with suppress(OSError):
+            return {name for name in os.listdir(home) if os.path.islink(f"{home}/{name}")}
+    return set()
+
+
+def slow_build_advice(spec: Spec, *, is_on_slurm: bool) -> str:
+    """Return what to do if the build of the node's environment outlasts its machine."""
+    if not is_on_slurm:
+        return "raise that limit"
+    if "install" in spec["environment"]:
+        return "raise `time`, since `build_on_login` cannot build `install`"
+    if spec["environment"].get("is_private"):
+        return "raise `time`, or install nothing in `setup` and set `build_on_login = true`"
+    return "raise `time`, or set `build_on_login = true` in the provider's table"
+
+
 def prepare_environment_build(spec: Spec, *, only_uv: bool = False) -> str:
     """Write the files needed to build the node's Python environment, and return the command.
 
@@ -195,7 +220,7 @@ def prepare_environment_build(spec: Spec, *, only_uv: bool = False) -> str:
         folder = _machine_folder(folder)
         write_atomically(os.path.join(folder, _INSTALL), encode_json_line(wanted["install"]))
         flags += "install," if spec.get("is_setup") else "install,again,"
-    shared = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
+    shared = _shared_state_dir(wanted, folder)
     state_dir = folder if wanted.get("is_private") else shared
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)

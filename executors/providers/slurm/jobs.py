@@ -206,11 +206,11 @@ class Job(NamedTuple):
 
         `misfit` is the exact reason why the job can never start, if one is known.
         """
-        machine = partial(Machine, self.id, self.name, self.tags)
+        was_taken = self.preempted_at.isdecimal() or self.was_requeued
+        machine = partial(Machine, self.id, self.name, self.tags, was_taken=was_taken)
         if cause := self._end_cause():
             lacked_memory = self.state == "OUT_OF_MEMORY" or self.reason_code == "OutOfMemory"
-            was_taken = self.preempted_at.isdecimal() or self.was_requeued
-            machine = partial(machine, lacked_memory=lacked_memory, was_taken=was_taken)
+            machine = partial(machine, lacked_memory=lacked_memory)
             host = self.host if self.start.isdecimal() and self.host != "n/a" else ""
             over, code = self.is_over, self.script_exit_code
             if self.note or code in _UNFIT or self.reason_code == "JobLaunchFailure":

@@ -212,3 +212,20 @@ def test_a_queued_job_keeps_the_environment_that_the_login_node_has_built(alice)
     assert cleanup() == "in_use"
     alice("down")
     assert cleanup() == "removed"
+
+
+@pytest.mark.parametrize("provider", ["", pytest.param(PASSES, marks=pytest.mark.proof)])
+def test_a_build_that_outlasts_the_wall_time_fails_the_job_and_names_both_keys(alice, provider):
+    # given a build that never ends, and jobs that stop after half a minute
+    write_requirements(alice.folder)
+    job = SWEEP.replace("count = 2", "retries = 0").replace("never", "on-failure")
+    alice.write(f"{job}requirements = 'requirements.txt'\ntime = '1m'\nstop_time = '25s'", provider)
+    before = alice.cluster.jobs("all")
+
+    alice("up -d --no-wait")
+    alice("wait", code=JOBS_FAILED)
+
+    status = status_with(alice, "was still being built; raise `time`, or set `build_on_login")
+    assert "you can leave" not in status
+    new = [name for job, name in alice.cluster.jobs("all").items() if job not in before]
+    assert sum(name.startswith("cr-w-") for name in new) == 1

@@ -31,6 +31,7 @@ class Site:
         if "outputs" in keys:
             keys["outputs_to"] = self.folder / "outputs"
         env = {"STARTS": str(self.folder / "starts"), "GO": str(self.folder / "go")}
+        env |= keys.pop("env", {})
         group = Group("job", provider="batch", command=command, env=env, **keys)
         with Cluster.start(
             ClusterShape(run_id=1, groups=[group]), providers=[self.provider()], retry=RETRY,

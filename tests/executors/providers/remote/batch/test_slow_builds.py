@@ -1,0 +1,93 @@
+"""A build of the Python environment that outlasts its machine is not repeated for ever."""
+
+import os
+import sys
+
+import pytest
+
+from cluster_reconciler import JobsFailed
+from tests.kits.clouds.expiry_kit import HOUR, Site
+from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.wheels import UV, write_requirements
+
+pytestmark = [pytest.mark.usefixtures("own_state"), pytest.mark.process]
+
+PYTHON, PATH = os.path.realpath(sys.executable), f"{os.path.dirname(UV)}:{os.defpath}"
+HOLD = 'echo x >> "$STARTS"; until test -f "$GO"; do sleep 0.05; done'
+PROJECT = """[project]
+name = "own"
+version = "1"
+[build-system]
+requires = []
+build-backend = "backend"
+backend-path = ["."]
+"""
+BACKEND = f"""import glob, os
+def build_editable(*arguments, **options):
+    assert glob.glob(os.path.dirname(os.environ["GO"]) + "/home/environments/*/software.json")
+    os.system({HOLD!r})
+"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    made = Site(tmp_path)
+    made.batch.time_left = HOUR
+    yield made
+    made.batch.end()
+
+
+@pytest.fixture
+def held(tmp_path):
+    """The keys of a group whose build counts as a start, and waits for the file `go`."""
+    write_requirements(tmp_path / "project")
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\n{HOLD}\nexec {PYTHON} "$@"\n')
+    python.chmod(0o755)
+    env = {"CLUSTER_RECONCILER_PYTHON": str(python), "PATH": PATH}
+    return {"requirements": tmp_path / "project/requirements.txt", "env": env}
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_each_build_that_reaches_the_wall_time_uses_up_a_try(site, held, retries):
+    with site.running("true", retries=retries, **held) as cluster:
+        for number in range(retries + 1):
+            site.await_starts(number + 1)
+            site.batch.change(f"m{number}", time_left=0.0)
+
+        with pytest.raises(JobsFailed, match="wall time while its Python environment was still"):
+            cluster.wait_finished(DEADLINE_S)
+    assert len(site.batch.machines) == retries + 1
+
+
+def test_a_build_that_is_preempted_with_a_grace_period_uses_up_no_try(site, held):
+    with site.running("echo done >state", **held) as cluster:
+        site.await_starts(1)
+
+        site.batch.change("m0", time_left=0.0, was_taken=True)
+        until(lambda: "m1" in site.batch.machines, "the node moves")
+        (site.folder / "go").touch()
+
+        cluster.wait_finished(DEADLINE_S)
+    assert site.output() == "done\n"
+
+
+@pytest.mark.slow
+def test_install_uses_up_no_try_on_the_machine_that_has_finished_its_dependencies(site):
+    # given a package whose own build needs the environment, and then never ends
+    project = site.folder / "project"
+    write_requirements(project)
+    (project / "pyproject.toml").write_text(PROJECT)
+    (project / "backend.py").write_text(BACKEND)
+    keys = {"requirements": project / "requirements.txt", "copy": project, "install": "."}
+    keys["env"] = {"CLUSTER_RECONCILER_PYTHON": PYTHON, "PATH": PATH}
+
+    with site.running("true", **keys) as cluster:
+        # when two machines reach their wall time, of which the first has built the environment
+        for number in range(2):
+            site.await_starts(number + 1)
+            site.batch.change(f"m{number}", time_left=0.0)
+
+        with pytest.raises(JobsFailed, match="was still being built"):
+            cluster.wait_finished(DEADLINE_S)
+    assert [*site.batch.machines] == ["m0", "m1"]
