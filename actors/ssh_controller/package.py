@@ -163,7 +163,8 @@ def _download_packages(wanted: Sequence[str], host: Facts, folder: str) -> None:
         pip_platforms.append(f"manylinux2014_{machine}")
         uv_platform = f"{machine}-manylinux_2_{28 if minor >= 28 else 17}"
     else:
-        pip_platforms, uv_platform = [f"musllinux_1_2_{machine}"], f"{machine}-unknown-linux-musl"
+        pip_platforms = [f"musllinux_1_{minor}_{machine}" for minor in (2, 1)]
+        uv_platform = f"{machine}-unknown-linux-musl"
     pip = ["install", "--no-compile", "--no-user", *(f"--platform={tag}" for tag in pip_platforms)]
     # Use pip, or else uv, or else the pip wheel that ships with Python.  The fallbacks are needed
     # because `uv tool` and pipx create environments without pip.

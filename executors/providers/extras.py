@@ -8,6 +8,8 @@ from importlib.util import find_spec
 from cluster_reconciler.executors.provider import ProviderError
 
 _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "boto3"}
+_REQUIREMENTS = {"boto3": "'boto3[crt]'"}
+"""What to install for a library, as a shell word, where that is more than the library's name."""
 _DEPENDENCIES = {"pykka", "msgspec", "loguru", "rich", "yaml", "packaging"}
 
 
@@ -27,7 +29,7 @@ def require_extra(extra: str, package: str = "") -> str:
     # such as `docker/` in the user's project.  Such a folder has no origin.
     if spec is None or spec.origin is None:
         cause = f"{package} is not installed (the extra [{extra}])"
-        advice = f"run: {install_command(package)}"
+        advice = f"run: {install_command(_REQUIREMENTS.get(package, package))}"
         if extra == "ssh":
             cause = "`ssh` is not installed"
             advice = f"install OpenSSH's client, or {advice}"
