@@ -165,10 +165,14 @@ class Machine(Struct, frozen=True):
     unfit_host: str = ""
     """The host to blame if the ended machine never began its command, as one that lacks Python."""
     was_taken: bool = False
-    """Whether the scheduler has preempted or requeued the ended machine."""
+    """Whether the scheduler has preempted or requeued the machine, which may not have ended yet."""
     needs_user: bool = False
     """Whether the queued machine waits for more than its turn, as for a new allocation.  It keeps
     its place, and the user is notified with `waiting`.
+    """
+    gone_offer: str = ""
+    """The id of the machine's offer, if the service accepted the order and then ended the machine
+    for lack of capacity.  The offer is skipped for a while, as after `OfferGone`.
     """
 
 

@@ -1,5 +1,6 @@
 """Calls AWS, and says what an error means and what to do about it."""
 
+import os
 import re
 import threading
 from contextlib import suppress
@@ -11,6 +12,7 @@ from botocore.config import Config  # type: ignore[import-untyped]
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.extras import install_command
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import Disposition
 
@@ -35,15 +37,23 @@ _WRONG_CREDENTIALS = {
     "UnrecognizedClientException",
     "SignatureDoesNotMatch",
     "InvalidSignatureException",
+}
+_EXPIRED = {
     "ExpiredToken",
     "ExpiredTokenException",
     "RequestExpired",
+    "LoginRefreshRequired",
+    "TokenRetrievalError",
+    "UnauthorizedSSOTokenError",
 }
+"""The error codes of AWS, and the names of botocore's errors, that report expired credentials."""
 DENIED = {"UnauthorizedOperation", "AccessDenied", "AccessDeniedException"}
 POLICY = "give these credentials the IAM policy of docs/reference/machines/ec2.md"
+_OVERRULED = re.compile(r"explicit deny|because no (?!identity-based)[\w -]+ allows")
+"""Matches a denial that no added permission can lift.  AWS gives all denials the same code."""
 _GET_CREDENTIALS = (
-    "run `aws configure` or `aws sso login`, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or "
-    "name a profile"
+    "run `aws configure`, `aws login` or `aws sso login`, set AWS_ACCESS_KEY_ID and "
+    "AWS_SECRET_ACCESS_KEY, or name a profile"
 )
 _REQUIRED_FIELDS = {
     "RunInstances": "Instances.+.InstanceId",
@@ -78,6 +88,10 @@ class AwsRefused(ProviderError):
     code = ""
     said = ""
     """The error message from AWS, with secrets masked."""
+
+
+class CredentialsExpired(ProviderError):
+    """Raised when temporary credentials, or the session that renews them, have expired."""
 
 
 def user_action_error(cause: str, advice: str) -> ProviderError:
@@ -139,6 +153,10 @@ class AwsApi:
         except Exception as error:  # noqa: BLE001 - botocore's parser raises errors of any type
             if re.search("Credential|Token|Login|SSO", type(error).__name__):
                 raise self._credentials_error(error) from None
+            if isinstance(error, RuntimeError):
+                # botocore has no error class for expired credentials.  Read the credentials alone,
+                # which raises if they are the cause.
+                self.secrets()
             reason = (
                 f"{action} got no answer ({_error_as_one_line(self._mask_secrets(str(error)))})"
             )
@@ -169,6 +187,8 @@ class AwsApi:
             frozen = credentials and credentials.get_frozen_credentials()
         except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
             raise self._credentials_error(error) from None
+        except RuntimeError:
+            raise self._expiry_error() from None
         return [secret for secret in (frozen.secret_key, frozen.token) if secret] if frozen else []
 
     def close(self) -> None:
@@ -197,11 +217,33 @@ class AwsApi:
 
     def _credentials_error(self, error: Exception) -> ProviderError:
         """Return the error for unusable AWS credentials, and make the next call reload them."""
+        code = type(error).__name__
+        if isinstance(error, exceptions.ClientError):
+            code = error.response.get("Error", {}).get("Code")
+        if code in _EXPIRED:
+            return self._expiry_error(f" ({_error_as_one_line(error)})")
         self.close()
+        if isinstance(error, exceptions.MissingDependencyException):
+            command = install_command("'boto3[crt]'")
+            cause = "this AWS profile needs awscrt, which is not installed"
+            return user_action_error(cause, f"run: {command}")
         if isinstance(error, exceptions.NoCredentialsError):
             return user_action_error("there are no AWS credentials", _GET_CREDENTIALS)
         cause = f"the AWS credentials or settings cannot be used ({_error_as_one_line(error)})"
         return user_action_error(cause, _GET_CREDENTIALS)
+
+    def _expiry_error(self, details: str = "") -> ProviderError:
+        """Return the error for expired credentials, and make the next call reload them."""
+        self.close()
+        advice = "renew them, as with `aws login` or `aws sso login`"
+        # boto3 prefers the variables to every profile but the one that the shape file names.
+        if os.environ.get("AWS_ACCESS_KEY_ID") and not self._profile:
+            advice = (
+                "export new ones in place of AWS_ACCESS_KEY_ID and its related variables, and "
+                "pass them to a running reconciler with `restart --reconciler`, or with `down`"
+            )
+        cause = f"the AWS credentials have expired{details}"
+        return CredentialsExpired(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
 
     def _mask_secrets(self, text: str) -> str:
         try:
@@ -217,10 +259,13 @@ class AwsApi:
             return ProviderError(f"{action} got no answer (HTTP {status})", Disposition.AMBIGUOUS)
         # Keep only the start of the message.  The rest does not help the user, and may repeat the
         # request with its session token.
-        message = re.split(r"\n|Encoded authorization", details.get("Message") or "")[0]
-        message = _error_as_one_line(self._mask_secrets(message))
+        start = re.split(r"\n|Encoded authorization", details.get("Message") or "")[0]
+        message = _error_as_one_line(self._mask_secrets(start))
         if code in _THROTTLED:
             return Throttled(f"AWS limits the rate of {action}", retry_after=THROTTLED_S)
+        if code in _EXPIRED:
+            clock = ", or this computer's clock is wrong" if code == "RequestExpired" else ""
+            return self._expiry_error(f"{clock} ({code}: {message})")
         advice = ""
         if code in _WRONG_CREDENTIALS:
             self.close()
@@ -228,7 +273,7 @@ class AwsApi:
             advice = f"renew them, and check the clock and that {self.region} is enabled"
         elif code in DENIED:
             cause = f"AWS does not allow {action} ({message})"
-            advice = POLICY
+            advice = _denial_advice(start)
         else:
             cause = f"AWS refuses {action} ({code}: {message})"
         if advice:
@@ -237,6 +282,17 @@ class AwsApi:
             refused = AwsRefused(cause, _failure_disposition(not 400 <= status < 500))
         refused.code, refused.said = code, message
         return refused
+
+
+def _denial_advice(message: str) -> str:
+    """Return what to do about a denied request, given the explanation that AWS has sent."""
+    if not _OVERRULED.search(message):
+        return POLICY
+    advice = "ask the account's administrator which policy forbids this, since no IAM policy of "
+    advice += "yours can override it"
+    if ":volume/" in message:
+        return f"if the account forbids unencrypted disks, set `encrypted = true`, or else {advice}"
+    return advice
 
 
 def _missing_field(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer

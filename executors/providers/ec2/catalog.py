@@ -21,6 +21,7 @@ from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
     AwsApi,
     AwsRefused,
+    CredentialsExpired,
     Json,
     build_filters,
     user_action_error,
@@ -79,6 +80,10 @@ class Unknown(Exception):
 class Denied(Unknown):
     """Raised when the credentials are not allowed to read a price."""
 
+    def __init__(self, cause: str, advice: str = "") -> None:
+        super().__init__(cause)
+        self.advice = advice
+
 
 class Prices:
     """Looks up and caches EC2 prices, in US dollars per hour.
@@ -131,7 +136,8 @@ class Prices:
                 if error.code not in DENIED:
                     raise
                 raise Denied(
-                    "spot prices cannot be read: ec2:DescribeSpotPriceHistory is not allowed"
+                    "spot prices cannot be read: ec2:DescribeSpotPriceHistory is not allowed",
+                    error.cause_and_advice().advice,
                 ) from None
             history.sort(key=lambda entry: entry["Timestamp"])
             latest = {
@@ -175,12 +181,17 @@ class Prices:
             products = self._api.call_all_pages(
                 "pricing:GetProducts", "PriceList", ServiceCode="AmazonEC2", Filters=wanted
             )
+        except CredentialsExpired:
+            raise
         except ProviderError as error:
             self._failures += not isinstance(error, Throttled)
             if not error.error.needs_user and self._failures < PRICE_FAILURES_MAX:
                 raise
+            cause, advice = error.cause_and_advice()
             if error.error.needs_user:
-                self._unknown = Denied("prices cannot be read: pricing:GetProducts is not allowed")
+                if isinstance(error, AwsRefused) and error.code in DENIED:
+                    cause = "pricing:GetProducts is not allowed"
+                self._unknown = Denied(f"prices cannot be read: {cause}", advice)
             else:
                 self._unknown = Unknown("the AWS price service pricing:GetProducts does not answer")
             self._unknown_until = monotonic() + UNKNOWN_S
@@ -250,6 +261,7 @@ class Ec2Options(ProviderOptions, frozen=True):
     spot: bool = False
     public_ip: bool = True
     """Whether the instance gets a public IP address.  If not, logins use its private address."""
+    encrypted: bool = False
 
 
 def ec2_options_of(shape: DesiredNodeShape) -> Ec2Options:

@@ -9,7 +9,6 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.ec2 import launch, security_group
 from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
-    POLICY,
     AwsApi,
     AwsRefused,
     Json,
@@ -90,11 +89,12 @@ def _check_permission(api: AwsApi, action: str, **request: object) -> Finding:
         # nothing suggests that the permission is missing.
         if error.code.startswith("InvalidInstanceID"):
             return Finding("rights", "ok", f"{action} cannot be checked without an instance")
+        advice = error.cause_and_advice().advice
         if error.code in DENIED and _DUMMY_INSTANCE_ID in str(request):
             text = f"{action} is not allowed, unless the policy limits it to tagged instances"
-            return Finding("rights", "warning", text, POLICY)
+            return Finding("rights", "warning", text, advice)
         if error.code in DENIED:
-            return Finding("rights", "error", f"{action} is not allowed", POLICY)
+            return Finding("rights", "error", f"{action} is not allowed", advice)
         if error.code != "DryRunOperation":
             raise
     return Finding("rights", "ok", action)
@@ -166,7 +166,9 @@ def _check_offers(
         text = f"{group.group_id}: {len(prices)} offers from {dollars(min(prices))} per hour"
         yield Finding("price", "ok", text)
     for why in (catalog.unpriced[offer.id] for offer in offers if offer.price is None):
-        advice = POLICY if isinstance(why, Denied) else "choose another, or run without a budget"
+        advice = (
+            why.advice if isinstance(why, Denied) else "choose another, or run without a budget"
+        )
         yield Finding("price", "warning", f"a price is unknown: {why}", advice)
 
 

@@ -30,6 +30,10 @@ _NO_CAPACITY = {
     "Unsupported",
 }
 _USED_TOKEN_ERRORS = {"IdempotentParameterMismatch", "IdempotentInstanceTerminated"}
+KMS_ADVICE = (
+    "check that the KMS key of the disks (the account's default for EBS, or the image's) is "
+    "enabled, and that these credentials may use it"
+)
 _ADVICE = {
     "PendingVerification": "wait for the mail from AWS that opens this region to the account",
     "OptInRequired": "subscribe to the image, or finish signing up for the account",
@@ -82,6 +86,8 @@ def build_launch_request(
         "DeleteOnTermination": True,
     }
     disk = {"VolumeType": "gp3", "DeleteOnTermination": True}
+    if ec2_options_of(shape).encrypted:
+        disk["Encrypted"] = True
     request: Json = {
         "ImageId": choice.image["ImageId"],
         "InstanceType": choice.instance_type,
@@ -143,4 +149,6 @@ def translate_launch_error(error: AwsRefused, offer: str) -> ProviderError:
         return ProviderError(str(error), Disposition.ATTEMPT_ENDING)
     if error.error.needs_user or error.error.disposition is Disposition.AMBIGUOUS:
         return error
+    if "kms" in error.code.lower():
+        return user_action_error(str(error), KMS_ADVICE)
     return user_action_error(str(error), _ADVICE.get(error.code, "check the group's keys"))

@@ -71,6 +71,7 @@ _ENDED = {"shutting-down", "terminated"}
 """
 _OFF = {"stopping", "stopped"}
 """The states of a stopped instance.  Any state outside these and `_ENDED` counts as running."""
+_NO_CAPACITY = "Server.InsufficientInstanceCapacity"
 _CAUSES = {
     "Server.SpotInstanceTermination": "it was preempted by EC2",
     "Server.SpotInstanceShutdown": "it was preempted by EC2",
@@ -387,12 +388,12 @@ class Ec2Machines:
         name = instance["InstanceId"]
         tags = _instance_tags(instance)
         state = _instance_state(instance)
-        cause = waiting = ""
+        cause = waiting = gone_offer = ""
         is_queued = False
         if not _is_alive(instance):
-            reason = instance.get("StateReason", {})
-            message = reason.get("Message") or reason.get("Code")
-            cause = _CAUSES.get(reason.get("Code")) or message or f"it is {state}"
+            cause = _why_not_alive(instance)
+            if state in _ENDED and instance.get("StateReason", {}).get("Code") == _NO_CAPACITY:
+                gone_offer = f"{instance['InstanceType']}@{_availability_zone(instance)}"
         elif state == "pending":
             waiting = "EC2 starts the instance"
         elif state != "running":
@@ -423,6 +424,7 @@ class Ec2Machines:
             price_limit=price and parse_price_or_zero(tags.get(launch.PRICE)),
             rented_at=_first_launch_time(instance),
             can_resume=state in _OFF and not instance.get("InstanceLifecycle"),
+            gone_offer=gone_offer,
         )
 
     def _hourly_prices(self, instance: Json) -> tuple[float | None, float | None]:
@@ -609,6 +611,22 @@ def _instance_state(instance: Json) -> str:
 def _is_alive(instance: Json) -> bool:
     """Return whether the instance is not stopping, stopped, shutting down or terminated."""
     return _instance_state(instance) not in _OFF | _ENDED
+
+
+def _why_not_alive(instance: Json) -> str:
+    """Return why the instance has stopped or ended, with advice if the user can do something."""
+    reason = instance.get("StateReason", {})
+    code = reason.get("Code", "")
+    said = reason.get("Message") or code or f"it is {_instance_state(instance)}"
+    if code == _NO_CAPACITY:
+        place = f"{instance['InstanceType']} in {_availability_zone(instance)}"
+        return f"EC2 had no capacity for {place}"
+    if "kms" in code.lower():
+        return f"{said}; {launch.KMS_ADVICE}"
+    # EC2 also gives this vague code when it may not use a disk's key.
+    if code == "Client.InternalError":
+        return f"{said}; if the disks are encrypted, {launch.KMS_ADVICE}"
+    return _CAUSES.get(code, said)
 
 
 def _availability_zone(instance: Json) -> str:

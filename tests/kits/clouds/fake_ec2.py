@@ -95,6 +95,16 @@ def documented_policy():
     return {action for statement in policy["Statement"] for action in statement["Action"]}
 
 
+def explicit_deny(action, resource):
+    """The message of a denial by the account's organisation, for a role with a long name."""
+    return (
+        "You are not authorized to perform this operation. User: arn:aws:sts::111122223333:"
+        f"assumed-role/{'r' * 64}/{'s' * 64} is not authorized to perform: {action} on resource: "
+        f"arn:aws:ec2:{REGION}:111122223333:{resource}/* with an explicit deny in a service "
+        "control policy. Encoded authorization failure message: x"
+    )
+
+
 @functools.cache
 def _moto_port():
     """One server for the process.  Each fake has an account of its own there."""
@@ -162,6 +172,9 @@ class FakeEc2(ExitStack):
         """The second is by (type, zone)."""
         self.no_capacity = set()
         """Types, zones, or pairs of both."""
+        self.launch_failure = lambda instance: ""
+        """Returns the state reason with which EC2 ends an instance that it has accepted, or ""."""
+        self.forbids_unencrypted = False
         self.quotas = defaultdict(lambda: 1000)
         """vCPUs by the first letter of a type: "g", "p", or else "standard"."""
         self.faults = defaultdict(list)
@@ -323,6 +336,11 @@ class FakeEc2(ExitStack):
         ):
             needed += [action] * any(key.startswith(prefix) for key in request)
         self.used.update(needed)
+        sizes, encrypted = (
+            sum(key.endswith(end) for key in request) for end in (".VolumeSize", ".Encrypted")
+        )
+        if self.forbids_unencrypted and encrypted < sizes:
+            raise Refusal("UnauthorizedOperation", explicit_deny("ec2:RunInstances", "volume"), 403)
         for action in (action for action in needed if action not in self.allowed):
             code = "UnauthorizedOperation" if service == "ec2" else "AccessDeniedException"
             text = f"not authorized to perform: {action}. Encoded authorization failure message: "
@@ -388,6 +406,9 @@ class FakeEc2(ExitStack):
     def _boot(self, one):
         """What cloud-init does with the user data, apart from installing packages."""
         if self._closing.wait(self.boot_time):
+            return
+        if reason := self.launch_failure(one):
+            self.end(one.id, reason)
             return
         data, number = one.user_data, [*self.instances].index(one.id) % 250 + 2
         public, private, host_key = f"203.0.113.{number}", f"198.51.100.{number}", SOME_HOST_KEY
@@ -613,6 +634,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.rfile.read(int(self.headers["Content-Length"])).decode(),
             self.server.cloud,
         )
+        if self.path == "/v1/token":  # The renewal of a session of `aws login`, which has ended.
+            self.send_response(401)
+            self.send_header("X-Amzn-ErrorType", "AccessDeniedException")
+            self.end_headers()
+            self.wfile.write(b'{"error": "TOKEN_EXPIRED", "message": "the fake says so"}')
+            return
         answer = (
             (200, cloud.obey(body)) if self.path == "/fake" else cloud.answer(self.headers, body)
         )

@@ -169,9 +169,7 @@ class CloudMachineSource:
             # Ignore the outdated "offline" state.  The machine has reconnected while the cloud's
             # list was being fetched.
             return EndpointLookup()
-        reason = self._why_stopped(record, entry)
-        self._declare_dead(record, reason)
-        raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
+        raise ProviderError(self._declare_stopped(record, entry), Disposition.ATTEMPT_ENDING)
 
     def _reason_to_wait(self, record: CloudRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
@@ -197,11 +195,15 @@ class CloudMachineSource:
         what = f"a response from {node.link.name}, where its job may still run; `down` ends it"
         return Wait(what, left, unreachable=True)
 
-    def _why_stopped(self, record: CloudRecord, entry: Machine) -> str:
-        """Return the failure message for a stopped machine, noting if it has kept its disk."""
+    def _declare_stopped(self, record: CloudRecord, entry: Machine) -> str:
+        """Declare a stopped machine dead, and return the failure message."""
+        if entry.gone_offer and not record.has_died:
+            self.leases.orders.market.skip_offer(entry.gone_offer, entry.cause)
+        reason = self.records.why_stopped(entry)
         if record.keeps_disk and entry.can_resume:
-            return f"{self.records.name_of(entry.id)} {KEPT_ITS_DISK}"
-        return self.records.why_stopped(entry)
+            reason = f"{self.records.name_of(entry.id)} {KEPT_ITS_DISK}"
+        self._declare_dead(record, reason)
+        return reason
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown."""
@@ -293,7 +295,7 @@ class CloudMachineSource:
             self._set_offline_wait(record, self._offline_wait_seconds(record))
             if entry is not None:
                 if not entry.alive and not record.offline_seconds_left():
-                    self._declare_dead(record, self._why_stopped(record, entry))
+                    self._declare_stopped(record, entry)
                 elif record.has_new_address(entry):
                     # The machine is back at a new address.  Declare it dead with `can_resume` set,
                     # which makes the recovery code reconnect to it and read the job's result.

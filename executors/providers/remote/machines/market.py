@@ -261,10 +261,15 @@ class OfferMarket:
         If the offer turned out to be unavailable, pass the reason as `why_gone`.  All nodes then
         skip the offer for a while.
         """
+        if why_gone is not None:
+            self.skip_offer(offer.id, why_gone)
         with self._lock:
             self.taken.discard(offer.id)
-            if why_gone is not None:
-                self._gone[offer.id] = monotonic() + SKIP_OFFER_S, why_gone
+
+    def skip_offer(self, offer_id: str, why: str) -> None:
+        """Make all nodes skip an unavailable offer for a while."""
+        with self._lock:
+            self._gone[offer_id] = monotonic() + SKIP_OFFER_S, why
 
 
 def _shape_cache_key(shape: DesiredNodeShape) -> bytes:

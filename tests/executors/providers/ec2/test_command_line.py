@@ -61,6 +61,20 @@ def test_an_ec2_gang_starts_in_a_zone_with_capacity_and_connects_over_private_ad
     assert not cloud.billing()
 
 
+def test_a_launch_that_ec2_ends_for_lack_of_capacity_moves_to_another_zone_and_costs_no_try(
+    project,
+):
+    cloud, full = project.cloud, {"us-east-1a", "us-east-1b"}
+    cloud.launch_failure = lambda one: "Server.InsufficientInstanceCapacity" * (one.zone in full)
+    project.write("[groups.w]\nrestart = 'on-failure'\nretries = 0\ncommand = 'true'")
+
+    project.up()
+
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
+    assert [one.zone[-1] for one in cloud.instances.values()] == ["a", "b", "c"]
+    assert "EC2 had no capacity for m5.large in us-east-1a" in project.said()
+
+
 def test_a_stopped_ec2_instance_is_restarted_to_recover_the_jobs_checkpoint(project):
     project.write(
         "[groups.w]\nrestart = 'on-failure'\noutputs = ['step']\ncommand = "
@@ -223,6 +237,20 @@ def test_down_command_terminates_instances_after_the_aws_region_and_profile_chan
 
     assert code == 0, said
     assert len(project.cloud.instances) == 1 and not project.cloud.billing()
+
+
+def test_with_expired_credentials_down_fails_and_says_that_the_instance_still_bills(project):
+    start_spot_service(project)
+    project.kill()
+    os.environ["AWS_CREDENTIAL_EXPIRATION"] = "2020-01-01T00:00:00Z"
+
+    code, said = project.run("down", "--timeout", "3s")
+
+    assert code != 0 and "machines may be left" in said
+    project.until(lambda: "credentials have expired" in project.run("status")[1], "the cause")
+    assert "per hour for 1 machine" in project.run("status")[1]
+    del os.environ["AWS_CREDENTIAL_EXPIRATION"]
+    assert project.run("down")[0] == 0 and not project.cloud.billing()
 
 
 def test_abandoned_ec2_instances_terminate_themselves_even_after_a_reboot(project):

@@ -15,6 +15,7 @@ command = "true"
 subnet = "subnet-0a"
 disk = 100
 public_ip = true
+encrypted = false
 """
 KEY = f"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI{'b' * 43}"
 
@@ -24,6 +25,16 @@ def test_an_ec2_groups_instance_type_subnet_and_disk_size_are_read_from_the_shap
 
     assert group.shape.options == {"instance_type": "g6.xlarge g5.xlarge", "subnet": "subnet-0a"}
     assert group.shape.disk_gb == 100
+
+
+def test_encrypted_in_the_providers_table_reaches_its_groups():
+    text = FILE.replace("encrypted = false", "").replace(
+        "[groups.w]", "encrypted = true\n[groups.w]"
+    )
+
+    [group] = read(text).loaded.shape.groups
+
+    assert group.shape.options["encrypted"] == "true"
 
 
 @pytest.mark.parametrize(

@@ -126,6 +126,64 @@ def test_the_default_ec2_image_matches_the_architecture_and_gpu(cloud, ec2):
         assert request["BlockDeviceMapping.1.Ebs.VolumeSize"] == disk
 
 
+def test_encrypted_covers_every_ebs_disk_of_the_image_and_is_not_sent_unless_set(cloud, ec2):
+    image = cloud.add_image("debian-12")
+    second = "<item><deviceName>/dev/sdf</deviceName><ebs><volumeSize>5</volumeSize></ebs></item>"
+    cloud.images[image] = cloud.images[image].replace("</blockDevice", f"{second}</blockDevice")
+
+    plain, encrypted = (
+        cloud.instances[rent(ec2, shape_of(image=image, **keys))].request
+        for keys in ({}, {"encrypted": True})
+    )
+
+    assert {key: encrypted[key] for key in encrypted.keys() - plain.keys()} == {
+        f"BlockDeviceMapping.{number}.Ebs.Encrypted": "true" for number in (1, 2)
+    }
+
+
+def test_an_account_that_forbids_unencrypted_disks_gets_the_advice_to_encrypt(cloud, ec2):
+    cloud.forbids_unencrypted = True
+
+    [finding] = (one for one in findings(ec2) if one.level == "error")
+
+    for said in need(rent, ec2), str(finding):
+        assert "set `encrypted = true`" in said and "ec2.md" not in said
+    assert rent(ec2, shape_of(encrypted=True)) in cloud.instances
+
+
+@pytest.mark.parametrize(
+    ("message", "is_overruled"),
+    [
+        (fake_ec2.explicit_deny("ec2:RunInstances", "instance"), True),
+        ("not authorized because no service control policy allows the action", True),
+        ("not authorized because no identity-based policy allows the action", False),
+    ],
+)
+def test_the_iam_policy_is_advised_only_where_it_can_help(cloud, ec2, message, is_overruled):
+    cloud.faults["RunInstances"].append(Refusal("UnauthorizedOperation", message, 403))
+    cloud.faults["GetProducts"].append(Refusal("AccessDeniedException", message))
+    cloud.faults["StopInstances"].append(Refusal("UnauthorizedOperation", message, 403))
+
+    said = [need(rent, ec2), *(str(one) for one in findings(ec2) if one.level != "ok")]
+
+    assert len(said) == 3
+    for text in said:
+        assert ("administrator" in text, "ec2.md" in text) == (is_overruled, not is_overruled)
+        assert "encrypted" not in text
+
+
+@pytest.mark.parametrize("reason", ["Client.InvalidKMSKey.InvalidState", "Client.InternalError"])
+def test_an_instance_that_ends_over_its_kms_key_says_to_check_the_key(cloud, ec2, reason):
+    cloud.launch_failure = lambda _instance: reason
+    rent(ec2)
+    until(lambda: not cloud.billing(), "EC2 ends it")
+
+    [machine] = ec2.list(TAGS)
+
+    assert machine.cause.startswith(reason) and "check that the KMS key" in machine.cause
+    assert not machine.gone_offer
+
+
 def test_ec2_rent_uses_the_configured_subnet_security_groups_image_and_profile(cloud, ec2):
     vpc = cloud.backend.create_vpc("10.0.0.0/16").id
     subnet = cloud.backend.create_subnet(vpc, "10.0.1.0/24", availability_zone="us-east-1c").id

@@ -179,6 +179,23 @@ def test_a_rental_offer_above_one_nodes_price_limit_is_not_reserved_so_the_next_
         assert provider.find_lease(attempt(1)).lease == provider.list_leases(1)[0].lease == lease
 
 
+def test_an_offer_whose_machine_ended_for_lack_of_capacity_is_skipped_for_two_minutes(paused_clock):
+    cloud = Seller()
+    cloud.boots = True
+    cloud.stock = [Offer(name, 0.1, is_single=False) for name in "ab"]
+
+    with providing(cloud) as provider:
+        lease = rent(provider, 0)
+        cloud.change("m0", alive=False, gone_offer="a")
+        with pytest.raises(ProviderError, match="has stopped"):
+            provider.lookup_endpoint(attempt(0), lease)
+        for number, seconds in (1, 119), (2, 2):
+            paused_clock.advance(seconds)
+            rent(provider, number)
+
+    assert cloud.orders == ["a", "b", "a"]
+
+
 def test_concurrent_rentals_get_different_offers_from_a_single_search(paused_clock):
     cloud = Seller()
     with providing(cloud) as provider:
