@@ -369,7 +369,8 @@ class Keeper:
                 ):
                     self.attachment.send_state()
         except Over as over:
-            if self._build is not None and over.reason == REASON:
+            is_expired = self._wall_time.is_near and not self._wall_time.has_notice
+            if self._build is not None and is_expired and over.cause == "stopped" and over.reason:
                 self._build_has_progress = bool(finished_environments(self._spec) - finished)
                 advice = slow_build_advice(self._spec, is_on_slurm=is_in_slurm_job())
                 over.reason += f" while its Python environment was still being built; {advice}"

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
 from tests.kits.clouds.shutdown_timers import expire_timers
-from tests.kits.waiting import DEADLINE_S, NEVER_S
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.server
 
@@ -247,7 +247,7 @@ def test_with_expired_credentials_down_fails_and_says_that_the_instance_still_bi
     code, said = project.run("down", "--timeout", "3s")
 
     assert code != 0 and "machines may be left" in said
-    project.until(lambda: "credentials have expired" in project.run("status")[1], "the cause")
+    until(lambda: "credentials have expired" in project.run("status")[1], "the cause")
     assert "per hour for 1 machine" in project.run("status")[1]
     del os.environ["AWS_CREDENTIAL_EXPIRATION"]
     assert project.run("down")[0] == 0 and not project.cloud.billing()

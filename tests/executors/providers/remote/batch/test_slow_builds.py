@@ -24,7 +24,7 @@ backend-path = ["."]
 """
 BACKEND = f"""import glob, os
 def build_editable(*arguments, **options):
-    assert glob.glob(os.path.dirname(os.environ["GO"]) + "/home/environments/*/software.json")
+    assert glob.glob(os.path.dirname(os.environ["GO"]) + "/*/environments/*/software.json")
     os.system({HOLD!r})
 """
 
