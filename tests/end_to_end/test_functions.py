@@ -31,7 +31,6 @@ from cluster_reconciler import (
 from cluster_reconciler.actors.functions import call_run
 from cluster_reconciler.actors.functions.call_run import CallRun, call_ids_from_rented_machines
 from cluster_reconciler.actors.start import background
-from tests.kits.clouds.vast_kit import environment, project_at_vast
 from tests.kits.exec_kit import provider_table
 from tests.kits.releases import released_build
 from tests.kits.schedulers.alice import alice_on
@@ -104,17 +103,6 @@ def begun():
 def let_finish(*numbers):
     for number in numbers:
         Path(f"gate-{number}").touch()
-
-
-@pytest.fixture
-def vast(user, tmp_path, monkeypatch):
-    for name, value in environment(tmp_path).items():
-        monkeypatch.setenv(name, value)
-    with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
-        table = f"[providers.vast]\nimage = 'pytorch/pytorch'\n{project.fake.table()}"
-        Path("cluster.toml").write_text(table)
-        yield project.fake
-        assert not project.fake.existing()
 
 
 @pytest.fixture

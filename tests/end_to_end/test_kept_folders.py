@@ -12,7 +12,6 @@ import pytest
 
 from cluster_reconciler.executors.node import call
 from cluster_reconciler.executors.node.written import OUTPUTS_OF_CALLS
-from tests.end_to_end.test_functions import vast  # noqa: F401
 from tests.kits.exec_kit import provider_table
 from tests.kits.file_trees import write
 from tests.kits.schedulers.alice import alice_on

@@ -4,6 +4,9 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
 
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 from tests.kits.clouds.rack import Rack
@@ -89,3 +92,15 @@ def project_at_vast(folder, **settings):
             if project.log.exists():
                 print(*project.said().splitlines()[-40:], sep="\n", file=sys.stderr)
         assert not fake.faults
+
+
+@pytest.fixture
+def vast(user, tmp_path, monkeypatch):
+    """The fake Vast.ai, as the provider `vast` of a `cluster.toml` in the `user`'s folder."""
+    for name, value in environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+        table = f"[providers.vast]\nimage = 'pytorch/pytorch'\n{project.fake.table()}"
+        Path("cluster.toml").write_text(table)
+        yield project.fake
+        assert not project.fake.existing()
