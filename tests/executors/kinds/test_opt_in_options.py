@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import BootSpec, Cluster, Group, RunNodeGroupSpec, load_shape
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.shapes.checks import jobs
+from cluster_reconciler.actors.shapes.checks import jobs, omitted_paths
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -61,7 +61,8 @@ def in_a_project(tmp_path, monkeypatch):
 @pytest.fixture(autouse=True)
 def no_scan_of_copied_folders(monkeypatch):
     """A recorded digest includes the path /tmp, and a scan of that would outlast the test."""
-    monkeypatch.setattr(jobs, "_find_copy_folder_surprises", lambda *_: ([], {}, [], []))
+    monkeypatch.setattr(jobs, "_find_copy_folder_surprises", lambda *_: ({}, [], []))
+    monkeypatch.setattr(omitted_paths, "check_omitted_paths", lambda *_: None)
 
 
 def written(text, name="cluster.toml"):
