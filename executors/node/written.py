@@ -37,10 +37,12 @@ BEFORE_FILE = "before.json"
 EDITED_FILE = "edited.json"
 NOTED_MAX = 10_000
 """The most files that are noted for one entry of `outputs`, so that a start stays quick."""
-CALL_OUTCOME = "call.outcome"
-OUTPUTS_OF_CALLS = CALL_OUTCOME, "call.json", "hydra-job"
-"""The entries that `ClusterExecutor` and the launcher for Hydra add to the user's `outputs`.  They
-say nothing about where the user's function saves its results.
+HYDRA_FOLDER = "hydra-job"
+OUTPUTS_OF_LAUNCHER = "call.outcome", "call.json", HYDRA_FOLDER
+"""The entries that the launcher for Hydra and its `ClusterExecutor` add to the user's `outputs`.
+They say nothing about where the user's program saves its results.
+
+A plain function call is different: its result is its return value, so its other files are not kept.
 """
 
 
@@ -66,8 +68,8 @@ class ExpectedOutputs(NamedTuple):
         apart from files that match the globs `ignored`.
         """
         ignored = (*self.summaries, *self.checkpoints)
-        if CALL_OUTCOME in self.required:
-            named = (glob for glob in self.required if glob not in OUTPUTS_OF_CALLS)
+        if HYDRA_FOLDER in self.required:
+            named = (glob for glob in self.required if glob not in OUTPUTS_OF_LAUNCHER)
             if not any(is_written(glob, ignored) for glob in named):
                 return True
         # With `require_outputs = "written"`, return True unless every output is a plain file.  A

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node import call
-from cluster_reconciler.executors.node.written import OUTPUTS_OF_CALLS
+from cluster_reconciler.executors.node.written import OUTPUTS_OF_LAUNCHER
 from tests.kits.exec_kit import provider_table
 from tests.kits.file_trees import write
 from tests.kits.schedulers.alice import alice_on
@@ -35,10 +35,10 @@ with ClusterExecutor(outputs=sys.argv[2:], **keys) as pool:
 """
 
 
-def test_the_outputs_of_calls_are_those_that_the_executor_and_the_launcher_add():
+def test_the_launchers_outputs_are_those_that_the_executor_and_the_launcher_add():
     [folder] = re.findall('^FOLDER = "(.*)"', LAUNCHER.read_text(), re.MULTILINE)
 
-    assert (call.OUTCOME, call.SUMMARY, folder) == OUTPUTS_OF_CALLS
+    assert (call.OUTCOME, call.SUMMARY, folder) == OUTPUTS_OF_LAUNCHER
 
 
 @pytest.mark.parametrize(
@@ -47,12 +47,12 @@ def test_the_outputs_of_calls_are_those_that_the_executor_and_the_launcher_add()
         ("process", ["hydra-job"], 1),
         ("process", ["hydra-job", "*.ckpt"], 1),
         ("process", ["hydra-job", "hydra-job/log"], 0),
-        ("process", [], 2),
+        ("process", [], 0),
         ("ssh", ["hydra-job"], 1),
         ("vast", ["hydra-job"], 1),
     ],
 )
-def test_a_call_that_writes_none_of_the_users_outputs_keeps_its_files(
+def test_a_hydra_job_that_writes_none_of_the_users_outputs_keeps_its_files(
     user, tmp_path, request, kind, outputs, count
 ):
     Path("calls.py").write_text(CALLS)
@@ -73,7 +73,7 @@ def test_a_call_that_writes_none_of_the_users_outputs_keeps_its_files(
         assert not count or Path(places[0], "model.pt").read_text() == "weights"
 
 
-@pytest.mark.parametrize("outputs", [[], [call.OUTCOME]], ids=["no outputs", "as a call"])
+@pytest.mark.parametrize("outputs", [[], ["hydra-job"]], ids=["no outputs", "as a Hydra job"])
 def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(
     user, tmp_path, outputs
 ):
@@ -85,7 +85,7 @@ def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(
     )
     with ExitStack() as stack:
         group = "[groups.job]\nprovider = 'docker'\nrestart = 'never'\ninputs.data = 'data'\n"
-        group += f"command = '{command} && touch {call.OUTCOME}'\noutputs = {outputs}"
+        group += f"command = '{command} && touch hydra-job'\noutputs = {outputs}"
         Path("cluster.toml").write_text(f"{provider_table('docker', tmp_path, stack)}\n{group}")
 
         said = user("up")
@@ -97,11 +97,11 @@ def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(
     with tarfile.open(fileobj=io.BytesIO(packed)) as tar:
         left = sorted(name.partition("/")[2] for name in tar.getnames()[1:])
     inside = ["data/edited", "data/linked", "data/swapped"]
-    assert left == [call.OUTCOME, "data", *inside, "link", "moved"]
+    assert left == ["data", *inside, "hydra-job", "link", "moved"]
     assert re.search("the job wrote [^;]*moved", said)
 
 
-def test_a_shared_disk_keeps_the_files_of_a_call_without_its_inputs(tmp_path):
+def test_a_shared_disk_keeps_the_files_of_a_hydra_job_without_its_inputs(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         alice.write("")
         text = CALLS.replace("**keys)", "inputs={'data': 'data'}, **keys)")
@@ -111,4 +111,4 @@ def test_a_shared_disk_keeps_the_files_of_a_call_without_its_inputs(tmp_path):
         until(lambda: not alice.machines())
 
         [kept] = alice.cluster.home.glob("**/kept/[!.]*")
-        assert {path.name for path in kept.iterdir()} == {*OUTPUTS_OF_CALLS, "model.pt"}
+        assert {path.name for path in kept.iterdir()} == {*OUTPUTS_OF_LAUNCHER, "model.pt"}

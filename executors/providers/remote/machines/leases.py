@@ -8,7 +8,7 @@ from typing import Generic
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Address
-from cluster_reconciler.executors.node.written import CALL_OUTCOME
+from cluster_reconciler.executors.node.written import HYDRA_FOLDER
 from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -599,9 +599,9 @@ class MachineLeases(Generic[R]):
         if is_known and not job.is_job:
             return False
         # With these settings, the fetch of `outputs` can find that the job never wrote them.  The
-        # job's real results might then be in its other files.  The same holds for a function call,
-        # whose `outputs` may all be ours.
-        may_be_doubted = job.requires_written or job.checkpoints or CALL_OUTCOME in job.outputs
+        # job's real results might then be in its other files.  The same holds for a Hydra job,
+        # whose `outputs` may all be the launcher's.
+        may_be_doubted = job.requires_written or job.checkpoints or HYDRA_FOLDER in job.outputs
         # That fetch can only have run if we have reached the machine.
         was_reached = record.node is not None and not record.has_died
         # In all other cases, a job that lists its results in `outputs` needs no further download.
