@@ -43,6 +43,8 @@ _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
 """The metadata files that record which code was uploaded to the working folder.  On a reused
 machine, each task inherits them from the previous task.
 """
+_PROGRAM_BYTES_MAX = 256 * 2**20
+"""Limits the hashing after a setup, because a whole data set may have execute bits."""
 _BYTECODE = "__pycache__"
 
 
@@ -109,6 +111,7 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
     # The record of release 0.9.0 or earlier has no ctimes.
     ctimes, since = left_by_setup.get("ctimes", {}), delivered_at(folder, CODE)
+    programs = left_by_setup.get("programs", {})
     layer = PackageBuildRecord(machine)
     seen: set[str] = set()
     task_files, relinked = [], []
@@ -116,6 +119,7 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
         ctime, links = ctimes.get(path) or _ctime_and_links(info)
         relinked += [path] * (links != info.st_nlink)
         is_rewritten = links == info.st_nlink and ctime != info.st_ctime_ns
+        is_rewritten = is_rewritten and not _has_digest(f"{work}/{path}", programs.get(path))
         expected = (None if is_rewritten else listed.get(path), layer.files.get(path))
         is_prepared = stat_fingerprint(info) in expected
         if is_prepared or (path in code and _is_unchanged(code[path], info, work, since)):
@@ -123,9 +127,9 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
             if stat.S_ISDIR(info.st_mode) and modes.get(path, info.st_mode) != info.st_mode:
                 os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
         elif listed.get(path):
-            raise OSError(
-                f"cannot reset the machine: the task has changed {path}, which `setup` created"
-            )
+            is_input = path in delivered_paths(machine, INPUTS)
+            origin = "is part of `inputs`" if is_input else "`setup` created"
+            raise OSError(f"cannot reset the machine: the task has changed {path}, which {origin}")
         else:
             task_files.append(path)
     removed = sorted(path for path, left in listed.items() if left and path not in seen)
@@ -181,20 +185,22 @@ def _snapshot_after_setup(machine: str) -> dict[str, object]:
     """Take a snapshot of the working folder of `machine` after its setup script has run, so that
     the folder can be reset to it between tasks.
 
-    The result has three dicts, all keyed by path:
+    The result has four dicts, all keyed by path:
 
     - "files": the mode, size and mtime of whatever the script created or changed.  An uploaded
       or built file that the script deleted has None.
     - "modes": the mode of each folder.
     - "ctimes": the ctime and link count of those files, to detect a write that keeps the size and
-      mtime, as `cp -p` may.  A file that the script has hard-linked, as uv does from its cache, has
-      none, because other machines on the host change its ctime.
+      mtime, as `cp -p` may.  The script's files have none if they are hard-linked or read-only,
+      because uv and `git clone` change their ctimes by linking them.
+    - "programs": the hash of each executable among these, since `chmod +x` changes the ctime too.
     """
     work, code = f"{machine}/work", _uploaded_code_entries(machine)
     built = PackageBuildRecord(machine).files
     listed: dict[str, list[int] | None] = dict.fromkeys((*code, *built))
     inputs, since = set(delivered_paths(machine, INPUTS)), delivered_at(machine, CODE)
-    modes, ctimes = {}, {}
+    modes, ctimes, programs = {}, {}, {}
+    bytes_left = _PROGRAM_BYTES_MAX
     for path, info in _walk(work, code, bool):
         listed[path] = stat_fingerprint(info)
         if stat.S_ISDIR(info.st_mode):
@@ -205,9 +211,18 @@ def _snapshot_after_setup(machine: str) -> dict[str, object]:
             or (_BYTECODE in path and path not in code)
         ):
             del listed[path]
-        elif stat.S_ISREG(info.st_mode) and info.st_size and (info.st_nlink == 1 or path in inputs):
+        elif stat.S_ISREG(info.st_mode) and info.st_size and (path in inputs or _is_unshared(info)):
             ctimes[path] = _ctime_and_links(info)
-    return {"files": listed, "modes": modes, "ctimes": ctimes}
+            if info.st_mode & stat.S_IXUSR and info.st_size <= bytes_left:
+                bytes_left -= info.st_size
+                with suppress(PermissionError):
+                    programs[path] = _digest_of(f"{work}/{path}")
+    return {"files": listed, "modes": modes, "ctimes": ctimes, "programs": programs}
+
+
+def _is_unshared(info: os.stat_result) -> bool:
+    """Return whether a file is writable and has no hard links."""
+    return info.st_nlink == 1 and bool(info.st_mode & stat.S_IWUSR)
 
 
 def _ctime_and_links(info: os.stat_result) -> tuple[int, int]:
@@ -250,18 +265,24 @@ def _is_unchanged(entry: Entry, info: os.stat_result, work: str, since: int) -> 
     ):
         return False
     # A new ctime may come from `cp -p`, but also from a harmless `chmod +x`, so read the file.
-    return not entry.key or info.st_ctime_ns <= since or _has_uploaded_content(entry, work)
+    return (
+        not entry.key or info.st_ctime_ns <= since or _has_digest(f"{work}/{entry.path}", entry.key)
+    )
 
 
-def _has_uploaded_content(entry: Entry, work: str) -> bool:
-    """Return whether a code file still has the content whose SHA-256 begins with its key."""
+def _has_digest(path: str, start: str | None) -> bool:
+    """Return whether the file's SHA-256 begins with `start`, such as a code file's key."""
+    return start is not None and _digest_of(path).startswith(start)
+
+
+def _digest_of(path: str) -> str:
     from hashlib import sha256  # noqa: PLC0415 - seldom needed
 
     content = sha256()
-    with open(f"{work}/{entry.path}", "rb") as file:
+    with open(path, "rb") as file:
         for piece in iter(lambda: file.read(PIECE_BYTES), b""):
             content.update(piece)
-    return content.hexdigest().startswith(entry.key)
+    return content.hexdigest()
 
 
 def _uploaded_code_entries(folder: str) -> dict[str, Entry]:
