@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.files import is_fetch_pending
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
-from cluster_reconciler.executors.node.machine import read_json_object
+from cluster_reconciler.executors.node.machine import read_json_object, read_text
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, remove_paths, unchanged_files
 
 TYPE_CHECKING = False
@@ -35,11 +35,21 @@ def spare_inputs(folder: str, work: str, machine: str) -> set[str]:
     """
     spare: set[str] = set()
     with suppress(OSError):
-        for receiver in () if is_fetch_pending(folder) else {folder, machine}:
+        if is_fetch_pending(folder) or _hides_mapped_writes(work):
+            return spare
+        for receiver in {folder, machine}:
             if tops := set(read_json_object(receiver, ORIGINALS_FILE).get("paths", ())):
                 paths = (entry.path for entry in unchanged_files(receiver, work, INPUTS))
                 spare.update(path for path in paths if tops & {"", *path_and_parents(path)})
     return spare
+
+
+def _hides_mapped_writes(path: str) -> bool:
+    """Return whether `path` is on a tmpfs, where a write through a memory map changes no time."""
+    device = os.stat(path).st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = read_text("/proc/self/mountinfo").split("\n")
+    return any(line.split()[2] == number for line in mounts if " - tmpfs " in line)
 
 
 def remove_spare_inputs(kept: str, spare: set[str]) -> None:

@@ -1,8 +1,8 @@
 """Removes the earlier versions of code and inputs from a host's upload cache.
 
-A *source* is what has versions, such as one input's path on the uploading computer.  A *user* is a
-group or node that receives sources.  `CACHE/KIND.versions` has the file keys of each source's
-latest version, and the sources that each user received last.
+A *source* is what has versions, such as one input's path on the uploading computer.  A *user* is
+what keeps sources in the cache, such as a node.  `CACHE/KIND.versions` has the file keys of each
+source's latest version, and the sources that each user received last.
 
 Removing a cached file never harms a node, which has its own copy.  At worst, the file is sent
 again.  The caller must hold the cache's lock.
@@ -79,6 +79,7 @@ def _read_record(folder: str, kind: str) -> dict[str, dict[str, Sequence[str]]]:
     """Return the record of the latest versions, which is empty if its file is damaged."""
     record = read_json_object(folder, f"{kind}.versions")
     is_whole = all(isinstance(record.get(part), dict) for part in ("users", "keys"))
+    is_whole = is_whole and all(isinstance(names, list) for names in record["users"].values())
     return record if is_whole else {"users": {}, "keys": {}}
 
 

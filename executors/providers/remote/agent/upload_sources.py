@@ -28,19 +28,17 @@ def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
 def sources_of_inputs(start: BootstrapSessionSpec, life: LifeSpec, copy: str) -> UploadSources:
     """Describe a node's inputs.  Each is identified by its local path, whatever its name is.
 
-    The group uses its `inputs`.  The node uses all the rest, which may differ from node to node.
+    An entry of `inputs` is its own user, so it stays cached while the group tries other data.  The
+    node uses all the rest, which may differ from node to node.
     """
     job, named = start.boot.lifecycle or Lifecycle(), life.named_inputs
-    # Two projects can have the same names for their run and group, so add a path of the project.
+    # Two projects can have the same names for their run and nodes, so add a path of the project.
     project, node = copy or job.outputs_to, start.logical_node_id
     of_group = {name: _short_id(named[name]) for name in job.inputs if name in named}
     # The other files form one source, because they may be too many to name in a request.
     others = [path for name, path in named.items() if name not in of_group]
     rest = _short_id(life.inputs, life.resumes, life.shared, others)
-    users = {
-        _short_id(project, "group", node.rpartition("-")[0]): [*of_group.values()],
-        _short_id(project, "node", node): [rest],
-    }
+    users = {source: [source] for source in of_group.values()} | {_short_id(project, node): [rest]}
     return UploadSources({**of_group, "": rest}, users, copies_of_user_files(life, job))
 
 

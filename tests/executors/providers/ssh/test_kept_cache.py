@@ -3,6 +3,7 @@
 import mmap
 import os
 import random
+import re
 import subprocess
 from pathlib import Path
 
@@ -171,7 +172,7 @@ def write_readers(user, lab, **inputs):
     write_project(user.folder, lab, groups, KEEP)
 
 
-def test_the_cache_has_one_version_of_each_input_after_edits_renames_and_another_path(user, lab):
+def test_the_cache_has_one_version_of_each_input_after_edits_and_renames(user, lab):
     host = lab.host()
     write(user.folder, {"one/a": "a1", "one/b": "b1", "one/c": "c1", "two/a": "x", "new/a": "y"})
     write_readers(user, lab, first="one", second="two")
@@ -190,7 +191,9 @@ def test_the_cache_has_one_version_of_each_input_after_edits_renames_and_another
     # when the input is taken from another folder
     write_readers(user, lab, first="new")
     run(user, host)
-    assert cached_texts(host) == ["x", "y"]
+
+    # then the first folder stays cached, because it can be used again
+    assert cached_texts(host) == ["a2", "b1", "x", "y"]
 
 
 def test_a_disk_with_space_for_one_cached_version_runs_the_job_after_each_edit(user, lab):
@@ -234,6 +237,20 @@ def test_a_kept_folder_loses_only_the_inputs_that_the_job_has_left_alone(user, l
     assert left == ["data", *inside, "link", "moved", "train.log"]
     assert "the job wrote train.log, data/added, data/edited, which `outputs`" in said
     assert Path("data/deep/same").exists()
+
+
+def test_a_kept_folder_in_memory_keeps_an_input_that_was_changed_through_a_memory_map(user, lab):
+    host = lab.small_host(24)
+    write(user.folder, {"data": "old"})
+    edit = "f = open('data', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0]; m[:] = b'new'; m.flush()"
+    command = f'python3 -c "import mmap; {edit}"; touch log'
+    job = {"restart": "never", "inputs.data": "data", "command": command}
+    write_project(user.folder, lab, {"job": job})
+
+    kept = re.search(r"kept as (/[^;\s]+)", " ".join(user("up").split()))[1]
+
+    read = "ssh", "-F", lab.config, host.name, "cat", f"{kept}/data"
+    assert subprocess.check_output(read, text=True) == "new"
 
 
 def test_a_folder_that_is_kept_because_its_fetch_has_failed_keeps_its_inputs(tmp_path):
