@@ -87,8 +87,8 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     """How the project's folder has moved since this command started.  `life_digest` ignores the
     move, so that the running command is still recognized.
     """
-    env_files: tuple[str, ...] = ()
-    """The `env_file` paths of all groups.  A link in an input is never followed to one of them."""
+    secret_files: tuple[str, ...] = ()
+    """The files with secrets that any group names.  No link in an input is followed to them."""
 
     @property
     def has_inputs(self) -> bool:

@@ -167,7 +167,7 @@ def inputs_tree(
     except OSError as error:
         cause = f"the fetched outputs that the job needs cannot be copied: {error}"
         raise ProviderError(f"{cause}; check that those files can be read") from error
-    links = InputLinks(life.named_inputs, life.env_files, life.copy, partial(_code_paths, life))
+    links = InputLinks(life.named_inputs, life.secret_files, life.copy, partial(_code_paths, life))
     try:
         named_inputs.add_inputs_to_listing(
             lister, life.named_inputs if only is None else only, links, stop

@@ -107,7 +107,7 @@ class InputLinks:
         tokens = (f"{at}/{name}" for at in homes if at for name in ("token", "stored_tokens"))
         inodes = set()
         for path in (*self._secret_files, *tokens):
-            with suppress(OSError):
+            with suppress(OSError, ValueError):
                 info = os.stat(os.path.expanduser(path))
                 inodes.add((info.st_dev, info.st_ino))
         return inodes

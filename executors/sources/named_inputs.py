@@ -131,15 +131,18 @@ def input_links_of(group: RunNodeGroupSpec, shape: ClusterShape) -> InputLinks:
     copy = group.shape.options.get(COPY, "")
     return InputLinks(
         group.boot.lifecycle.inputs if group.boot.lifecycle else {},
-        env_files_of(shape),
+        secret_files_of(shape),
         copy,
         lambda: paths_to_copy(copy, group_copy_exclusions(group, shape)),
     )
 
 
-def env_files_of(shape: ClusterShape) -> tuple[str, ...]:
-    """Return the `env_file` paths of all groups."""
-    return tuple(file for group in shape.on_each_provider() for file in group.boot.env_file)
+def secret_files_of(shape: ClusterShape) -> tuple[str, ...]:
+    """Return the paths that any group names in `env_file`, or in a `file:` value of its `env`."""
+    boots = [group.boot for group in shape.on_each_provider()]
+    values = (value for boot in boots for value in boot.env.values())
+    referred = (value.removeprefix("file:") for value in values if value.startswith("file:"))
+    return *(file for boot in boots for file in boot.env_file), *referred
 
 
 def describe_blocking_path(workdir: str, name: str, source: str) -> str | None:
@@ -204,7 +207,7 @@ def group_copy_exclusions(group: RunNodeGroupSpec, shape: ClusterShape) -> list[
         *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
         *_checkpoint_patterns(group.shape.options.get(COPY), shape),
-        *env_files_of(shape),
+        *(file for other in shape.on_each_provider() for file in other.boot.env_file),
         *output_and_record_folders(shape),
         *_matrix_source_paths(group, shape),
         *_earlier_step_output_patterns(group),

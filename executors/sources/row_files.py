@@ -43,19 +43,19 @@ def row_file_locations(files: RowFiles, row: Row) -> Iterator[tuple[str, str, st
 
 
 def with_row_files(
-    files: RowFiles, row: Row, own: dict[str, str], env_files: Iterable[str] = ()
+    files: RowFiles, row: Row, own: dict[str, str], secret_files: Iterable[str] = ()
 ) -> dict[str, str]:
     """Return a task's files to upload, `own`, plus the files that its matrix row names.  Both map
     paths on the node to local paths.
 
     A file inside one of the row's folders gets no entry, because it is uploaded with that folder.
     A symlink that points outside the folder does get one: a copy of the link would be broken, or
-    point to the original file.  A link to secrets, such as one of `env_files`, gets none.
+    point to the original file.  A link to secrets, such as one of `secret_files`, gets none.
     """
     named = {name: source for _, name, source in row_file_locations(files, row)}
     folders = tuple(f"{name}/" for name in named)
     found = {name: path for name, path in (own | named).items() if not name.startswith(folders)}
-    is_secret = InputLinks({}, env_files).is_secret
+    is_secret = InputLinks({}, secret_files).is_secret
     for name, source in named.items():
         if not name.startswith(folders) and os.path.isdir(source):
             targets = _external_link_targets(name, [os.path.realpath(source)])

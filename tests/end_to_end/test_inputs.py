@@ -80,16 +80,19 @@ def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user
 
 @pytest.mark.server
 @pytest.mark.parametrize("provider", ["ssh", "docker"], indirect=True)
-def test_a_job_gets_the_targets_of_links_in_an_input_but_no_env_file(user, provider):
-    # given a snapshot with links to a blob, to the code, and to the `env_file` of another group
+def test_a_job_gets_the_targets_of_links_in_an_input_but_no_secret(user, provider):
+    # given a snapshot with links to a blob, to the code, and to the secrets of another group
     (snapshot := user.folder / "code/snapshot").mkdir()
     (user.folder / "code/keys").write_text("A=1")
     links = {"1": "../../base.pt", "2": "../../base.pt", "3": "../.gitignore", "4": "../keys"}
+    (user.folder / "token").write_text("secret")
+    links["5"] = "../../token"
     for name, target in links.items():
         (snapshot / name).symlink_to(target)
     (user.folder / "cluster.toml").write_text(
         '[groups.v]\ncommand = "true"\nrestart = "never"\nenv_file = "code/keys"\nprovider = "process"\n'
-        '[groups.w]\ncommand = "cd m; cat 1 2 3; test -L 3 && test -L 4 && ! test -e 4"\n'
+        'env.TOKEN = "file:token"\n[groups.w]\n'
+        'command = "cd m; cat 1 2 3; test -L 3 && test -L 4 && ! test -e 4 && test -L 5"\n'
         f'restart = "never"\ncopy = "code"\ninputs.m = "code/snapshot"\n{provider}'
     )
 

@@ -145,7 +145,7 @@ def test_a_link_stays_if_the_copy_really_has_its_target(home, tmp_path):
 def test_a_link_that_must_not_be_followed_stays_a_link(home, lines, why):
     make("keys", *lines)
 
-    tree = code.inputs_tree(life_of(env_files=(f"{home}/keys",)))
+    tree = code.inputs_tree(life_of(secret_files=(f"{home}/keys",)))
 
     assert send(tree) == {"d/a": f"-> {os.readlink('set/a')}"}
     assert judge("set/a", ["keys"]) is why
@@ -192,6 +192,6 @@ def test_a_cloud_key_is_masked_in_a_target():
 def test_a_retry_restores_a_target_and_still_withholds_secrets(home):
     make("f", "keys", "set/a -> ../f", "set/b -> ../f", "set/c -> ../keys")
 
-    tree = list_files_to_restore(life_of(env_files=(f"{home}/keys",)), ["d/b", "d/c"])
+    tree = list_files_to_restore(life_of(secret_files=(f"{home}/keys",)), ["d/b", "d/c"])
 
     assert send(tree) == {"d/b": "f", "d/c": "-> ../keys"}
