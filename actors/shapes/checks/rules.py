@@ -26,7 +26,10 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, with_absolute_file_reference
 from cluster_reconciler.executors.redaction import secret_references
-from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
+from cluster_reconciler.executors.redaction.secret_words import (
+    value_without_secrets,
+    without_public_ids,
+)
 from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.text import printable, quoted, shortened
 from cluster_reconciler.messages.group import INHERITED_RUN_ID
@@ -172,13 +175,19 @@ def _check_strings_for_mistakes(
             _require_secret_reference(document, path, text)
         elif not document.advises:
             continue
-        elif (
-            above[-1:] not in (["inputs"], ["task_inputs"], ["scalars"])
-            and value_without_secrets(texts, path) != text
+        elif above[-1:] not in (["inputs"], ["task_inputs"], ["scalars"]) and _seems_secret(
+            texts, path
         ):
             document.add_caution(path, _WRITTEN_OUT)
         elif not _warn_of_odd_characters(document, path, text) and in_env:
             _warn_of_unexpanded_env_value(document, path, text)
+
+
+def _seems_secret(texts: Mapping[Path, str], path: Path) -> bool:
+    """Return whether to warn that the text at `path` has a secret."""
+    text = without_public_ids(texts[path])
+    values = texts if text == texts[path] else {**texts, path: text}
+    return bool(value_without_secrets(values, path) != text)
 
 
 def _warn_of_odd_characters(document: Document, path: Path, text: str) -> bool:
@@ -229,7 +238,7 @@ def _check_provider_arguments(document: Document, texts: Mapping[Path, str]) -> 
             _check_reference_resolves(document, path, text)
         elif secret_references.begins_like_reference(text):
             _require_secret_reference(document, path, text)
-        elif value_without_secrets(texts, path) != text:
+        elif _seems_secret(texts, path):
             document.add_caution(
                 path, f"this looks like a secret in plain text; write {_REFERENCE}"
             )
