@@ -34,12 +34,14 @@ def parse_inputs(given: list[str], here: Path) -> dict[str, str]:
     return inputs
 
 
-def notices_on_stray_path(options: Options) -> Iterator[str]:
+def notices_on_stray_path(options: Options, first_step: str = "") -> Iterator[str]:
     """Yield a notice if a second path after `--inputs` or `--outputs` has become the command."""
     first = next(iter(options.command), "--")
-    if first == "--" or shutil.which(first):
-        return
     has_later_command = "--" in options.command
+    # A folder may have the name of a program, as `test` does.
+    is_data = os.path.isdir(first) or (os.path.isfile(first) and not os.access(first, os.X_OK))
+    if first == "--" or (shutil.which(first) and not (is_data and has_later_command)):
+        return
     named = os.path.expanduser(first.partition("=")[2]) if has_later_command else ""
     if options.inputs and (os.path.exists(first) or os.path.exists(named)):
         flag = "--inputs"
@@ -49,7 +51,7 @@ def notices_on_stray_path(options: Options) -> Iterator[str]:
         return
     yield (
         f"warning: {quoted(first)} is taken as the start of the command, because {flag} takes one "
-        f"path; if it is another path, repeat the option: {flag} {shlex.quote(first)}"
+        f"path; if it is another path, {first_step}repeat the option: {flag} {shlex.quote(first)}"
     )
 
 

@@ -133,7 +133,7 @@ def _outputs_toml_lines(options: Options, folder: str) -> list[_Line]:
     paths = _toml_value(options.outputs or ["model.pt"])
     lines = [(f"outputs = {paths}", f"fetched to {folder}/worker-0/ at the end")]
     if folder != OUTPUTS_TO:
-        about = f"not {OUTPUTS_TO}/, whose files the nodes would then lack"
+        about = f"keeps results apart from the files that Git tracks in {OUTPUTS_TO}/"
         lines.append((f"outputs_to = {_toml_value(folder)}", about))
     if options.job:
         about = "a job that exits with 0 without writing its outputs has failed"

@@ -432,6 +432,10 @@ def test_poetry_run_is_noticed_unless_the_setup_uses_poetry(capsys):
         ("--inputs a b/labels.csv train", "--inputs b/labels.csv"),
         ("--inputs a more=b -- train", "--inputs more=b"),
         ("--outputs model.pt log.txt -- train", "--outputs log.txt"),
+        ("--inputs a sh -- train", "--inputs sh"),
+        ("--inputs a env -- train", "--inputs env"),
+        ("--outputs a sh -- train", "--outputs sh"),
+        ("--inputs a ./b/train -- x", None),
         ("--inputs a -- b train", None),
         ("--inputs a sh train.sh", None),
         ("--inputs a ./b/train", None),
@@ -439,13 +443,15 @@ def test_poetry_run_is_noticed_unless_the_setup_uses_poetry(capsys):
     ],
 )
 def test_a_second_path_that_becomes_the_command_gets_a_warning(line, advice, capsys):
-    write({"a/1": "", "b/labels.csv": "", "b/train": "", "sh/1": ""})
+    write({"a/1": "", "b/labels.csv": "", "b/train": "", "sh/1": "", "env": ""})
     Path("b/train").chmod(0o755)
 
     assert init(f"--job {line}") == 0
 
-    found = re.findall("repeat the option: (.*)", capsys.readouterr().err)
+    said = capsys.readouterr()
+    found = re.findall("remove cluster.toml, .* repeat the option: (.*)", said.err)
     assert found == ([advice] if advice else [])
+    assert ("up --logs" in said.out) == (advice is None)
 
 
 @pytest.mark.parametrize(("flag", "kind"), [("--job", "a job"), ("", "a service")])
@@ -474,3 +480,33 @@ def test_outputs_are_fetched_elsewhere_if_the_project_tracks_files_in_that_folde
     init("--job --host gpu1 --outputs model.pt -- train")
 
     assert tomllib.loads(FILE.read_text())["groups"]["worker"].get("outputs_to") == folder
+
+
+@pytest.mark.process
+def test_init_gives_the_notices_that_validate_gives(capsys):
+    write({"outputs/b.csv": "", "models/a": "", "elsewhere/w": ""})
+    Path("models/mini").symlink_to(Path("elsewhere").absolute())
+    subprocess.run("git init -q && git add outputs", shell=True, check=True)
+
+    init("--job --host gpu1 --inputs models --outputs outputs -- train")
+
+    said = capsys.readouterr().err
+    assert 'left out of the copy: "outputs/b.csv"' in said and '"mini" (an absolute link)' in said
+    assert all(str(caution) in said for caution in load(str(FILE)).cautions)
+
+
+@pytest.mark.parametrize(
+    ("kept", "output", "command"),
+    [
+        ("outputs/.gitkeep", "outputs/m.pt", "mkdir -p outputs && train"),
+        ("outputs/.gitkeep", "outputs", "mkdir -p outputs && train"),
+        ("outputs/logs/.gitignore", "m.pt", "mkdir -p outputs/logs && train"),
+        ("outputs/worker-0/m.pt", "m.pt", "train"),
+    ],
+)
+def test_the_command_makes_a_folder_that_the_project_keeps_in_outputs(kept, output, command):
+    write({kept: ""})
+
+    init(f"--job --host gpu1 --outputs {output} -- train")
+
+    assert group()["command"] == command
