@@ -29,7 +29,9 @@ class KeptLink(Enum):
 
     INTACT = ""
     ABSOLUTE = "an absolute link"
-    NOT_A_FILE = "not a link to a file"
+    BROKEN = "a broken link"
+    FOLDER = "a link to a folder"
+    SPECIAL = "a link to a device, pipe or socket"
     UNREADABLE = "its target cannot be read"
     SECRET = "its target holds secrets"  # noqa: S105 - a reason
     HIDDEN = "its target is a hidden path in your home folder"
@@ -63,53 +65,62 @@ class InputLinks:
         """
         written = os.readlink(full)
         if os.path.isabs(written):
-            return KeptLink.ABSOLUTE
+            return self.why_private(full) or KeptLink.ABSOLUTE
         reached = self._resolve_on_node(os.path.dirname(path), written, iter(range(HOPS_MAX)))
         local = self._local_path(reached) if reached else ""
         try:
             info = os.stat(full)
         except OSError as error:
             is_denied = isinstance(error, PermissionError)
-            why = KeptLink.UNREADABLE if is_denied else KeptLink.NOT_A_FILE
+            why = KeptLink.UNREADABLE if is_denied else KeptLink.BROKEN
             return KeptLink.INTACT if local else why
         with suppress(OSError):
             if os.path.samestat(info, os.stat(local)):
                 return KeptLink.INTACT
         if not stat.S_ISREG(info.st_mode):
-            return KeptLink.NOT_A_FILE
+            kind = KeptLink.FOLDER if stat.S_ISDIR(info.st_mode) else KeptLink.SPECIAL
+            return self.why_private(full) or kind
         hops: list[str] = []
         target = self._resolve_here(os.path.dirname(full), written, hops)
-        return self._refusal(target, info, hops) or FollowedLink(target, info)
+        denied = None if os.access(target, os.R_OK) else KeptLink.UNREADABLE
+        return self._refusal(target, info, hops) or denied or FollowedLink(target, info)
+
+    def why_private(self, full: str) -> KeptLink | None:
+        """Return why the target of the link `full` must not be sent, or None.  Raises OSError."""
+        hops: list[str] = []
+        target = self._resolve_here(os.path.dirname(full), os.readlink(full), hops)
+        return self._refusal(target, os.stat(target), hops) if os.path.exists(target) else None
 
     def is_secret(self, info: os.stat_result) -> bool:
         """Return whether this is a file of secrets, such as an `env_file`, under any name."""
         return (info.st_dev, info.st_ino) in self._secret_inodes
 
     def _refusal(self, target: str, info: os.stat_result, hops: list[str]) -> KeptLink | None:
-        """Return why the file `target`, reached through the links `hops`, must not be sent."""
-        if self.is_secret(info):
+        """Return why `target`, reached through the links `hops`, must not be sent."""
+        holds_secret = any(at.startswith(f"{target}/") for at in self._secret_inodes.values())
+        if holds_secret or self.is_secret(info):
             return KeptLink.SECRET
         for path in (target, *hops):
             below = path.removeprefix(self._home).split("/") if path.startswith(self._home) else ()
             if any(name.startswith(".") and name != ".cache" for name in below):
                 return KeptLink.HIDDEN
-        return None if os.access(target, os.R_OK) else KeptLink.UNREADABLE
+        return None
 
     @cached_property
     def _home(self) -> str:
         return os.path.join(os.path.realpath(os.path.expanduser("~")), "")
 
     @cached_property
-    def _secret_inodes(self) -> set[tuple[int, int]]:
+    def _secret_inodes(self) -> dict[tuple[int, int], str]:
         # Hugging Face keeps its tokens beside its models, in `.cache`.
         caches = "~/.cache", os.environ.get("XDG_CACHE_HOME")
         homes = *(f"{cache}/huggingface" for cache in caches if cache), os.environ.get("HF_HOME")
         tokens = (f"{at}/{name}" for at in homes if at for name in ("token", "stored_tokens"))
-        inodes = set()
+        inodes = {}
         for path in (*self._secret_files, *tokens):
             with suppress(OSError, ValueError):
-                info = os.stat(os.path.expanduser(path))
-                inodes.add((info.st_dev, info.st_ino))
+                info = os.stat(real := os.path.realpath(os.path.expanduser(path)))
+                inodes[info.st_dev, info.st_ino] = real
         return inodes
 
     def _resolve_here(self, folder: str, written: str, hops: list[str]) -> str:

@@ -15,6 +15,7 @@ from cluster_reconciler.executors.sources.omissions import (
 )
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
 
+LINKS_LEAD_OUT = "links that lead out of this folder are copied without their targets"
 _NAMED_MAX = 3
 _ENTRIES_MAX = 20
 
@@ -61,6 +62,11 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
                 f"the copy lacks {files}, because it leaves out the folder to which outputs are "
                 f"fetched; to send the files that Git tracks there, {remedy}"
             )
+        case Cause.EMPTY_FOLDER:
+            text = (
+                f"the copy lacks the folder {files}; if the command writes there, begin it with "
+                f"`{shlex.join(['mkdir', '-p', *omission.paths])} &&`"
+            )
         case Cause.OUTSIDE:
             text = (
                 f"nodes lack {files}, because it is outside the folder of copy; {add}, and let the "
@@ -83,10 +89,8 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
                 "pass the commit to the command in a variable of env"
             )
         case Cause.LINK_LEADS_OUT:
-            text = (
-                f"links that lead out of this folder are copied without their targets: {files}; "
-                "put the targets into the folder, unless the nodes have them at the same paths"
-            )
+            remedy = add if omission.inputs else "remove the links, and pass any secret in env_file"
+            text = f"{LINKS_LEAD_OUT}: {files}; unless the nodes have those targets, {remedy}"
         case Cause.LINK_TARGET_UNSENT:
             text = (
                 f"nodes get only broken links in place of {files}, because the targets are not "

@@ -17,16 +17,15 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.node.globs import is_generated_folder
 from cluster_reconciler.executors.sources import copied_files, pointers
+from cluster_reconciler.executors.sources.input_links import InputLinks
 from cluster_reconciler.executors.sources.listings import is_editor_or_desktop_file
 from cluster_reconciler.executors.sources.named_inputs import parent_folders
 
 FILES_MAX = 10_000
 """Counting stops here, because an ignored data set can have millions of files."""
-_FROM_TOOLS = (
-    *(".egg-info", ".ipynb_checkpoints", ".pytest_cache", "compile_commands.json"),
-    *(".gitignore", ".gitkeep", ".keep"),
-)
-_NOT_FOR_JOBS = frozenset({"doc", "docs", "test", "tests", ".github"})
+_KEEPS_FOLDER = ".gitignore", ".gitkeep", ".keep", ".placeholder"
+_FROM_TOOLS = ".egg-info", ".ipynb_checkpoints", ".pytest_cache", "compile_commands.json"
+_NOT_FOR_JOBS = "docs", "tests"
 _PICTURES = ".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp", ".mp4", ".pdf"
 
 
@@ -40,6 +39,8 @@ class Cause(Enum):
     """The file matches `outputs`, is generated, or is meant to reach the node in another way."""
     IN_OUTPUTS_FOLDER = auto()
     """Git tracks the files, but they are in the folder to which outputs are fetched."""
+    EMPTY_FOLDER = auto()
+    """The project keeps a folder for new files, with a `.gitkeep` or the like."""
     OUTSIDE = auto()
     RENAMED = auto()
     """An entry of `inputs` sends the files, but to another path."""
@@ -65,6 +66,8 @@ class Omission(Struct, frozen=True):
     """How many files are at the path.  Of these, `ignored` and `excluded` are missing."""
     ignored: int = 0
     excluded: int = 0
+    in_input: str = ""
+    """The name of the input that has the files, if they are not in the copy."""
 
 
 class OmissionFinder:
@@ -90,6 +93,9 @@ class OmissionFinder:
         self._is_no_code = copied_files.copy_exclusion_matcher(
             folder, [entry for entry in others if entry not in fetched_to]
         )
+        # Each `env_file` is among these.
+        unsent = {entry for entry in others if entry[:1] == "/"}.difference(inputs.values())
+        self._links = InputLinks(inputs, unsent)
 
     @cached_property
     def _copied(self) -> dict[str, os.DirEntry[str]]:
@@ -101,15 +107,9 @@ class OmissionFinder:
 
     def find(self, path: str) -> Omission | None:
         """Return what nodes lack at a relative path or glob, apart from expected omissions."""
-        if path.partition("/")[0] in {"", "."} or "\0" in path or self._is_input(path):
+        if self._is_input(path) or not (matches := self._matches(path)):
             return None
-        if os.path.lexists(f"{self._folder}/{path}"):
-            matches, holder = [path], path
-        else:
-            matches = sorted(islice(glob.iglob(path, root_dir=self._folder), FILES_MAX))
-            holder = os.path.dirname(re.split(r"[*?[]", path)[0])
-        if not matches:
-            return None
+        holder = path if matches == [path] else os.path.dirname(re.split(r"[*?[]", path)[0])
         if path.partition("/")[0] == "..":
             return self._renamed(path) or self._outside(path, holder, matches[0])
         wanted = (
@@ -128,10 +128,25 @@ class OmissionFinder:
         cause = Cause.IGNORED if ignored else Cause.EXCLUDED
         return Omission(cause, (path,), ((holder, holder),), "", len(files), ignored, excluded)
 
+    def _matches(self, path: str) -> list[str]:
+        """Return the existing paths that a relative path or glob names."""
+        if path.partition("/")[0] in {"", "."} or "\0" in path:
+            return []
+        if os.path.lexists(f"{self._folder}/{path}"):
+            return [path]
+        return sorted(islice(glob.iglob(path, root_dir=self._folder), FILES_MAX))
+
     def find_expected(self, path: str) -> Omission | None:
-        """Return the omission of a local file that is left out on purpose, such as an output."""
-        is_inside = path.partition("/")[0] not in {"", ".", ".."} and not self._is_input(path)
-        if is_inside and os.path.isfile(f"{self._folder}/{path}") and not self._is_copied(path):
+        """Return the omission of a local file that is left out on purpose, such as an output, or of
+        the empty folder that it is to be written to.
+        """
+        if path.partition("/")[0] in {"", ".", ".."} or self._is_input(path):
+            return None
+        for folder in filter(None, (path, os.path.dirname(path))):
+            is_kept = any(os.path.isfile(f"{self._folder}/{folder}/{n}") for n in _KEEPS_FOLDER)
+            if is_kept and not self._is_copied(folder):
+                return Omission(Cause.EMPTY_FOLDER, (folder,))
+        if os.path.isfile(f"{self._folder}/{path}") and not self._is_copied(path):
             return Omission(Cause.NOT_CODE, (path,))
         return None
 
@@ -153,29 +168,46 @@ class OmissionFinder:
         Files of the documentation and the tests count only if they are among the `named` paths.
         `made` has the paths that the node creates itself, so that links to them work.
         """
-        found: dict[Cause, list[str]] = {}
-        for path, cause in sorted(self._placeholders(made), key=lambda pair: pair[0]):
+        found: dict[tuple[Cause, str], list[str]] = {}
+        named = {match for path in named for match in self._matches(path)}
+        for path, cause, name in sorted(self._placeholders(named, made), key=lambda each: each[0]):
             is_named = _is_within(path, named)
             if cause is Cause.LINK_LEADS_OUT or is_named or not self._is_incidental(path):
-                found.setdefault(cause, []).append(path)
-        for cause, paths in found.items():
+                found.setdefault((cause, name), []).append(path)
+        for (cause, name), paths in found.items():
             holders = self._inputs_for_links(paths) if cause is Cause.LINK_TARGET_UNSENT else ()
-            yield Omission(cause, tuple(paths), tuple((holder, holder) for holder in holders))
+            sent = filter(self._may_be_input, paths) if cause is Cause.LINK_LEADS_OUT else holders
+            yield Omission(cause, tuple(paths), tuple((at, at) for at in sent), in_input=name)
 
-    def _placeholders(self, made: Collection[str]) -> Iterator[tuple[str, Cause]]:
+    def _placeholders(
+        self, named: set[str], made: Collection[str]
+    ) -> Iterator[tuple[str, Cause, str]]:
+        """Yield the path and cause of each placeholder, and the name of its input or ""."""
         may_be_pointer = pointers.candidate_matcher(self._real, self._copied)
+        # Git's attributes may be missing, as in a download, so also read what the command names.
+        tops = (f"{self._real}/{path}" for path in named if path in self._copied)
+        read = {*chain.from_iterable(map(pointers.first_files, tops))}
         files = []
         for path, entry in self._copied.items():
             if entry.is_symlink():
                 if cause := self._why_link_breaks(path, made):
-                    yield path, cause
-            elif may_be_pointer(path):
-                files.append(path)
-        sampled = chain.from_iterable(map(pointers.first_files, self._inputs.values()))
-        for path in chain(files, (os.path.relpath(file, self._real) for file in sampled)):
+                    yield path, cause, ""
+            elif may_be_pointer(path) or f"{self._real}/{path}" in read:
+                files.append((path, ""))
+        for name, source in self._inputs.items():
+            files += (
+                (os.path.relpath(at, self._real), name) for at in pointers.first_files(source)
+            )
+        for path, name in files:
             copied_files.raise_if_stopped(self._stop)
             if tool := pointers.tool_of_pointer(f"{self._real}/{path}"):
-                yield path, Cause.LFS_UNFETCHED if tool == "lfs" else Cause.ANNEX_UNFETCHED
+                yield path, Cause.LFS_UNFETCHED if tool == "lfs" else Cause.ANNEX_UNFETCHED, name
+
+    def _may_be_input(self, link: str) -> bool:
+        """Return whether to advise sending the link's target, which must hold no secret."""
+        full = f"{self._real}/{link}"
+        is_above = Path(self._real).is_relative_to(os.path.realpath(full))
+        return os.path.exists(full) and not is_above and not self._links.why_private(full)
 
     def _target_of(self, link: str) -> str:
         text = os.readlink(f"{self._real}/{link}")
@@ -266,7 +298,9 @@ class OmissionFinder:
 
     def _is_expected_omission(self, path: str) -> bool:
         """Return whether this path is not meant to be copied as code, as with an output file."""
-        if path.endswith(_FROM_TOOLS) or is_editor_or_desktop_file(path, is_code=True):
+        if path.endswith(_FROM_TOOLS + _KEEPS_FOLDER) or is_editor_or_desktop_file(
+            path, is_code=True
+        ):
             return True
         if self._is_in_outputs_folder(path) and f"{self._folder}/{path}" not in self._tracked:
             return True

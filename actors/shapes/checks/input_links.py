@@ -1,41 +1,52 @@
 """Says which files the links in `inputs` add to the upload, and which links may dangle."""
 
-import glob
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 
-from cluster_reconciler.actors.shapes.checks.jobs import SEARCH_S, look_up_folder_setting
+from cluster_reconciler.actors.shapes.checks.jobs import SEARCH_S, key_path_of
 from cluster_reconciler.actors.shapes.checks.searching import search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import Notice, UploadNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors.kinds.key import Path
-from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.sources import copied_files, named_inputs
+from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.executors.sources import named_inputs
 from cluster_reconciler.executors.sources.input_links import FollowedLink, InputLinks, KeptLink
+from cluster_reconciler.executors.sources.omission_texts import LINKS_LEAD_OUT
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
+from cluster_reconciler.messages import ClusterShape
 
-_Inputs = Mapping[str, tuple[str, Path]]
-"""The local path and the key in the shape file of each input of a group, by its name."""
 _Answers = dict[str, FollowedLink | KeptLink]
+_NAME_IT = (
+    "to send a target that the nodes lack, name the link itself in inputs, in place of this folder"
+)
+_REMEDIES = {
+    KeptLink.ABSOLUTE: _NAME_IT,
+    KeptLink.FOLDER: _NAME_IT,
+    KeptLink.SECRET: "remove each such link, and pass secrets in env_file",
+    KeptLink.HIDDEN: "if a target is data and holds no secret, move it out of the hidden folder",
+}
 
 
-def report_input_links(
-    document: Document, checked: CheckedFile, sent: Mapping[Path, _Inputs]
-) -> None:
-    """Add notices about the links in the inputs that each group in `sent` uploads.
+def report_input_links(document: Document, checked: CheckedFile, shape: ClusterShape) -> None:
+    """Add notices about the links in the inputs that the groups upload.
 
     Each folder is walked once, and the search gives up after `SEARCH_S` seconds.
     """
     users: dict[str, list[tuple[str, InputLinks, _Answers, Path]]] = {}
-    for path, inputs in sent.items():
-        links = _input_links_of(document, checked, path, inputs)
-        for name, (source, key_path) in inputs.items():
-            users.setdefault(source, []).append((name, links, {}, key_path))
+    paths = {group.group_id: path for path, group in checked.groups.items()}
+    is_mirrored = checked.file.controller and not is_controller()
+    for group in shape.on_each_provider():
+        entry = checked.providers.get(group.provider)
+        if is_mirrored or (entry.kind if entry else group.provider) != "process":
+            links = named_inputs.input_links_of(group, shape)
+            key_path = key_path_of(document, paths[group.group_id], "inputs")
+            for name, source in links.inputs.items():
+                users.setdefault(source, []).append((name, links, {}, (*key_path, name)))
     stop, searched = threading.Event(), set[str]()
 
     def judge_links() -> None:
@@ -60,23 +71,6 @@ def report_input_links(
             document.add_caution(key_path, text, kind)
 
 
-def _input_links_of(
-    document: Document, checked: CheckedFile, path: Path, inputs: _Inputs
-) -> InputLinks:
-    """Return the judge of the links in the inputs of the group at `path`."""
-    env_files = [
-        resolve_from_shape_file(document.file, file)
-        for group in checked.groups.values()
-        for file in group.short.get("env_file") or group.boot.env_file
-    ]
-    sources = {name: source for name, (source, _) in inputs.items()}
-    group, copy = checked.groups[path], look_up_folder_setting("copy", checked, path)[1]
-    copy = copy and resolve_from_shape_file(document.file, copy)
-    left_out = [*map(glob.escape, sources), *sources.values(), *env_files, *group.all_outputs]
-    left_out += copied_files.mark_copy_exclude(group.copy_exclude)
-    return InputLinks(sources, env_files, copy, lambda: copied_files.paths_to_copy(copy, left_out))
-
-
 def _describe_links(answers: _Answers, *, is_whole: bool) -> Iterator[tuple[str, type[Notice]]]:
     """Yield the text and the kind of each notice about the links in one input."""
     followed = (link for link in answers.values() if isinstance(link, FollowedLink))
@@ -85,13 +79,10 @@ def _describe_links(answers: _Answers, *, is_whole: bool) -> Iterator[tuple[str,
         files = f"{counted(len(sizes), 'file')}, {size_text(sum(sizes.values()))}, from {folder}"
         text = "links lead out of this folder, so their targets are uploaded too"
         yield f"{text}: {'' if is_whole else 'at least '}{files}", UploadNotice
-    if dangling := [
-        f"{quoted(path)} ({link.value})"
-        for path, link in answers.items()
-        if isinstance(link, KeptLink) and link is not KeptLink.INTACT
-    ]:
-        cause = "links that lead out of this folder are copied without their targets"
-        yield (
-            f"{cause}: {join_first_few(dangling, 3)}; name a folder that has the targets too",
-            Notice,
-        )
+    dangling: dict[str, list[str]] = {}
+    for path, link in answers.items():
+        if isinstance(link, KeptLink) and link is not KeptLink.INTACT:
+            remedy = _REMEDIES.get(link, "repair or remove each such link")
+            dangling.setdefault(remedy, []).append(f"{quoted(path)} ({link.value})")
+    for remedy, named in dangling.items():
+        yield f"{LINKS_LEAD_OUT}: {join_first_few(named, 3)}; {remedy}", Notice

@@ -45,8 +45,6 @@ def check_inputs(
     If `takes_over()` says that an existing run is being resumed, such problems are notices instead
     of errors, so that its running machines are not left without a reconciler.
     """
-    sent: dict[Path, dict[str, tuple[str, Path]]] = {}
-    is_mirrored = checked.file.controller and not is_controller()
     for path, group in checked.groups.items():
         _check_task_inputs(document, checked, path)
         if group.matrix_files or group.lifecycle_setting("row_files"):
@@ -80,18 +78,12 @@ def check_inputs(
             problems += source_problems or _input_name_clashes(
                 document, checked, key_path, path, name, full
             )
-            if is_mirrored or checked.providers[group.provider].kind != "process":
-                sent.setdefault(path, {})[name] = full, key_path
         for key_path, expected, found_text, hint in problems:
             if takes_over():
                 document.add_notice(key_path, f"expected {expected}, found {found_text}; {hint}")
             else:
                 document.add_fault(key_path, expected, found_text, hint=hint)
     _check_results_files(document, checked, takes_over)
-    if sent:
-        from cluster_reconciler.actors.shapes.checks.input_links import report_input_links
-
-        report_input_links(document, checked, sent)
 
 
 def _check_results_files(

@@ -33,6 +33,9 @@ _DESTINATION = (
     r"[ =]+[\"']?([^\s\"';&|]+)"
 )
 """Matches a path that the command writes, as in `--out runs`.  Its old content is not needed."""
+_DESTINATION_VARIABLE = (
+    r"(?i)(?:^|_)(?:out|outputs?|save|logs?|logging|tmp|wandb)(?:dir|_|$)|cache|home"
+)
 _NOT_A_PATH = r"(?:\bmake(?: -j\d*)?|--report[-_]to|\blogger)[ =]+(\w+)(?![\w./-])"
 """Matches a target or tracker that creates a folder of its own name, as in `make build`."""
 _READS_REPOSITORY = r"(?s)(?!.*\bgit (?:clone|init)\b).*\bgit (?:rev-parse|describe|log)\b"
@@ -51,10 +54,11 @@ def check_omitted_paths(
 ) -> None:
     """Add notices for the files that the group probably reads, but that its nodes do not get.
 
-    `keys` locate the group's `command` and `copy` in the shape file.  The search of the folder is
+    `keys` locate the group and its `copy` in the shape file.  The search of the folder is
     abandoned after `limit` seconds, unless that is None.
     """
-    folder, (command_key, copy_key) = group.shape.options[COPY], keys
+    folder, (group_key, copy_key) = group.shape.options[COPY], keys
+    command_key = *group_key, "command"
     inputs = group.boot.lifecycle.inputs if group.boot.lifecycle else {}
     fetched_to = {other.boot.lifecycle.outputs_to for other in shape.groups if other.boot.lifecycle}
     found, stop = list[tuple[Path, Omission]](), Event()
@@ -67,12 +71,15 @@ def check_omitted_paths(
             finder = OmissionFinder(folder, left_out, inputs, fetched_to, stop)
             named = _paths_read_by(group)
             first = islice(_named_omissions(group, named, finder), _NOTICES_MAX)
-            found.extend((command_key, omission) for omission in first)
+            in_env = {path: (*group_key, "env", name) for name, path in _paths_in_env(group)}
+            found.extend((in_env.get(each.paths[0], command_key), each) for each in first)
             fetched = {
                 cause for cause, how in _FETCHES.items() if re.search(how, _script_of(group))
             }
-            placeholders = finder.find_placeholders(named, _paths_in_setup(group))
-            found.extend((copy_key, each) for each in placeholders if each.cause not in fetched)
+            for each in finder.find_placeholders(named, _paths_in_setup(group)):
+                if each.cause not in fetched:
+                    key = (*group_key, "inputs", each.in_input) if each.in_input else copy_key
+                    found.append((key, each))
 
     search_briefly("search of omissions", search, limit)
     stop.set()
@@ -82,7 +89,7 @@ def check_omitted_paths(
         text = describe_omission(omission, settings)
         settings = replace(settings, has_inputs=settings.has_inputs or bool(omission.inputs))
         # Several groups may copy one folder.  Say only once what needs no setting of each group.
-        is_shared = key == copy_key and not omission.inputs
+        is_shared = (key == copy_key or omission.in_input) and not omission.inputs
         if not (is_shared and any(caution.text == text for caution in document.cautions)):
             kind = Notice if omission.cause is Cause.LINK_LEADS_OUT else LoggedNotice
             document.add_caution(key, text, kind)
@@ -95,12 +102,13 @@ def _script_of(group: RunNodeGroupSpec) -> str:
 
 
 def _paths_read_by(group: RunNodeGroupSpec) -> set[str]:
-    """Return the words of the group's command that may be paths of files that it reads."""
+    """Return the words of the group's command and `env` that may name files that it reads."""
     variables = group.boot.row_files.variables if group.boot.row_files else ()
     rows = [row_with_node_paths(row, variables) for row in group.matrix[:_ROWS_MAX]] or [{}]
     line = " ".join([group.boot.start_swactor_command, *group.boot.args])
     written = {*map(os.path.normpath, re.findall(_DESTINATION, line))}
     words = _paths_in_commands(replace(group.boot, lifecycle=None))
+    words.update(path for _, path in _paths_in_env(group))
     named = words - written - {*re.findall(_NOT_A_PATH, line)}
     # Each word was also read as if no `cd` came before it.  After `cd src`, the path `../data` is
     # not outside the copy, and after `cd $DIR` nobody knows.
@@ -112,6 +120,15 @@ def _paths_read_by(group: RunNodeGroupSpec) -> set[str]:
             if to[0] in "/~$" or os.path.normpath(f"{to}/{word}") in words
         }
     return {os.path.normpath(substitute_variables(word, row)) for word in named for row in rows}
+
+
+def _paths_in_env(group: RunNodeGroupSpec) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each variable in `env` that may be a path to read."""
+    for name, value in group.boot.env.items():
+        # Python needs none of the ignored files in a folder of the project, such as `src`.
+        is_code = name == "PYTHONPATH" and not value.startswith("../")
+        if not (is_code or re.search(_DESTINATION_VARIABLE, name) or re.search(r"[*?[]", value)):
+            yield name, os.path.normpath(value)
 
 
 def _named_omissions(

@@ -84,6 +84,31 @@ def test_annexed_files_of_a_project_in_the_home_folder_arrive_with_the_advised_i
     assert Path("outputs/j-0/out").read_text() == "12"
 
 
+def test_a_linked_model_folder_arrives_with_the_advised_input(user, job):
+    write(Path(".."), {"hub/blobs/1": "1", "hub/snapshot/w": "->../blobs/1"})
+    write(Path(), {"models/mini": "->../../hub/snapshot"})
+    job(command := "cat models/mini/w > out")
+    line = re.search(r"inputs = \{.*\}", user("validate --strict"))[0]
+
+    job(command, line)
+
+    assert line == 'inputs = { "models/mini" = "models/mini" }'
+    assert "without their targets" not in user("up")
+    assert Path("outputs/j-0/out").read_text() == "1"
+
+
+def test_a_script_that_writes_to_a_kept_outputs_folder_works_after_the_hint(user, job):
+    write(Path(), {"outputs/.gitkeep": "", "t.py": "open('outputs/m', 'w'); open('out', 'w')"})
+    shell(COMMIT)
+    job("python3 t.py")
+    prefix = re.search(r"begin it with `(.*?)`", user("up", 5))[1]
+
+    job(f"{prefix} python3 t.py")
+    user("up")
+
+    assert Path("outputs/j-0/out").exists()
+
+
 def test_a_script_that_asks_git_for_the_commit_works_with_the_advised_input(user, job):
     # given a script that fails without `.git`
     write(Path(), {"train.sh": "git rev-parse HEAD > out"})

@@ -138,8 +138,11 @@ def test_a_link_stays_if_the_copy_really_has_its_target(home, tmp_path):
         (["set/a -> ../.netrc", ".netrc -> dotfiles/netrc", "dotfiles/netrc"], KeptLink.HIDDEN),
         (["set/a -> ../.aws/id", ".aws -> ../vault", "../vault/id"], KeptLink.HIDDEN),
         (["set/a -> ../project/.env", "project/.env"], KeptLink.HIDDEN),
-        (["set/a -> ~/keys"], KeptLink.ABSOLUTE),
-        (["set/a -> ../out", "out/f"], KeptLink.NOT_A_FILE),
+        (["set/a -> ~/keys"], KeptLink.SECRET),
+        (["set/a -> ../.ssh", ".ssh/id"], KeptLink.HIDDEN),
+        (["set/a -> ~/f", "f"], KeptLink.ABSOLUTE),
+        (["set/a -> ../out", "out/f"], KeptLink.FOLDER),
+        (["set/a -> ../absent"], KeptLink.BROKEN),
     ],
 )
 def test_a_link_that_must_not_be_followed_stays_a_link(home, lines, why):

@@ -131,6 +131,8 @@ def test_a_path_that_may_exist_on_the_node_or_is_only_written_gets_no_notice(com
     ("pattern", "file", "content"),
     [
         ("*.csv", "train.csv", LFS),
+        ("*.csv", "test/x.csv", LFS),
+        ("*.csv", "doc/x.csv", LFS),
         ("data/**", "data/test/x.npy", LFS.replace("\n", "\r\n")),
         ("my[[:space:]]file.bin", "lab/my file.bin", LFS),
         ("*.[pP][nN][gG]", "images/1.png", LFS),
@@ -153,6 +155,43 @@ def test_a_pointer_in_an_input_gets_a_notice():
     [notice] = notices("train", "inputs = { model = 'model' }")
 
     assert '"../model/weights.bin"' in notice
+    assert load("cluster.toml").cautions[0].path == "groups.t.inputs.model"
+
+
+@pytest.mark.parametrize("word", ["tests/x.csv", "--data=tests", "tests/*.csv"])
+def test_a_pointer_that_the_command_names_gets_a_notice_without_git_attributes(word):
+    add({"tests/x.csv": LFS})
+
+    [notice] = notices(f"train {word}")
+
+    assert 'LFS pointers in place of "tests/x.csv"' in notice
+
+
+@pytest.mark.parametrize("path", ["../sets", "../sets/x.nii", "scans"])
+def test_a_path_in_env_gets_the_same_notice_as_in_the_command(path):
+    write(Path(), {"sets/x.nii": ""})
+    [in_command] = notices(f"count {path}")
+
+    assert notices("count", f"env.DATA = '{path}'") == [in_command]
+    assert load("cluster.toml").cautions[0].path == "groups.t.env.DATA"
+
+
+@pytest.mark.parametrize(
+    "line", ["OUTPUT_DIR = 'runs'", "HF_HOME = 'runs'", "PYTHONPATH = 'scans'", "NO_PROXY = '*'"]
+)
+def test_a_variable_that_names_no_data_gets_no_notice(line):
+    assert notices("train", f"env.{line}") == []
+
+
+@pytest.mark.parametrize("target", ["keys.env", "home/.ssh", "home/.cache/huggingface", "absent"])
+def test_the_advice_on_a_link_never_sends_a_secret_or_nothing(target, monkeypatch):
+    monkeypatch.setenv("HOME", str(Path("home").absolute()))
+    write(Path(), {"keys.env": "A=1", "home/.ssh/id": "", "home/.cache/huggingface/token": ""})
+    add({"link": f"->../{target}"})
+
+    [notice] = notices("train", "env_file = 'keys.env'")
+
+    assert 'without their targets: "link"; unless' in notice and "inputs" not in notice
 
 
 @pytest.mark.parametrize("file", ["docs/a.png", "tests/a.png", "assets/teaser.png"])
