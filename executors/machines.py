@@ -172,7 +172,7 @@ class Machine(Struct, frozen=True):
     """
     gone_offer: str = ""
     """The id of the machine's offer, if the service accepted the order and then ended the machine
-    for lack of capacity.  The offer is skipped for a while, as after `OfferGone`.
+    for lack of capacity.  As after `OfferGone`, the offer is skipped for a while at no cost.
     """
 
 

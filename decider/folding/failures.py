@@ -36,19 +36,23 @@ def fail_attempt(
     retry_after: timedelta | None = None,
     *,
     is_unfit: bool = False,
+    lacks_capacity: bool = False,
 ) -> ManagedNode:
     """Mark the node as failed on its current machine, and set the earliest time at which it may
     restart on a new one.
+
+    A machine for which the cloud `lacks_capacity` has cost nothing.  Like a refused order, it does
+    not count as unusable, and does not lengthen the backoff.
     """
     if not is_live(node):
         return node
-    failures = failures_in_a_row(node, now, retry) + 1
+    failures = max(1, failures_in_a_row(node, now, retry) + (not lacks_capacity))
     if (life := node.life) is not None and life.runs:
         end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
         node = replace(without_session(node), life=tries.record_end_and_count_try(life, end))
     if life is not None and life.has_run and (life.runs or lifecycle_of(node).together):
         node = mark_preempted(node)
-    if is_unfit or _is_rental_never_online(node):
+    if is_unfit or (_is_rental_never_online(node) and not lacks_capacity):
         node, reason, pause = record_unusable_machine(node, reason, now)
         retry_after = pause or retry_after
     node = with_failure_count(node, failures, reason)

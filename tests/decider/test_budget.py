@@ -554,3 +554,28 @@ def test_the_total_budget_sets_no_hourly_price_cap_without_a_minimum_run_time():
     limit = max_price_per_machine(run, run.expand()["rented-0"], {"cloud"}, alone=None, spent=1.0)
 
     assert limit == inf
+
+
+def lacks_capacity(script, node=None, times=None):
+    error = ProviderError("machine 7 did not start", msg.Disposition.ATTEMPT_ENDING)
+    error.error = replace(error.error, lacks_capacity=True)
+    script.lookup(node).fail(error, times=times)
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [job(retries=0), job(retries=0, setup="x"), job(retries=0, reuse=True), service(), gang()],
+    ids=["job", "setup", "pool", "service", "gang"],
+)
+def test_machines_that_end_for_lack_of_capacity_are_replaced_at_once_and_at_no_cost(wanted):
+    def given(script):
+        lacks_capacity(script, times=10)
+
+    world = Rented(wanted, endpoint_delay=timedelta(seconds=1), given=given)
+
+    world.run(MINUTE)
+
+    assert len(world.provider.ledger) == 10 + len(world.live) == 10 + wanted.count
+    assert world.provider.lives.running and not world.told("blocked")
+    nodes = world.cluster.state.nodes.values()
+    assert {(node.failed_rentals, node.life.tries) for node in nodes} == {(0, 0)}

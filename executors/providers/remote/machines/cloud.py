@@ -7,6 +7,8 @@ import threading
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
@@ -169,7 +171,9 @@ class CloudMachineSource:
             # Ignore the outdated "offline" state.  The machine has reconnected while the cloud's
             # list was being fetched.
             return EndpointLookup()
-        raise ProviderError(self._declare_stopped(record, entry), Disposition.ATTEMPT_ENDING)
+        error = ProviderError(self._declare_stopped(record, entry), Disposition.ATTEMPT_ENDING)
+        error.error = replace(error.error, lacks_capacity=bool(entry.gone_offer))
+        raise error
 
     def _reason_to_wait(self, record: CloudRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
@@ -198,7 +202,7 @@ class CloudMachineSource:
     def _declare_stopped(self, record: CloudRecord, entry: Machine) -> str:
         """Declare a stopped machine dead, and return the failure message."""
         if entry.gone_offer and not record.has_died:
-            self.leases.orders.market.skip_offer(entry.gone_offer, entry.cause)
+            self.leases.orders.market.note_late_refusal(entry.gone_offer, entry.cause)
         reason = self.records.why_stopped(entry)
         if record.keeps_disk and entry.can_resume:
             reason = f"{self.records.name_of(entry.id)} {KEPT_ITS_DISK}"

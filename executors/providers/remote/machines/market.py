@@ -35,6 +35,11 @@ asked for them.
 SEARCH_WAIT_S = 2.0
 SKIP_OFFER_S = 120.0
 """The seconds for which an offer that could not be rented is skipped."""
+LATE_SKIP_S, LATE_LAST_S = 180.0, 900.0
+"""The seconds for which an offer is skipped, and for which it ranks last, after the cloud has ended
+its machine for lack of capacity.  Each such order takes a while, so with the skip alone the first
+offers would return before the others had their turn.
+"""
 
 
 class _OfferSearch(Struct):
@@ -91,6 +96,8 @@ class OfferMarket:
         """
         self._gone: dict[str, tuple[float, str]] = {}
         """The offers that could not be rented, by id: until when each is skipped, and why."""
+        self._refused_at: dict[str, float] = {}
+        """When the cloud last ended a machine for lack of capacity, by the id of its offer."""
         self.failed_hosts: set[str] = set()
 
     def best_offer(
@@ -229,9 +236,11 @@ class OfferMarket:
             ]
             refusals = [self._gone[offer.id] for offer in offers if offer.id in self._gone]
         if not free:
-            last = f" ({max(refusals)[1]})" if refusals else ""
-            reason = f"every offer that fits is taken{last}; wait, or allow other machines"
+            state = f"unavailable ({max(refusals)[1]})" if refusals else "taken"
+            reason = f"every offer that fits is {state}; wait, or allow other machines"
             raise ProviderError(reason, retry_after=RETRY_S)
+        long_ago = monotonic() - LATE_LAST_S
+        free.sort(key=lambda offer: max(long_ago, self._refused_at.get(offer.id, long_ago)))
         return sorted(free, key=lambda offer: offer.host in self.failed_hosts)
 
     def reserve_offer(self, offer: Offer, shape: DesiredNodeShape) -> None:
@@ -261,15 +270,16 @@ class OfferMarket:
         If the offer turned out to be unavailable, pass the reason as `why_gone`.  All nodes then
         skip the offer for a while.
         """
-        if why_gone is not None:
-            self.skip_offer(offer.id, why_gone)
         with self._lock:
+            if why_gone is not None:
+                self._gone[offer.id] = monotonic() + SKIP_OFFER_S, why_gone
             self.taken.discard(offer.id)
 
-    def skip_offer(self, offer_id: str, why: str) -> None:
-        """Make all nodes skip an unavailable offer for a while."""
+    def note_late_refusal(self, offer_id: str, why: str) -> None:
+        """Make all nodes avoid an offer whose machine the cloud has ended for lack of capacity."""
         with self._lock:
-            self._gone[offer_id] = monotonic() + SKIP_OFFER_S, why
+            self._gone[offer_id] = monotonic() + LATE_SKIP_S, why
+            self._refused_at[offer_id] = monotonic()
 
 
 def _shape_cache_key(shape: DesiredNodeShape) -> bytes:

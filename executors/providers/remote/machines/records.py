@@ -287,7 +287,9 @@ class LeaseRecords(dict[AttemptIdentity, R]):
 
     def why_stopped(self, machine: Machine) -> str:
         """Return the failure reason for a node whose machine has stopped."""
-        stopped = f"{self.name_of(machine.id)} has stopped"
+        stopped = (
+            f"{self.name_of(machine.id)} {'did not start' if machine.gone_offer else 'has stopped'}"
+        )
         return f"{stopped}: {machine.cause}" if machine.cause else stopped
 
     def is_wrongly_empty(self, listed: MachineListing) -> bool:

@@ -64,15 +64,31 @@ def test_an_ec2_gang_starts_in_a_zone_with_capacity_and_connects_over_private_ad
 def test_a_launch_that_ec2_ends_for_lack_of_capacity_moves_to_another_zone_and_costs_no_try(
     project,
 ):
-    cloud, full = project.cloud, {"us-east-1a", "us-east-1b"}
+    cloud, full = project.cloud, {"us-east-1a", "us-east-1b", "us-east-1c"}
     cloud.launch_failure = lambda one: "Server.InsufficientInstanceCapacity" * (one.zone in full)
     project.write("[groups.w]\nrestart = 'on-failure'\nretries = 0\ncommand = 'true'")
 
     project.up()
 
     assert project.process.wait(DEADLINE_S) == 0, project.said()
-    assert [one.zone[-1] for one in cloud.instances.values()] == ["a", "b", "c"]
-    assert "EC2 had no capacity for m5.large in us-east-1a" in project.said()
+    assert [one.zone[-1] for one in cloud.instances.values()] == ["a", "b", "c", "d"]
+    assert "did not start: EC2 had no capacity for m5.large in us-east-1a" in project.said()
+    assert "has stopped" not in project.said()
+
+
+@pytest.mark.parametrize("keys", ["restart = 'on-failure'", "restart = 'always'"])
+def test_a_node_waits_and_says_why_once_ec2_has_ended_a_launch_in_every_zone(project, keys):
+    project.cloud.launch_failure = lambda _one: "Server.InsufficientInstanceCapacity"
+    project.write(f"[groups.w]\n{keys}\ncommand = 'true'")
+
+    project.up()
+
+    waits = "every offer that fits is unavailable (EC2 had no capacity for m5.large"
+    project.until(lambda: waits in project.said(), "it waits")
+    assert waits in " ".join(project.run("status")[1].split())
+    zones = [one.zone for one in project.cloud.instances.values()]
+    assert len(zones) == len({*zones}) > 3 and "unusable" not in project.said()
+    assert project.run("down")[0] == 0
 
 
 def test_a_stopped_ec2_instance_is_restarted_to_recover_the_jobs_checkpoint(project):

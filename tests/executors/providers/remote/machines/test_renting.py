@@ -179,7 +179,7 @@ def test_a_rental_offer_above_one_nodes_price_limit_is_not_reserved_so_the_next_
         assert provider.find_lease(attempt(1)).lease == provider.list_leases(1)[0].lease == lease
 
 
-def test_an_offer_whose_machine_ended_for_lack_of_capacity_is_skipped_for_two_minutes(paused_clock):
+def test_an_offer_whose_machine_ended_for_lack_of_capacity_is_skipped_and_ranks_last(paused_clock):
     cloud = Seller()
     cloud.boots = True
     cloud.stock = [Offer(name, 0.1, is_single=False) for name in "ab"]
@@ -187,13 +187,33 @@ def test_an_offer_whose_machine_ended_for_lack_of_capacity_is_skipped_for_two_mi
     with providing(cloud) as provider:
         lease = rent(provider, 0)
         cloud.change("m0", alive=False, gone_offer="a")
-        with pytest.raises(ProviderError, match="has stopped"):
+        with pytest.raises(ProviderError, match="did not start") as raised:
             provider.lookup_endpoint(attempt(0), lease)
-        for number, seconds in (1, 119), (2, 2):
+        for number, seconds in (1, 179), (2, 720), (3, 2):
             paused_clock.advance(seconds)
             rent(provider, number)
 
-    assert cloud.orders == ["a", "b", "a"]
+    assert raised.value.error.lacks_capacity
+    assert cloud.orders == ["a", "b", "b", "a"]
+
+
+def test_the_only_offer_is_ordered_again_three_minutes_after_it_lacked_capacity(paused_clock):
+    cloud = Seller()
+    cloud.boots = True
+    cloud.stock = [Offer("a", 0.1, is_single=False)]
+
+    with providing(cloud) as provider:
+        lease = rent(provider, 0)
+        cloud.change("m0", alive=False, gone_offer="a", cause="no room")
+        with pytest.raises(ProviderError, match="did not start: no room"):
+            provider.lookup_endpoint(attempt(0), lease)
+        paused_clock.advance(179)
+        with pytest.raises(ProviderError, match=r"is unavailable \(no room\); wait"):
+            rent(provider, 1)
+        paused_clock.advance(2)
+        rent(provider, 2)
+
+    assert cloud.orders == ["a", "a"]
 
 
 def test_concurrent_rentals_get_different_offers_from_a_single_search(paused_clock):
