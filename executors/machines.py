@@ -174,6 +174,10 @@ class Machine(Struct, frozen=True):
     """The id of the machine's offer, if the service accepted the order and then ended the machine
     for lack of capacity.  As after `OfferGone`, the offer is skipped for a while at no cost.
     """
+    wall_time: float | None = None
+    """The seconds that the machine may run in all.  With it, a node whose preparation takes that
+    long fails, instead of moving from machine to machine.
+    """
 
 
 class Pace(Struct, frozen=True):

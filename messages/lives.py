@@ -206,6 +206,8 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether the machine has ended by itself after the command, which is then no preemption."""
     software: Software | None = None
     """What the command ran with, for the job's record.  Leave it out unless it is certain."""
+    is_unbegun: bool = False
+    """Whether a wall time came before the command or `setup` began, as during a build."""
 
     @property
     def is_success(self) -> bool:

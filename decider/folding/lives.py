@@ -146,7 +146,7 @@ def _with_command_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime
     if life.is_setup and result is JobResult.SUCCEEDED:
         set_up = lifecycle.setup_key
     reason = end.reason or f"ended: {end.cause}"
-    if life.is_setup:
+    if life.is_setup and not end.is_unbegun:
         reason = f"`setup` {reason}"
     # The machine reports how long ago the command ended, instead of a timestamp.  `now - ago` thus
     # shows which gang member failed first, even if the machines' clocks differ.

@@ -204,8 +204,8 @@ class _OptionalEndFields(TypedDict, total=False):
     software: str
     """The `software.json` of the environment in which a job's command ran, in zlib and Base64."""
     build_has_progress: bool
-    """Present only if the wall time stopped the build of the Python environment.  It says whether a
-    shared environment was finished before that, so that the next machine has less to build.
+    """Whether a start that ended before its command began has finished a shared Python
+    environment, so that the next machine has less to build.
     """
 
 

@@ -173,6 +173,8 @@ def read_outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]
     - `is_quiet`: the node's supervisor process is not active.
     - `is_expired`: the command was stopped because of the scheduler's time limit.
     - `has_progress`: the command has written some of the paths in `outputs`.
+
+    `took` is the seconds from the start request to the end, including any build and `verify`.
     """
     folder = directories.folder(name)
     _refresh_nfs_caches(directories, name, outputs)
@@ -184,6 +186,7 @@ def read_outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]
         "is_quiet": directories.read(name, STATE_FILE).get("stage", "ended") == "ended",
         "idle": _seconds_since_heartbeat(folder),
         "is_expired": bool(end and left is not None and end["at"] >= time.time() + left - SKEW_S),
+        "took": end["at"] - record["begun"] if record and end else 0.0,
         "has_progress": has_new_outputs(folder, directories.working_folder(name), outputs),
     }
 

@@ -228,7 +228,7 @@ class Keeper:
         self._build: Command | None = None
         """The build of the Python environment, while that runs."""
         self._build_took = 0.0
-        self._build_has_progress: bool | None = None
+        self._build_has_progress = False
         self._installs = "install" in spec.get("environment", ())
         self._software: UsedSoftware | None = None
         self._before_stop: Command | None = None
@@ -371,12 +371,12 @@ class Keeper:
         except Over as over:
             is_expired = self._wall_time.is_near and not self._wall_time.has_notice
             if self._build is not None and is_expired and over.cause == "stopped" and over.reason:
-                self._build_has_progress = bool(finished_environments(self._spec) - finished)
                 advice = slow_build_advice(self._spec, is_on_slurm=is_in_slurm_job())
                 over.reason += f" while its Python environment was still being built; {advice}"
             raise
         finally:
             self._build = None
+            self._build_has_progress |= bool(finished_environments(self._spec) - finished)
             remove_build_files(self._spec["folder"])
         if not build.has_ended():
             late = f"it {time_limit_message(seconds, is_setup=True)}; {RAISE} setup_time"
@@ -656,8 +656,8 @@ class Keeper:
         self._end = new_end_record(number, cause, self._reason or STOPPED, code, ran)
         if self._wall_time.has_notice and code != 0:
             self._end["is_last"] = True
-        if self._build_has_progress is not None:
-            self._end["build_has_progress"] = self._build_has_progress
+        if self._build_has_progress and ran is None:
+            self._end["build_has_progress"] = True
         if KEEPER_PRESENCE.address and command is not None and command.earlier_kills:
             self._end["follows_kill"] = True
         if self._software and (report := self._software.packed_report(self._shell.mask)):

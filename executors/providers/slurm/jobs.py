@@ -208,6 +208,7 @@ class Job(NamedTuple):
         """
         was_taken = self.preempted_at.isdecimal() or self.was_requeued
         machine = partial(Machine, self.id, self.name, self.tags, was_taken=was_taken)
+        machine = partial(machine, wall_time=parse_slurm_time(self.time_limit))
         if cause := self._end_cause():
             lacked_memory = self.state == "OUT_OF_MEMORY" or self.reason_code == "OutOfMemory"
             machine = partial(machine, lacked_memory=lacked_memory)

@@ -8,7 +8,7 @@ from cluster_reconciler.executors.provider import MachineOff
 from cluster_reconciler.messages import EndCause, LifeEnd, NodeLost, NodeObserved
 from cluster_reconciler.messages.money import KEEPS_DISK, RENTALS_MAX, Budget
 from tests.kits.decider.broken.budget import Rented
-from tests.kits.decider.lives_kit import job
+from tests.kits.decider.lives_kit import World, job
 from tests.kits.decider.older_rules import follow_rules
 from tests.kits.decider.renting import RentingProvider
 from tests.kits.trace.replay_kit import replayed, trace_world
@@ -147,3 +147,15 @@ def test_a_stopped_machine_keeps_its_share_of_the_hourly_budget():
     world.run(140)
 
     assert (tasks(world, "running"), len(world.provider.ledger)) == (["g-2"], 3)
+
+
+@pytest.mark.parametrize(("is_unbegun", "named"), [(False, "`setup` "), (True, "")])
+def test_a_setup_that_its_machine_cuts_short_is_named_only_if_it_has_begun(is_unbegun, named):
+    world = World(job(retries=0, setup="x"))
+    end = LifeEnd(1, EndCause.TIME_LIMIT, "was stopped", is_last=True, is_unbegun=is_unbegun)
+    world.provider.script.stop("g-0").play(lambda *_: end)
+
+    lose(world, "g-0")
+    world.run(1)
+
+    assert world.node("g-0").life.end.reason == f"{named}was stopped"
