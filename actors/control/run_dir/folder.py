@@ -49,13 +49,13 @@ from cluster_reconciler.executors.support.synced import sync_folder
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
 
-VERSION = 5
+VERSION = 6
 """The latest format version of `run.json`.
 
 Version 2 wraps the record so that release 0.2.0 leaves the run alone; see
 `_wrap_record_for_old_release`.  Version 3 adds `finishes_jobs`, which older releases must not
 ignore, since they would stop running jobs.  Version 5 has a job that lists providers, of which
-older releases would see only the first.
+older releases would see only the first.  Version 6 has a group with `encrypted`.
 """
 ENDED_RUNS = "ended-runs"
 """The name of the archive folder, next to `runs`, to which a run moves when it ends."""

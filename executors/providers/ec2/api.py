@@ -139,7 +139,7 @@ class AwsApi:
             # boto3 makes such extra calls to renew the credentials of an assumed role.
             if error.operation_name != operation:
                 raise self._credentials_error(error) from None
-            raise self._error_from_response(action, error.response) from None
+            raise self._error_from_response(action, request, error.response) from None
         except exceptions.ConnectionError as error:
             # Unlike other connection errors, a TLS failure can occur after the request was sent, so
             # AWS might have carried out the request.
@@ -251,7 +251,7 @@ class AwsApi:
         except ProviderError:
             return "the error text is withheld"
 
-    def _error_from_response(self, action: str, response: Json) -> ProviderError:
+    def _error_from_response(self, action: str, request: Json, response: Json) -> ProviderError:
         details = response.get("Error", {})
         status = response["ResponseMetadata"]["HTTPStatusCode"]
         # Treat a response without an AWS error code as no answer.  It came from a proxy or similar.
@@ -273,7 +273,7 @@ class AwsApi:
             advice = f"renew them, and check the clock and that {self.region} is enabled"
         elif code in DENIED:
             cause = f"AWS does not allow {action} ({message})"
-            advice = _denial_advice(start)
+            advice = _denial_advice(start, request)
         else:
             cause = f"AWS refuses {action} ({code}: {message})"
         if advice:
@@ -284,13 +284,14 @@ class AwsApi:
         return refused
 
 
-def _denial_advice(message: str) -> str:
+def _denial_advice(message: str, request: Json) -> str:
     """Return what to do about a denied request, given the explanation that AWS has sent."""
     if not _OVERRULED.search(message):
         return POLICY
     advice = "ask the account's administrator which policy forbids this, since no IAM policy of "
     advice += "yours can override it"
-    if ":volume/" in message:
+    disks = (disk.get("Ebs", {}) for disk in request.get("BlockDeviceMappings", ()))
+    if ":volume/" in message and not any(disk.get("Encrypted") for disk in disks):
         return f"if the account forbids unencrypted disks, set `encrypted = true`, or else {advice}"
     return advice
 

@@ -151,6 +151,15 @@ def test_an_account_that_forbids_unencrypted_disks_gets_the_advice_to_encrypt(cl
     assert rent(ec2, shape_of(encrypted=True)) in cloud.instances
 
 
+def test_encryption_is_not_advised_if_it_is_set(cloud, ec2):
+    message = fake_ec2.explicit_deny("ec2:RunInstances", "volume")
+    cloud.faults["RunInstances"].append(Refusal("UnauthorizedOperation", message, 403))
+
+    said = need(rent, ec2, shape_of(encrypted=True))
+
+    assert "administrator" in said and "encrypted" not in said
+
+
 @pytest.mark.parametrize(
     ("message", "is_overruled"),
     [
