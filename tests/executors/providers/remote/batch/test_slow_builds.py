@@ -106,6 +106,17 @@ def test_a_step_that_began_late_in_the_wall_time_uses_up_no_try(site, held, step
     assert site.output() == "done\n"
 
 
+def test_a_step_that_begins_late_on_the_next_machine_too_uses_up_a_try(site):
+    with site.running("true", setup="true", verify=[HOLD]) as cluster:
+        for number in range(2):
+            site.await_starts(number + 1)
+            site.batch.change(f"m{number}", time_left=0.0, wall_time=HOUR)
+
+        with pytest.raises(JobsFailed, match="`verify` was still running"):
+            cluster.wait_finished(DEADLINE_S)
+    assert [*site.batch.machines] == ["m0", "m1"]
+
+
 def test_a_build_that_is_preempted_with_a_grace_period_uses_up_no_try(site, held):
     with site.running("echo done >state", **held) as cluster:
         site.await_starts(1)
