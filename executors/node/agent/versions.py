@@ -79,7 +79,10 @@ def _read_record(folder: str, kind: str) -> dict[str, dict[str, Sequence[str]]]:
     """Return the record of the latest versions, which is empty if its file is damaged."""
     record = read_json_object(folder, f"{kind}.versions")
     is_whole = all(isinstance(record.get(part), dict) for part in ("users", "keys"))
-    is_whole = is_whole and all(isinstance(names, list) for names in record["users"].values())
+    is_whole = is_whole and all(
+        isinstance(names, list) and all(isinstance(name, str) for name in names)
+        for names in record["users"].values()
+    )
     return record if is_whole else {"users": {}, "keys": {}}
 
 
