@@ -84,6 +84,8 @@ class OmissionFinder:
         inputs: Mapping[str, str],
         fetched_to: Collection[str],
         stop: Event | None = None,
+        *,
+        secret_files: Iterable[str] = (),
     ) -> None:
         self._folder, self._left_out, self._inputs, self._stop = folder, left_out, inputs, stop
         self._real = os.path.realpath(folder)
@@ -95,7 +97,7 @@ class OmissionFinder:
         )
         # Each `env_file` is among these.
         unsent = {entry for entry in others if entry[:1] == "/"}.difference(inputs.values())
-        self._links = InputLinks(inputs, unsent)
+        self._links = InputLinks(inputs, {*unsent, *secret_files})
 
     @cached_property
     def _copied(self) -> dict[str, os.DirEntry[str]]:

@@ -26,6 +26,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
     read_env_file,
 )
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
+from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.lifecycle import Lifecycle, normalize_input_name, why_invalid_input
 from cluster_reconciler.messages.matrix import substitute_variables
 
@@ -84,6 +85,15 @@ def check_inputs(
             else:
                 document.add_fault(key_path, expected, found_text, hint=hint)
     _check_results_files(document, checked, takes_over)
+
+
+def warn_of_input_links(document: Document, checked: CheckedFile, shape: ClusterShape) -> None:
+    """Add notices about the links in the folders that `inputs` uploads."""
+    jobs = (group.boot.lifecycle for group in shape.on_each_provider())
+    if any(job and job.inputs for job in jobs):
+        from cluster_reconciler.actors.shapes.checks.input_links import report_input_links
+
+        report_input_links(document, checked, shape)
 
 
 def _check_results_files(

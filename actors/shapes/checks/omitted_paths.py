@@ -16,7 +16,7 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import shape_file_base_folder
 from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.sources.named_inputs import group_copy_exclusions
+from cluster_reconciler.executors.sources.named_inputs import group_copy_exclusions, secret_files_of
 from cluster_reconciler.executors.sources.omission_texts import Settings, describe_omission
 from cluster_reconciler.executors.sources.omissions import Cause, Omission, OmissionFinder
 from cluster_reconciler.executors.sources.workdir_code import argument_paths, script_paths
@@ -34,7 +34,7 @@ _DESTINATION = (
 )
 """Matches a path that the command writes, as in `--out runs`.  Its old content is not needed."""
 _DESTINATION_VARIABLE = (
-    r"(?i)(?:^|_)(?:out|outputs?|save|logs?|logging|tmp|wandb)(?:dir|_|$)|cache|home"
+    r"(?i)(?:^|_)(?:out|outputs?|results?|save|logs?|tmp|wandb)(?:dir|_|$)|cache|home|credential"
 )
 _NOT_A_PATH = r"(?:\bmake(?: -j\d*)?|--report[-_]to|\blogger)[ =]+(\w+)(?![\w./-])"
 """Matches a target or tracker that creates a folder of its own name, as in `make build`."""
@@ -68,7 +68,10 @@ def check_omitted_paths(
         # Ignore unreadable files here.  They are reported later, when the folder is copied.
         with suppress(OSError, ProviderError):
             left_out = group_copy_exclusions(group, shape)
-            finder = OmissionFinder(folder, left_out, inputs, fetched_to, stop)
+            secrets = secret_files_of(shape)
+            finder = OmissionFinder(
+                folder, left_out, inputs, fetched_to, stop, secret_files=secrets
+            )
             named = _paths_read_by(group)
             first = islice(_named_omissions(group, named, finder), _NOTICES_MAX)
             in_env = {path: (*group_key, "env", name) for name, path in _paths_in_env(group)}
@@ -125,9 +128,9 @@ def _paths_read_by(group: RunNodeGroupSpec) -> set[str]:
 def _paths_in_env(group: RunNodeGroupSpec) -> Iterator[tuple[str, str]]:
     """Yield the name and value of each variable in `env` that may be a path to read."""
     for name, value in group.boot.env.items():
-        # Python needs none of the ignored files in a folder of the project, such as `src`.
-        is_code = name == "PYTHONPATH" and not value.startswith("../")
-        if not (is_code or re.search(_DESTINATION_VARIABLE, name) or re.search(r"[*?[]", value)):
+        # Inside the project, a variable more often names code or a folder for results.
+        may_be_read = value.startswith("../") or re.search("(?i)data|input", name)
+        if may_be_read and not re.search(_DESTINATION_VARIABLE, name):
             yield name, os.path.normpath(value)
 
 

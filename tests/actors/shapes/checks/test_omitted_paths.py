@@ -177,19 +177,27 @@ def test_a_path_in_env_gets_the_same_notice_as_in_the_command(path):
 
 
 @pytest.mark.parametrize(
-    "line", ["OUTPUT_DIR = 'runs'", "HF_HOME = 'runs'", "PYTHONPATH = 'scans'", "NO_PROXY = '*'"]
+    "line",
+    [
+        "OUTPUT_DIR = 'runs'",
+        "HF_HOME = 'runs'",
+        "PYTHONPATH = 'scans'",
+        "NO_PROXY = '*'",
+        "CHECKPOINT_DIR = 'runs'",
+    ],
 )
 def test_a_variable_that_names_no_data_gets_no_notice(line):
     assert notices("train", f"env.{line}") == []
 
 
 @pytest.mark.parametrize("target", ["keys.env", "home/.ssh", "home/.cache/huggingface", "absent"])
-def test_the_advice_on_a_link_never_sends_a_secret_or_nothing(target, monkeypatch):
+@pytest.mark.parametrize("line", ["env_file = 'keys.env'", "env.TOKEN = 'file:keys.env'"])
+def test_the_advice_on_a_link_never_sends_a_secret_or_nothing(target, line, monkeypatch):
     monkeypatch.setenv("HOME", str(Path("home").absolute()))
     write(Path(), {"keys.env": "A=1", "home/.ssh/id": "", "home/.cache/huggingface/token": ""})
     add({"link": f"->../{target}"})
 
-    [notice] = notices("train", "env_file = 'keys.env'")
+    [notice] = notices("train", line)
 
     assert 'without their targets: "link"; unless' in notice and "inputs" not in notice
 
