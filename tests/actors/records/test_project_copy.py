@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.client.cancellations import _append_job_records
+from cluster_reconciler.actors.control.client.ended_records import append_job_records
 from cluster_reconciler.actors.records.commits import current_commit
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encode_record
 from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
@@ -45,7 +45,7 @@ class Sweep:
 
     def cancel(self, node):
         records = read_records(self.homes)
-        _append_job_records(records, records.starts[0], [job(node, "cancelled")], pytest.fail)
+        append_job_records(records, records.starts[0], [job(node, "cancelled")], pytest.fail)
 
     def outcomes(self):
         return {each.node: each.outcome for each in read_records(self.homes).jobs_of("r")}

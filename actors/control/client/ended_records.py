@@ -1,0 +1,139 @@
+"""Reads the job records of an ended run, and changes them by appending newer versions."""
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.archive import is_superseded
+from cluster_reconciler.actors.control.run_dir.intake import import_archived_runs
+from cluster_reconciler.actors.control.run_dir.recorded import (
+    RecordedSource,
+    records_at_old_paths,
+    records_of,
+)
+from cluster_reconciler.actors.control.run_dir.stored import (
+    RunFiles,
+    saved_status_source,
+)
+from cluster_reconciler.actors.records.homes import (
+    record_folder_in_state_dir,
+    record_folders_by_group,
+)
+from cluster_reconciler.actors.records.logs import copy_records_to_project
+from cluster_reconciler.actors.records.reader import RecordedStart, Records
+from cluster_reconciler.actors.records.writer import RecordFile
+from cluster_reconciler.executors.origins import PROJECT_COPY
+from cluster_reconciler.messages import ShapeError
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.chosen_jobs import chosen_jobs
+from cluster_reconciler.messages.records import JobRecord, task_key
+
+
+def records_of_ended_run(folder: RunFiles) -> tuple[Records, RecordedStart]:
+    """Return all records beside the run's outputs, and the part that belongs to this run.
+
+    Raises RequestRefused if the run did not end cleanly, or has been started again since.
+    """
+    import_archived_runs(folder.origin().project)
+    if isinstance(folder, RecordedSource):
+        folder.reload()
+    records, start = records_of(folder)
+    name = saved_status_source(folder).info().name
+    if start is None:
+        raise RequestRefused(f"cannot change any job: run {name} has ended and has no job records")
+    own = (past.record.id for past in starts_of_same_run(records, start))
+    if is_superseded(folder) or [start.record.id, *own][-1] != start.record.id:
+        raise RequestRefused(
+            f"cannot change the jobs of this ended run, because a newer run of {name} has "
+            "replaced it; choose the latest run"
+        )
+    # Refuse if the run has no recorded end time, because a reconciler on another computer may still
+    # be writing its records.
+    if not start.record.ended_at:
+        cause = (
+            f"the records of run {name} have no end: it was killed, or is still running elsewhere"
+        )
+        raise RequestRefused(f"{cause}; repeat the command on the computer where the run is up")
+    at_old_path = (past for behind in records_at_old_paths(start.project) for past in behind.starts)
+    if any(past.record.id == start.record.id for past in at_old_path):
+        cause = f"the folder of run {name} was renamed as it ran, so its records are in two places"
+        raise RequestRefused(
+            f"{cause}; resume the run with `up -d --keep --resume`, then repeat the command"
+        )
+    return records, start
+
+
+def starts_of_same_run(records: Records, start: RecordedStart) -> list[RecordedStart]:
+    """Return each recorded `up` with the same run name and shape file as `start`, oldest first."""
+    key = start.record.run, start.file
+    return [past for past in records.starts if (past.record.run, past.file) == key]
+
+
+def selected_job_records(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
+    """Return the records of the jobs that the user selected, and of their gangs' other members.
+
+    `words` holds node names, group names or settings such as "lr=0.1".  `start` is the run's saved
+    history.  A job that never started gets a new record.
+    """
+    run = start.record
+    latest = start.latest_job_records()
+    try:
+        names = {*chosen_jobs(words, {n: row for g in run.groups for n, row in g.tasks.items()})}
+    except ShapeError as error:
+        raise RequestRefused(error.reason) from None
+    groups = {*map(group_of, names)}
+    return [
+        latest.get(task_key(group.name, node, values))
+        or JobRecord(
+            id=os.urandom(8).hex(),
+            run=run.run,
+            start=run.id,
+            group=group.name,
+            node=node,
+            values=values,
+            outcome="stopped",
+        )
+        for group in run.groups
+        for node, values in group.tasks.items()
+        if node in names or (group.together and group.name in groups)
+    ]
+
+
+def append_job_records(
+    records: Records, start: RecordedStart, jobs: Iterable[JobRecord], warn: Callable[[str], object]
+) -> None:
+    """Append the records `jobs` to the saved history of an ended run, and sync them to disk.
+
+    A record goes to the file that holds its job or group.  A run without outputs has one file for
+    all groups, and perhaps a copy in the project.  Either may be missing or read-only, so the
+    record goes to each one that can be written.  Raises RequestRefused.
+    """
+    run = start.record
+    homes = record_folders_by_group(run.outputs_to, start.project)
+    usual = record_folder_in_state_dir(start.project), f"{start.project}/{PROJECT_COPY}"
+    files = {home: RecordFile(home, run.id) for home in (*usual, *records.record_folders())}
+    # Append only to record files that already exist.  Their paths are read from records that anyone
+    # may have edited, so creating a file at such a path would be unsafe.
+    files = {home: file for home, file in files.items() if os.path.isfile(file.path)}
+    of_all_groups = []
+    if not any(run.outputs_to.values()):
+        of_all_groups = [file for file in files.values() if os.access(file.path, os.W_OK)]
+    for job in jobs:
+        home = records.outputs_root_of(job) if job.id in start.jobs else homes[job.group]
+        if not of_all_groups and home not in files:
+            cause = f"the records of {job.group} in {home} are missing"
+            raise RequestRefused(
+                f"{cause}; resume the run with `up -d --keep --resume`, then repeat the command"
+            )
+        for file in of_all_groups or [files[home]]:
+            file.add(job)
+    for file in files.values():
+        try:
+            file.sync()
+        except OSError as error:
+            raise RequestRefused(
+                f"the job records in {file.path} cannot be written: {error.strerror}; "
+                "correct that, and repeat the command"
+            ) from None
+    if warning := copy_records_to_project(run, start.project):
+        warn(warning)
