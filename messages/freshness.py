@@ -450,7 +450,19 @@ class _CurrentSources(NamedTuple):
     def decide_done_or_stale(self, made: MadeFrom) -> Done | Stale:
         """Decide whether a job's result is stale, by comparing the hashes that it started with
         (`made`) with the current code, settings, data and upstream results.
+
+        Each accepted version of the code counts too.  If none matches, the reasons are the changes
+        since the version that was accepted last.
         """
+        verdict = self._compare_with_version(made)
+        for accepted in made.accepted_versions() if isinstance(verdict, Stale) else ():
+            verdict = self._compare_with_version(accepted)
+            if isinstance(verdict, Done):
+                return replace(verdict, is_accepted=True)
+        return verdict
+
+    def _compare_with_version(self, made: MadeFrom) -> Done | Stale:
+        """Decide whether a result is stale, if only the code in `made` counts for it."""
         reasons: list[Reason] = [*self._changes_since_try(made)]
         of_steps = [*self._changed_upstream_steps(made)]
         unknown = [*self._uncomparable_parts(made)]

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from enum import Enum
 from hashlib import sha256
-from typing import Literal
+from typing import Literal, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster_reconciler.messages.boot import BootSpec
 from cluster_reconciler.messages.lifecycle import Lifecycle, Pruned, TrainingStep
 from cluster_reconciler.messages.lives import Copy
+from cluster_reconciler.messages.verdicts import FolderDiff
 
 TaskKey = tuple[str, str | tuple[tuple[str, str], ...]]
 """Identifies a task across the starts of a run: its group, and its sorted `matrix` values as they
@@ -158,6 +159,27 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
         return self.settings is None
 
 
+_Try = TypeVar("_Try", bound=Fingerprints)
+
+
+class Acceptance(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The user's declaration that a later version of the code would give the same result."""
+
+    at: datetime
+    code: str | None = None
+    workdir: str | None = None
+    copy_exclude: tuple[str, ...] = ()
+    files: FolderDiff = FolderDiff()
+    """The edits that the user has accepted.  This is empty if the files were unknown."""
+    unlisted_files: int = 0
+    """How many edited files `files` omits, to keep the record small."""
+
+    def applied_to(self, old: _Try) -> _Try:
+        """Return the hashes that the try `old` would have if it had got the accepted code."""
+        settings = old.settings and replace(old.settings, copy_exclude=self.copy_exclude)
+        return replace(old, code=self.code, workdir=self.workdir, settings=settings)
+
+
 class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Hashes of everything that a job started with, including any checkpoint."""
 
@@ -165,6 +187,17 @@ class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=F
     """The distinct fingerprints of all earlier tries whose work the job continued, oldest first.
     It is empty if the job started from scratch.
     """
+    accepted: tuple[Acceptance, ...] = ()
+    """The later versions of the code that count too, oldest first.  A release that ignores this
+    field shows the result as stale, which does no harm.
+    """
+
+    def accepted_versions(self) -> list["MadeFrom"]:
+        """Return a variant of these hashes for each accepted version of the code."""
+        return [
+            replace(each.applied_to(self), checkpoint=tuple(map(each.applied_to, self.checkpoint)))
+            for each in self.accepted
+        ]
 
 
 StoredNumber = int | float | Literal["nan", "inf", "-inf"]
@@ -368,10 +401,15 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         """Return a copy of this job's record with its cancellation undone.
 
         The outcome becomes "failed" if a cause was recorded, and otherwise "stopped".  A pruned
-        trial becomes exempt from pruning.
+        trial becomes exempt from pruning.  It loses its acceptances, because they cover its result
+        so far, and not the training that follows.
         """
         job = replace(self, pruned=None, is_exempt=self.is_exempt or self.pruned is not None)
-        return replace(job, outcome="failed" if self.cause else "stopped")
+        return replace(job.with_acceptances(()), outcome="failed" if self.cause else "stopped")
+
+    def with_acceptances(self, accepted: tuple[Acceptance, ...]) -> "JobRecord":
+        """Return a copy of this record in which exactly these versions of the code are accepted."""
+        return replace(self, made_from=replace(self.made_from, accepted=accepted))
 
 
 def hash_earlier_step(

@@ -176,6 +176,8 @@ class Done(Struct, frozen=True, gc=False, tag=True):
     """
     code_files: tuple[str, ...] = ()
     """The files that the part "code_files" of `unknown` stands for."""
+    is_accepted: bool = False
+    """Whether it ran with other code, and counts only because the user has accepted the edits."""
 
 
 class Stale(Struct, frozen=True, gc=False, tag=True):

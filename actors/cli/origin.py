@@ -24,6 +24,7 @@ from cluster_reconciler.actors.records.holdings import FolderMatch
 from cluster_reconciler.actors.records.pins import pinned_requirement_lines
 from cluster_reconciler.actors.records.reader import Records, read_records
 from cluster_reconciler.actors.records.software import read_package_versions
+from cluster_reconciler.actors.reports.acceptances import AcceptanceView
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.freshness import changes_since_checkpoint
@@ -63,6 +64,7 @@ class _OutputsOrigin(msgspec.Struct, frozen=True):
     cost: float | None = None
     """The cost, if the job lists providers."""
     steps: list[UpstreamStepResults] | None = None
+    accepted: list[AcceptanceView] = []
 
 
 def origin(options: Options, output: Output) -> int:
@@ -140,6 +142,7 @@ def _origin_as_json(result: _OutputsOrigin) -> object:
     named.pop("written", None)
     named |= result.code.json_fields()
     named["changed_since_checkpoint"] = result.changed
+    named["accepted"] = msgspec.to_builtins(result.accepted)
     named["python"] = software.python
     named["packages"] = software.packages if software.has_python_environment else None
     named["image_id"] = software.image_id or None
@@ -160,6 +163,10 @@ def _origin_report_lines(result: _OutputsOrigin) -> Iterator[tuple[str, str]]:
         yield from step.labelled_lines()
     if result.changed:
         yield "continued", f"from a checkpoint that differs in: {', '.join(result.changed)}"
+    for acceptance in result.accepted:
+        at = f"{acceptance.at.astimezone():%Y-%m-%d %H:%M:%S}"
+        yield "accepted", f"{at}, code {acceptance.code}, which did not run:"
+        yield from (("", line) for line in acceptance.file_lines())
     if result.cost is not None:
         yield "cost", f"about {dollars(result.cost)}, for all its rented machines"
     yield from _image_and_package_lines(result.software)
@@ -224,6 +231,7 @@ def _find_outputs_origin(
                 upstream_results_by_step(job, start, records_in, home)
                 if _is_from_last_try(held)
                 else None,
+                [*map(AcceptanceView.of, job.made_from.accepted)],
             )
     if label is None:
         return None

@@ -288,6 +288,8 @@ def decode_record(content: bytes) -> StartRecord | JobRecord:
 def _validated_job_record(job: JobRecord) -> JobRecord:
     """Validate a job record from an untrusted file, and restore its NaN and infinite metrics."""
     _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
+    for acceptance in job.made_from.accepted:
+        _check_times(acceptance.at)
     paths = job.outputs, job.checkpoint, job.patch, job.untracked or "", job.untracked_patch
     if not all(map(is_safe_relative_path, filter(None, paths))):
         raise BadRecordLine

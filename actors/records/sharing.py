@@ -44,7 +44,9 @@ class RecordInterner:
         self._of_job = _FieldInterner(
             "run", "start", "group", "provider", "command", "env", "inputs", "count", "not_finite"
         )
-        self._of_origin = _FieldInterner("code", "command", "settings", "provider", "after")
+        self._of_origin = _FieldInterner(
+            "code", "command", "settings", "provider", "after", "accepted"
+        )
 
     def intern_record(self, record: StartRecord | JobRecord) -> StartRecord | JobRecord:
         """Return an equal record that needs less memory."""

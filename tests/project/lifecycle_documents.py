@@ -34,6 +34,7 @@ from cluster_reconciler.actors.control.api import reports
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.prices.offers import OffersReport
+from cluster_reconciler.actors.reports.acceptances import AcceptReport
 from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
@@ -50,7 +51,7 @@ JSON = (
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
-    HostList, DashboardReport, reports.FetchReport, ResultTable, DiskReport,
+    HostList, DashboardReport, reports.FetchReport, ResultTable, DiskReport, AcceptReport,
 )  # fmt: skip
 """The types that `--json` prints at the top level."""
 

@@ -127,6 +127,11 @@ def _route_existing_run(words: list[str], options: Options, runs: list[RemoteRun
     meant = find(options, runs)
     if not meant:
         return None
+    if options.verb == "accept":
+        raise RequestRefused(
+            "`accept` does not support a run on a controller; `up --resume` keeps stale results, "
+            "and `up --rerun JOB` repeats only the chosen ones"
+        )
     handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
     return _lazy_handler(handler, words, meant)
 

@@ -184,7 +184,7 @@ def test_the_json_output_tests_account_for_every_subcommand():
     verbs = set(re.findall(r"^ {4}(\w+) {2,}", run_verb("--help").out, re.MULTILINE))
     # Those for a running cluster are checked with `control`, `exec` and `web`.
     of_a_run = {"ps", "status", "logs", "events", "apply", "scale", "restart", "stop", "start"}
-    of_a_run |= {"results", "cancel"}
+    of_a_run |= {"results", "cancel", "accept"}
     of_a_run |= {"wait", "fetch", "down", "gc", "hosts", "exec", "cp", "dashboard", "origin"}
     assert verbs - {"init", "schema", *of_a_run} == {
         words.split()[0] for words, kind, _ in DOCUMENTS if kind is not UsageFault

@@ -1,0 +1,121 @@
+"""The subcommand `accept`: declares that edits of the code do not affect an ended run's results."""
+
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import closing
+from typing import TypeVar
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.running.command import confirm, parse_run_and_arguments
+from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
+from cluster_reconciler.actors.control.client.run import connection_of
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.reports.acceptances import (
+    AcceptanceView,
+    AcceptedResults,
+    AcceptReport,
+    RefusedResults,
+)
+from cluster_reconciler.actors.reports.staleness import stale_reason_text
+from cluster_reconciler.actors.resume.accepting import EndedRunResults, Proposal
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.executors.support.text import join_first_few
+from cluster_reconciler.messages.addresses import natural_sort_key
+from cluster_reconciler.messages.records import JobRecord
+
+_Key = TypeVar("_Key", bound=Hashable)
+_MIXED_CODE = "continued from files that older code wrote"
+
+
+@with_error_reporting
+def accept(options: Options, output: Output) -> int:
+    """Accept the edits for the chosen results.  Return 2 if any of those stays stale."""
+    run, words = parse_run_and_arguments(options, output, results=True)
+    if not run.has_ended():
+        raise RequestRefused(
+            f"cannot accept edits, because run {run.name} has not ended; let it finish, or end it "
+            "with `down`"
+        )
+    with closing(EndedRunResults(connection_of(run).current_files(), words)) as results:
+        report = (_withdraw if options.undo else _accept)(results, options, output)
+    if options.json:
+        output.data(as_json(report))
+    return INVALID if report.refused else DONE
+
+
+def _accept(results: EndedRunResults, options: Options, output: Output) -> AcceptReport:
+    """Show the edits, ask for confirmation, and record the acceptance."""
+    proposal = results.propose()
+    report = AcceptReport(accepted=_by_acceptance(proposal.accepted), refused=_refusals(proposal))
+    output.inform_escaped(*results.warnings, *map(_refusal_line, report.refused))
+    if not report.accepted:
+        output.inform("nothing was accepted" if report.refused else "none of the results is stale")
+        return report
+    text = "\n".join(_edit_lines(report.accepted))
+    if not options.json:
+        output.data(text)
+    if not options.yes:
+        question = "would these jobs give the same results with these edits?"
+        confirm(question, text, "nothing was accepted", options, output)
+    results.accept(proposal, output.inform_escaped)
+    count = counted(len(proposal.accepted), "result")
+    output.inform(f"accepted the edits for {count}; `accept --undo` withdraws that")
+    if any(map(results.is_unreplaced, proposal.accepted)):
+        output.inform("the last `up` was to repeat some of these results; `up --stale` keeps them")
+    return report
+
+
+def _withdraw(results: EndedRunResults, options: Options, output: Output) -> AcceptReport:
+    """Withdraw the latest acceptance, and show the edits that it covered."""
+    jobs = results.withdraw(output.inform_escaped)
+    report = AcceptReport(withdrawn=_by_acceptance(jobs))
+    output.inform_escaped(*results.warnings)
+    if not options.json:
+        output.data("\n".join(_edit_lines(report.withdrawn)))
+    output.inform(f"withdrew the acceptance of these edits for {counted(len(jobs), 'result')}")
+    return report
+
+
+def _nodes_by(pairs: Iterable[tuple[_Key, JobRecord]]) -> list[tuple[_Key, tuple[str, ...]]]:
+    """Return each distinct key with the sorted names of its jobs."""
+    nodes: dict[_Key, list[str]] = {}
+    for key, job in pairs:
+        nodes.setdefault(key, []).append(job.node)
+    return [(key, (*sorted(names, key=natural_sort_key),)) for key, names in nodes.items()]
+
+
+def _by_acceptance(jobs: Iterable[JobRecord]) -> tuple[AcceptedResults, ...]:
+    """Group the jobs that have the same last acceptance."""
+    alike = _nodes_by((job.made_from.accepted[-1], job) for job in jobs)
+    return tuple(AcceptedResults(nodes, AcceptanceView.of(last)) for last, nodes in alike)
+
+
+def _refusals(proposal: Proposal) -> tuple[RefusedResults, ...]:
+    """Group the results that stay stale for the same reasons."""
+    reasons = ((causes, job) for job, causes in proposal.refused)
+    return (
+        *(
+            RefusedResults(nodes, "other_change", tuple(map(stale_reason_text, causes)))
+            for causes, nodes in _nodes_by(reasons)
+        ),
+        *(
+            RefusedResults(nodes, "mixed_code", (cause,))
+            for cause, nodes in _nodes_by((_MIXED_CODE, job) for job in proposal.unnamed)
+        ),
+    )
+
+
+def _refusal_line(refused: RefusedResults) -> str:
+    """Say why these results stay stale, and what to do about it."""
+    nodes, reasons = join_first_few(refused.nodes), join_first_few(refused.reasons, 3, "; ")
+    if refused.cause == "mixed_code":
+        return f"not accepted: {nodes} {reasons}; if those files were right, name each such job"
+    return f"not accepted: {nodes} would still be stale ({reasons})"
+
+
+def _edit_lines(accepted: Sequence[AcceptedResults]) -> Iterator[str]:
+    """Yield the names of each set of jobs, followed by the edited files."""
+    for results in accepted:
+        yield printable(f"{join_first_few(results.nodes)}:")
+        yield from (printable(f"  {line}") for line in results.acceptance.file_lines())

@@ -1,0 +1,355 @@
+"""`accept` keeps results through a harmless edit of the code, and hides nothing else."""
+
+import io
+import shutil
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import connect
+from tests.kits.exec_kit import provider_table
+from tests.kits.file_trees import write
+from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
+PIPELINE = """
+name = "job"
+[groups.trial]
+matrix.x = [1, 2]
+parallel = 1
+retries = 0
+copy = "code"
+inputs.data = "data"
+outputs = ["model"]
+command = "echo trial$x >> HERE/ran; while [ -e HERE/hold ]; do sleep 0.05; done; sh train.sh"
+[groups.eval]
+after = ["trial"]
+restart = "never"
+copy = "code"
+outputs = ["score"]
+command = "echo eval >> HERE/ran; sh eval.sh"
+"""
+FILES = {
+    "code/train.sh": "echo $x > model",
+    "code/eval.sh": "cat outputs/trial-*/model > score",
+    "code/plot.sh": "plot",
+    "data/set": "1",
+}
+ALL = ["eval-0", "trial-0", "trial-1"]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(user, monkeypatch):
+    write(Path("project"), FILES | {"cluster.toml": PIPELINE.replace("HERE", str(user.folder))})
+    monkeypatch.chdir("project")
+    (user.folder / "ran").touch()
+
+
+@pytest.fixture
+def finished(user):
+    user("up")
+    ran(user)
+    return user
+
+
+def edit(path, old, new):
+    assert old in Path(path).read_text()
+    Path(path).write_text(Path(path).read_text().replace(old, new))
+
+
+def append(path):
+    with Path(path).open("a") as file:
+        file.write("\n# edited")
+
+
+def ran(user):
+    """Return the jobs that have started since the last call."""
+    names = (user.folder / "ran").read_text().split()
+    (user.folder / "ran").write_text("")
+    return sorted(names)
+
+
+def stale(user):
+    """Return the stale jobs, on which `status`, `results` and `plan` must agree."""
+    names = sorted(node["node"] for node in user.json("status")["nodes"] if node["stale"])
+    table = user.json("results")
+    assert {*table["stale"]} == {row["node"] for row in table["rows"]}.intersection(names)
+    plans = user.json("plan --stale")["jobs"]
+    assert sorted(job["node"] for job in plans if job["reasons"]) == names
+    return names
+
+
+def nodes_of(sets):
+    return sorted(node for each in sets for node in each["nodes"])
+
+
+def test_accepted_results_are_up_to_date_until_the_next_edit(finished):
+    user = finished
+    code = user.json("origin outputs/trial-0")["code"]
+    append("code/plot.sh")
+    Path("code/style.sh").touch()
+    assert "cannot affect the results, `accept` keeps them" in user("plan --stale")
+
+    said = user("accept --yes")
+
+    assert "eval-0, trial-0, trial-1:\n  changed  plot.sh\n  added    style.sh\n" in said
+    assert stale(user) == []
+    assert "2 done (edits of the code were accepted)" in user("plan --stale")
+    assert "none of the results is stale" in user("accept --yes")
+
+    # and a later start keeps them, also after a file was added
+    Path("code/notes").touch()
+    user("up --stale")
+    assert (ran(user), stale(user)) == ([], [])
+
+    # and the origin has both the code that ran and the acceptance
+    origin = user.json("origin outputs/trial-0")
+    [accepted] = origin["accepted"]
+    assert origin["code"] == code != accepted["code"]
+    assert (accepted["changed"], accepted["added"]) == (["plot.sh"], ["style.sh"])
+    assert "which did not run:\n           changed  plot.sh" in user("origin outputs/trial-0")
+
+    # but an edit of a file that came with the accepted code makes them stale
+    append("code/style.sh")
+    assert stale(user) == ALL
+    assert "2 stale (style.sh has changed)" in user("plan --stale")
+
+
+def test_the_code_that_ran_still_counts_and_a_repeat_has_no_acceptance(finished):
+    append("code/plot.sh")
+    finished("accept --yes")
+
+    Path("code/plot.sh").write_text(FILES["code/plot.sh"])
+
+    assert stale(finished) == [] and "accepted" not in finished("plan --stale")
+    finished("up --rerun trial-0")
+    assert finished.json("origin outputs/trial-0")["accepted"] == []
+
+
+def test_undo_withdraws_one_acceptance_at_a_time(finished):
+    user = finished
+    append("code/plot.sh")
+    user("accept trial --yes")
+    user("accept eval --yes")
+    user("up --resume")
+
+    assert nodes_of(user.json("accept --undo")["withdrawn"]) == ["eval-0"]
+    assert stale(user) == ["eval-0"]
+    assert "trial-1:\n  changed  plot.sh" in user("accept --undo x=2")
+    assert stale(user) == ["eval-0", "trial-1"]
+    assert user.json("origin outputs/trial-1")["accepted"] == []
+    assert "nothing to undo" in user("accept --undo eval", code=2)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda: edit("cluster.toml", "sh train.sh", "sh  train.sh"), "the command or env has"),
+        (lambda: append("data/set"), "data/set has changed"),
+        (lambda: append("outputs/trial-0/model"), "its outputs were edited"),
+        (lambda: shutil.rmtree("outputs/trial-0"), "its outputs are gone"),
+    ],
+    ids=["command", "data", "edited outputs", "deleted outputs"],
+)
+def test_no_other_change_is_accepted_and_later_steps_stay_stale(finished, change, reason):
+    append("code/plot.sh")
+    change()
+
+    report = finished.json("accept trial-0 eval --yes", code=2)
+
+    refused = {node: each["reasons"] for each in report["refused"] for node in each["nodes"]}
+    assert report["accepted"] == [] and stale(finished) == ALL
+    assert reason in refused["trial-0"][0]
+    assert refused["eval-0"] == ["after trial, which is stale"]
+
+
+def test_a_step_is_refused_if_it_is_current_only_with_a_refused_acceptance(user):
+    # given a single training whose outputs are gone, which alone makes no later step stale
+    edit("cluster.toml", "matrix.x = [1, 2]", "env.x = '1'\nrestart = 'on-failure'")
+    user("up")
+    shutil.rmtree("outputs/trial-0")
+    append("code/plot.sh")
+
+    report = user.json("accept --yes", code=2)
+
+    assert (report["accepted"], nodes_of(report["refused"])) == ([], ["eval-0", "trial-0"])
+
+
+def test_new_results_of_an_earlier_step_cannot_be_accepted(finished):
+    # given new trainings, whose evaluation failed before it could replace the old one
+    edit("code/train.sh", "$x", "new$x")
+    whole = Path("cluster.toml").read_text()
+    edit("cluster.toml", "restart =", "setup = 'false'\nrestart =")
+    finished("up --stale", code=5)
+    Path("cluster.toml").write_text(whole)
+
+    said = finished("accept --yes", code=2)
+
+    assert "eval-0 would still be stale (after trial, which has newer results)" in said
+
+
+def test_a_job_that_continued_from_older_code_is_accepted_only_by_name(user):
+    # given a trial that left a wrong file, and continued from it after the fix
+    edit("code/train.sh", "echo $x > model", "echo $x >> model; [ $x = 1 ]")
+    user("up", code=5)
+    edit("code/train.sh", "; [ $x = 1 ]", "")
+    user("up --resume")
+
+    report = user.json("accept trial --yes", code=2)
+
+    assert nodes_of(report["accepted"]) == ["trial-0"]
+    assert [(each["nodes"], each["cause"]) for each in report["refused"]] == [
+        (["trial-1"], "mixed_code")
+    ]
+    assert "changed  train.sh" in user("accept trial-1 --yes")
+    assert stale(user) == []
+    assert user.json("origin outputs/trial-1")["changed_since_checkpoint"] == ["code"]
+
+
+def test_an_interrupted_repeat_costs_only_the_job_that_had_started(finished):
+    user = finished
+    append("code/plot.sh")
+    (user.folder / "hold").touch()
+    user("up -d --stale")
+    until((user.folder / "ran").read_text)
+    assert "has not ended" in user("accept --yes", code=2)
+    user("down")
+    (user.folder / "hold").unlink()
+    assert ran(user) == ["trial1"]
+
+    assert "`up --stale` keeps them" in user("accept trial --yes")
+
+    user("up --stale")
+    assert (ran(user), stale(user)) == (["eval", "trial1"], [])
+
+
+def test_a_killed_run_is_refused(user):
+    (user.folder / "hold").touch()
+    user("up -d")
+    user.kill()
+
+    assert "has not ended" in user("accept --yes", code=2)
+
+
+class Terminal(io.StringIO):
+    def __init__(self, answer, meanwhile=bool):
+        super().__init__(answer)
+        self.meanwhile = meanwhile
+
+    def isatty(self):
+        return True
+
+    def readline(self):
+        self.meanwhile()
+        return super().readline()
+
+
+def test_only_what_the_user_has_seen_and_confirmed_is_accepted(finished, monkeypatch):
+    user = finished
+    append("code/plot.sh")
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    assert "add --yes" in user("accept", code=2)
+    monkeypatch.setattr("sys.stdin", Terminal("\n"))
+    assert "nothing was accepted" in user("accept", code=2)
+    monkeypatch.setattr("sys.stdin", Terminal("y\n", lambda: user("up --rerun eval")))
+    assert "meanwhile" in user("accept", code=2)
+    assert stale(user) == ALL
+
+    # when another file is edited while the question is open, then that edit is not accepted
+    monkeypatch.setattr("sys.stdin", Terminal("y\n", lambda: append("code/train.sh")))
+    user("accept")
+
+    assert "2 stale (train.sh has changed)" in user("plan --stale")
+
+
+@pytest.mark.parametrize("records", ["outputs", ".cluster-results"])
+def test_a_clone_honours_an_acceptance_and_can_withdraw_it(user, monkeypatch, records):
+    if records != "outputs":
+        Path("cluster.toml").write_text(
+            "[groups.trial]\nmatrix.x = [1, 2]\ncopy = 'code'\ncommand = 'echo loss $x'\n"
+            "scalars.loss = 'loss {}'"
+        )
+    user("up")
+    append("code/plot.sh")
+    user("accept --yes")
+    git = "git", "-c", "user.name=A", "-c", "user.email=a@example.org"
+    for words in "init", "add -f .", "commit -m results", "clone . ../clone":
+        subprocess.run([*git, *words.split()], check=True, capture_output=True)
+
+    with monkeypatch.context() as elsewhere:
+        elsewhere.chdir("../clone")
+        elsewhere.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+        Path("code/notes").touch()
+        assert stale(user) == []
+        user("accept --undo")
+        assert "trial-0" in stale(user)
+
+    # and the withdrawal counts in the first project, once that has the clone's records
+    shutil.copytree(f"../clone/{records}/.results", f"{records}/.results", dirs_exist_ok=True)
+    assert "trial-0" in stale(user)
+
+
+def test_a_new_trial_is_pruned_against_accepted_ones(user):
+    Path("cluster.toml").write_text(
+        "[groups.trial]\nmatrix.x = [1, 2, 3]\nparallel = 1\ncopy = 'code'\noutputs = ['model']\n"
+        f"command = 'echo $x | tee model >> {user.folder}/ran; echo step 10: loss $x; "
+        "echo step 11: training; [ $x -lt 3 ] || exec sleep 999'\n"
+        "scalars = { step = 'step {}:', loss = 'loss {}' }\n"
+        "prune = { minimize = 'loss', after = 10 }"
+    )
+    user("up")
+    ran(user)
+    append("code/plot.sh")
+    assert nodes_of(user.json("accept --yes")["accepted"]) == ["trial-0", "trial-1", "trial-2"]
+    edit("cluster.toml", "[1, 2, 3]", "[1, 2, 3, 4]")
+
+    assert "pruned at step 10: loss 4, rank 4 of 4" in user("up --stale")
+
+    assert (ran(user), stale(user)) == (["4"], [])
+    assert [row["note"] for row in connect().results().rows][2].startswith("pruned at step 10")
+
+
+def test_code_in_a_workdir_is_accepted_too(user):
+    Path("cluster.toml").write_text(
+        "[groups.job]\nrestart = 'never'\nworkdir = 'code'\ncommand = 'sh train.sh'\n"
+        "outputs = ['model']"
+    )
+    user("up")
+    append("code/train.sh")
+
+    assert "job-0:\n  changed  train.sh" in user("accept --yes")
+
+    assert stale(user) == []
+    append("code/train.sh")
+    assert stale(user) == ["job-0"]
+
+
+@pytest.mark.server
+def test_a_week_on_a_host_ends_without_a_stale_row_or_a_needless_training(user, tmp_path):
+    with ExitStack() as stack:
+        text = Path("cluster.toml").read_text().replace("copy =", "provider = 'ssh'\ncopy =")
+        Path("cluster.toml").write_text(text + provider_table("ssh", tmp_path, stack))
+
+        # given a bug in one trial, and its fix
+        edit("code/train.sh", "echo $x > model", "echo $x > model; [ $x = 1 ]")
+        user("up", code=5)
+        edit("code/train.sh", "; [ $x = 1 ]", "")
+        user("accept --yes")
+        user("up --stale")
+        assert ran(user) == ["eval", "trial1", "trial2", "trial2"]
+
+        # and an edited plot script, a new evaluation and three more settings
+        append("code/plot.sh")
+        user("accept --yes")
+        edit("code/eval.sh", "cat", "sort -r")
+        user("accept trial --yes")
+        edit("cluster.toml", "[1, 2]", "[1, 2, 3, 4, 5]")
+        user("up --stale")
+
+        assert (ran(user), stale(user)) == (["eval", "trial3", "trial4", "trial5"], [])
+        assert Path("outputs/eval-0/score").read_text().split() == ["5", "4", "3", "2", "1"]
+        edits = [each["changed"] for each in user.json("origin outputs/trial-0")["accepted"]]
+        assert edits == [["train.sh"], ["plot.sh"], ["eval.sh"]]
