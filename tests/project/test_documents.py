@@ -3,6 +3,7 @@
 import ast
 import builtins
 import contextlib
+import csv
 import os
 import re
 import signal
@@ -86,6 +87,15 @@ def test_documented_commands_and_snippets_run_and_leave_no_machine(document, wor
         process.communicate()
 
 
+def write_table_and_row_files(folder, group, table):
+    """Save `table` as the group's matrix, and create each file that its rows name."""
+    rows = csv.DictReader(table.splitlines())
+    files = {row[column]: "" for row in rows for column in group["row_files"]}
+    for path, text in (files | {group["matrix"]: table}).items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text)
+
+
 @pytest.mark.scan
 @pytest.mark.parametrize("document", [page for page in DOCUMENTS if blocks(page, "toml")])
 def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
@@ -101,6 +111,8 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
                 for source in (group.get("copy", "."), *group.get("inputs", {}).values()):
                     (tmp_path / source).mkdir(parents=True, exist_ok=True)
                 (tmp_path / group.get("env_file", ".env")).touch()
+                if "row_files" in group:
+                    write_table_and_row_files(tmp_path, group, blocks(document, "csv")[0])
             for pattern in re.findall(r'files = "(.+?)"', text):
                 (tmp_path / pattern).parent.mkdir(exist_ok=True)
                 (tmp_path / pattern.replace("*", "a")).touch()

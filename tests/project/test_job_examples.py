@@ -23,6 +23,13 @@ def test_the_shape_files_shown_in_the_job_guides_match_the_example_files(reposit
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
+@pytest.mark.scan
+def test_the_sweeps_guide_shows_both_shape_files_of_the_evaluation_example():
+    files = [read(f"examples/evaluation/{name}.toml") for name in ("train", "evaluate")]
+
+    assert blocks("docs/guides/sweeps.md", "toml")[1:3] == files
+
+
 @pytest.mark.process
 def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(
     repository, monkeypatch, tmp_path

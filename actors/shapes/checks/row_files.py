@@ -201,10 +201,12 @@ def _row_file_clashes(
             return "holds your scripts too", "keep a row's files in a folder of their own"
         is_result = source.startswith(results) or any(_contains_path(source, at) for at in results)
         if top == RESERVED or is_result:
-            return (
-                "is where outputs are fetched to",
-                "move it; to read another job's results, use `after`",
+            remedy = (
+                "to give each task one result of a sweep, "
+                'see "Evaluate each trial" in docs/guides/sweeps.md; '
+                "to read all results of a group, use `after`; if it is not a result, move it"
             )
+            return "is where outputs are fetched to", remedy
         if top in taken and source != f"{files.folder}/{name}":
             return f"arrives in {top}/, a name that is taken in copy", "rename the variable"
         for other in lifecycle.inputs:
