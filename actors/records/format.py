@@ -48,6 +48,7 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The values of each wanted task, by the name of its node."""
     rows: tuple[Row, ...] = ()
     """Every row that the `matrix` has had, at the number of its node."""
+    open_matrix: bool = False
     after: tuple[str, ...] = ()
     together: bool = False
     outputs: tuple[str, ...] = ()

@@ -39,6 +39,7 @@ def group_record(
         providers=tuple(entry.provider for entry in group.providers),
         tasks={str(node): row for node, row in shape.tasks_of(group).items()},
         rows=tuple(shape.rows.get(group.group_id, ())),
+        open_matrix=group.open_matrix,
         after=tuple(group.after),
         together=lifecycle.together,
         outputs=lifecycle.outputs,

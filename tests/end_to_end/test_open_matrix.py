@@ -67,6 +67,23 @@ def test_added_rows_outlast_a_kill_and_an_apply(user):
     assert starts() == ["a", "b", "c"]
 
 
+def test_the_advice_after_a_failure_omits_rerun_which_an_open_matrix_refuses(user):
+    # given a task that leaves a file and fails
+    file = Path("cluster.toml")
+    file.write_text(file.read_text().replace('; done"', '; done; false"'))
+    user("up -d")
+    assert scores("a") == "a"
+
+    # when the run ends
+    run = connect()
+    run.close_matrix("trial")
+    until(run.has_ended)
+
+    # then only resuming is suggested
+    said = user("wait", code=5)
+    assert "--resume" in said and "--rerun" not in said
+
+
 def test_a_takeover_with_another_command_does_not_answer_with_the_old_result(user):
     user("up -d")
     assert scores("a") == "a"

@@ -164,6 +164,39 @@ def test_a_program_whose_start_is_refused_can_listen_on_the_same_port_again(user
     assert ran(user) == ["eval", "report", "train0.1", "train0.2"]
 
 
+def fail_one_training():
+    """Let both trainings write a wrong output, and one of them fail afterwards."""
+    Path("code/train.sh").write_text("echo wrong >> out; test $lr = 0.1")
+
+
+def test_a_failed_job_that_left_files_is_told_how_to_start_without_them(user):
+    # given a training that leaves a wrong file and fails
+    fail_one_training()
+
+    # then the advice names the command that starts without that file
+    for said in user("up", code=5), user("wait", code=5):
+        assert "train-1 left files" in said and "`up --rerun train-1`" in said
+
+    # when the user fixes the code and resumes anyway, then the warning names that command too
+    Path("code/train.sh").write_text("echo right >> out")
+    assert "end this run and use --rerun train-1, or --stale" in user("up --resume")
+
+    # and the command gives a right result
+    user("up --rerun train-1")
+    assert Path("outputs/train-1/out").read_text() == "right\n"
+
+
+@pytest.mark.parametrize(
+    ("keys", "script"), [("", "false"), ("workdir = 'code'", "touch out; false")]
+)
+def test_rerun_is_not_suggested_if_it_would_remove_no_files(user, keys, script):
+    Path("cluster.toml").write_text(
+        f"[groups.t]\nrestart = 'never'\noutputs = ['out']\ncommand = '{script}'\n{keys}"
+    )
+
+    assert "--rerun" not in user("up", code=5)
+
+
 def test_a_task_that_fails_on_its_restored_output_is_told_how_to_start_without_it(user):
     def write(rows):
         Path("cluster.toml").write_text(
