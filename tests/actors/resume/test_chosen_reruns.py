@@ -186,6 +186,26 @@ def test_a_failed_job_that_left_files_is_told_how_to_start_without_them(user):
     assert Path("outputs/train-1/out").read_text() == "right\n"
 
 
+@pytest.mark.parametrize("flag", ["--resume", "--rerun train-1"])
+def test_the_hint_for_an_edited_evaluation_survives_an_earlier_fix_of_the_training(user, flag):
+    # given a sweep that was finished after a fix, so that the older training is stale
+    fail_one_training()
+    user("up", code=5)
+    Path("code/train.sh").write_text("echo right >> out")
+    user(f"up {flag}")
+    assert "if the edit" not in user("plan --stale")
+
+    # when only the evaluation is edited
+    Path("code/eval.sh").write_text("echo new > out")
+
+    # then the plan still offers to keep the trainings
+    assert "only to eval, `up --rerun eval` runs 2 jobs" in user("plan --stale")
+
+    # but not once the training is edited again
+    Path("code/train.sh").write_text("echo other > out")
+    assert "if the edit" not in user("plan --stale")
+
+
 @pytest.mark.parametrize(
     ("keys", "script"), [("", "false"), ("workdir = 'code'", "touch out; false")]
 )
