@@ -392,6 +392,11 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         """Return whether the task needs no further try, because it succeeded or was cancelled."""
         return self.outcome in {"succeeded", "cancelled"}
 
+    @property
+    def is_succeeded_or_pruned(self) -> bool:
+        """Return whether the job has a result that an edit can make stale."""
+        return self.outcome == "succeeded" or bool(self.pruned and not self.pruned.cancelled)
+
     def cancelled(self) -> "JobRecord":
         """Return a copy of this unsuccessful job's record that is marked as cancelled."""
         cause = "" if self.outcome == "skipped" else self.cause

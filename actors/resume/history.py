@@ -19,8 +19,8 @@ class ReusableJobs(Struct, frozen=True):
     records: dict[TaskKey, JobRecord]
     """The records, beginning with those of the latest start."""
     asked_again: set[TaskKey]
-    """The successes that a later start set out to repeat, without getting to them.  That start may
-    have been a mistake, so they still count if they are known to be current.
+    """The successes and pruned trials that a later start set out to repeat, without getting to
+    them.  That start may have been a mistake, so they still count if they are known to be current.
     """
     false_starts: dict[TaskKey, JobRecord] = {}
     """The failures that were passed over.  Each stands unless an earlier success still counts."""
@@ -108,7 +108,7 @@ def reusable_jobs(
                 continue
             if task not in wanted_later:
                 standing.records[task] = job
-            elif job.outcome == "succeeded":
+            elif job.is_succeeded_or_pruned:
                 standing.records[task] = job
                 standing.asked_again.add(task)
         wanted_later.update(wanted, asked)

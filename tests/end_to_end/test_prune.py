@@ -84,6 +84,28 @@ def test_a_poor_trial_is_pruned_after_a_kill_and_a_new_row_is_compared_with_all(
     assert "this start keeps 3 stale jobs (the command or env has changed)" in output
 
 
+@pytest.mark.parametrize("parallel", ["parallel = 4", "parallel = 1\nmax_failures = 1"])
+def test_a_pruned_trial_is_kept_when_a_typo_is_undone(user, parallel):
+    # given a search with a pruned trial, and a typo that has failed or skipped every trial
+    edit("parallel = 4", f'{parallel}\nrestart = "never"')
+    Path("report").touch()
+    assert "2 of 3 jobs succeeded, 1 pruned" in user("up")
+    edit("echo $x >> ", "if (; echo $x >> ")
+    user("up --stale", code=5)
+
+    # when the typo is replaced by another edit, then the pruned trial is due like the others
+    edit("if (; ", "true; ")
+    assert "would run 3 of 3 jobs" in user("plan --stale")
+
+    # when the typo is undone, then no trial runs again
+    edit("true; ", "")
+    assert "2 of 3 jobs succeeded, 1 pruned" in user("up --stale")
+    assert sorted(starts()) == ["1", "2", "3"]
+    assert connect().results().rows[2]["loss"] == 3
+    assert Path("outputs/trial-2/saved").read_text() == "3\n"
+    assert "would run 0 of 3 jobs" in user("plan --resume")
+
+
 def test_a_plan_outlasts_the_pruning_of_a_trial_but_no_other_change(user):
     # given a plan that adds a row and edits the code, and a trial that is pruned afterwards
     script = Path("code/train.py")
