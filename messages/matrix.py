@@ -134,6 +134,20 @@ def _candidate_row_indexes(known: Rows, rows: Rows) -> Iterable[int]:
     return compress(count(), map(values.issuperset, map(dict.values, known)))
 
 
+def rows_missing_from_repeat(earlier: Rows, later: Rows) -> list[Row]:
+    """Return the `earlier` rows that the `later` matrix lacks, if it evidently repeats them.
+
+    It does if it has more than half of those rows and no others, although it may add variables.  A
+    smaller part is probably a deliberate choice, such as the best few settings.
+    """
+    names = {name for row in earlier for name in row}
+    rows = {row_identity(row): row for row in earlier}
+    repeated = {row_identity({name: row[name] for name in names & row.keys()}) for row in later}
+    if not repeated <= rows.keys() or 2 * len(repeated) <= len(rows):
+        return []
+    return [row for identity, row in rows.items() if identity not in repeated]
+
+
 def variables_in(text: str) -> list[str]:
     """Return the names that the text uses as `$name` or `${name}`."""
     return [bare or braced for bare, braced in _VARIABLE.findall(text)]

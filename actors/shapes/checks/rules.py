@@ -10,7 +10,10 @@ from cluster_reconciler.actors.shapes.checks.kinds import (
     check_provider_specific_keys,
     check_providers,
 )
-from cluster_reconciler.actors.shapes.checks.matrix import warn_of_matrix_misuse
+from cluster_reconciler.actors.shapes.checks.matrix import (
+    warn_of_matrix_misuse,
+    warn_of_rows_missing_in_later_steps,
+)
 from cluster_reconciler.actors.shapes.checks.notify import check_notify
 from cluster_reconciler.actors.shapes.checks.ready import check_readiness
 from cluster_reconciler.actors.shapes.checks.shell import check_shell
@@ -86,6 +89,7 @@ def check_groups(document: Document, checked: CheckedFile) -> None:
         check_copy_exclude(document, checked, path)
     if document.advises:
         _warn_of_command_mistakes(document, checked)
+        warn_of_rows_missing_in_later_steps(document, checked.groups)
     _check_group_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}
     for path, name in checked.texts["group_id"].items():

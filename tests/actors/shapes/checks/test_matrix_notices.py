@@ -207,3 +207,45 @@ def test_a_script_that_reads_its_only_setting_itself_gets_no_notice():
     Path("train.py").write_text('lr = float(os.getenv("lr"))')
 
     assert notices(GRID, "python train.py") == []
+
+
+def notices_of_pipeline(earlier, later, after="['trial']"):
+    """Return the notices about missing rows in `later`, the matrix of a step after a sweep."""
+    trial = f"[groups.trial]\nparallel = 1\ncommand = 'train'\nmatrix = {earlier}"
+    texts = notices(f"after = {after}\n{later and 'matrix = '}{later}\n{trial}")
+    return [text for text in texts if "repeats the matrix" in text]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "named"),
+    [
+        ("{ lr = [1, 2, 3] }", "{ lr = [2, 1] }", "lr=3"),
+        ("{ lr = [1, 2, 3], s = [1, 2] }", "{ s = [1, 2], lr = [1, 2] }", "lr=3 s=1; lr=3 s=2"),
+        ("{ lr = [1, 2, 3] }", "{ lr = [1, 2], split = ['val', 'test'] }", "lr=3"),
+        ("[{ a = 1 }, { a = 2, b = 1 }, { b = 3 }]", "[{ a = 1 }, { a = 2, b = 1 }]", "b=3"),
+    ],
+)
+def test_a_step_that_repeats_a_matrix_is_told_which_rows_it_lacks(earlier, later, named):
+    (text,) = notices_of_pipeline(earlier, later)
+
+    assert f"t repeats the matrix of trial, but has no task for {named}; add" in text
+    assert notices_of_pipeline(earlier, later, after="[]") == []
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later"),
+    [
+        pytest.param("{ lr = [1, 2, 3] }", "{ lr = [3, 2, 1] }", id="the same rows"),
+        pytest.param("{ lr = [1, 2, 3] }", "", id="one job for all"),
+        pytest.param("{ lr = [1, 2], seed = [1, 2] }", "{ lr = [1, 2] }", id="a mean over seeds"),
+        pytest.param("{ lr = [1, 2, 3] }", "{ split = [1, 2] }", id="other variables"),
+        pytest.param("{ lr = [1, 2, 3, 4] }", "{ lr = [1, 2] }", id="the best few"),
+        pytest.param("{ lr = [1, 2, 3] }", "{ lr = [2, 2.5, 3] }", id="a finer search"),
+        pytest.param("{ f = { files = '*.csv' } }", "{ f = { files = 'a*.csv' } }", id="files"),
+    ],
+)
+def test_an_ordinary_pipeline_gets_no_notice_about_missing_rows(earlier, later):
+    for name in "a1", "a2", "b":
+        Path(f"{name}.csv").write_text(name)
+
+    assert notices_of_pipeline(earlier, later) == []
