@@ -130,6 +130,9 @@ def _print_rerun_hint(status: RunStatus, output: Output) -> None:
         output.inform_escaped(
             results.rerun_hint(status, hint(folder, "restart --failed"), is_up=True)
         )
+        output.inform_escaped(
+            *results.fresh_start_hints(status, with_stale=can_restore, is_up=True)
+        )
         if can_restore:
             again = rerun_instruction(folder, run.file, background=run.background, mode=mode)
             output.inform_escaped(

@@ -186,6 +186,15 @@ def test_a_failed_job_that_left_files_is_told_how_to_start_without_them(user):
     assert Path("outputs/train-1/out").read_text() == "right\n"
 
 
+def test_a_run_that_is_still_up_must_end_before_a_job_starts_without_its_files(user):
+    # given a run that stays up after a training has left a wrong file and failed
+    fail_one_training()
+    user("up -d --keep")
+
+    # then the advice has both commands
+    until(lambda: "use `down` and then `up -d --rerun train-1`" in user("wait", code=5))
+
+
 @pytest.mark.parametrize("flag", ["--resume", "--rerun train-1"])
 def test_the_hint_for_an_edited_evaluation_survives_an_earlier_fix_of_the_training(user, flag):
     # given a sweep that was finished after a fix, so that the older training is stale
