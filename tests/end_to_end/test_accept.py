@@ -312,6 +312,21 @@ def test_a_new_trial_is_pruned_against_accepted_ones(user):
     assert [row["note"] for row in connect().results().rows][2].startswith("pruned at step 10")
 
 
+def test_results_are_found_and_accepted_in_a_renamed_outputs_folder(user):
+    Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
+    user("up")
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    Path("outputs").rename("models")
+    append("code/plot.sh")
+    assert stale(user) == ["trial-0", "trial-1"]
+
+    user("accept --yes")
+
+    folders = [Path(row["folder"]).resolve() for row in user.json("results")["rows"]]
+    assert folders == [Path(f"models/trial-{number}").resolve() for number in (0, 1)]
+    assert stale(user) == []
+
+
 def test_code_in_a_workdir_is_accepted_too(user):
     Path("cluster.toml").write_text(
         "[groups.job]\nrestart = 'never'\nworkdir = 'code'\ncommand = 'sh train.sh'\n"
