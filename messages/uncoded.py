@@ -164,6 +164,22 @@ def is_unknown_request_error(error: str) -> bool:
     return error.startswith("the reconciler does not understand the request")
 
 
+def is_mid_run_summary(summary_fault: str) -> bool:
+    """Return whether a record's `summary_fault` says that its metrics were read while it ran."""
+    # Versions 0.5.0 to 0.8.0 wrote "numbers".
+    return summary_fault in {
+        "the summary was copied while the job ran, and may lack its last numbers",
+        "the summary was copied while the job ran, and may lack its last metrics",
+    }
+
+
+def has_hidden_texts(summary_fault: str) -> bool:
+    """Return whether a record's `summary_fault` says that all its text values were masked."""
+    return summary_fault == (
+        "the job's secrets were unknown when it was recorded, so its texts are hidden"
+    )
+
+
 def cause_in_event(text: str) -> str:
     """Extract the cause from the text of a failure event that an older release has written.
     Trailing details, such as ", next try in ...", are dropped.

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.scan
 
 OUR_TEXT = re.compile(
     r"(\.(waits_for|what|reason|last_error|failed_reason|verdict|summary|failure|topic|hint)"
-    r"|(event|fault|caution|told)\.text)( or '')?$|^waits_for$"
+    r"|\.summary_fault|(event|fault|caution|told)\.text)( or '')?$|^waits_for$"
 )
 READING = {
     "endswith",

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.reports.staleness import GONE, PARTLY_GONE
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.redaction.secret_references import MASK, is_reference
 from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.uncoded import has_hidden_texts
 
 _HIDDEN = "the job has no record, so texts that may hold a secret are hidden"
 
@@ -92,7 +93,7 @@ def _mask_from_record(record: JobRecord, summary: Summary) -> Summary:
     for name, cell in summary.numbers.items():
         if name in numbers and not isinstance(cell, str) and MASK not in str(numbers[name]):
             numbers[name] = cell
-    fault = TEXTS_HIDDEN if record.summary_fault == TEXTS_HIDDEN else summary.fault
+    fault = TEXTS_HIDDEN if has_hidden_texts(record.summary_fault) else summary.fault
     series = {name: curve for name, curve in summary.series.items() if name in record.extremes}
     return replace(summary, numbers=numbers, fault=fault, series=series)
 

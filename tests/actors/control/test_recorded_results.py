@@ -7,12 +7,18 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import all_results, connect
 from cluster_reconciler.actors.control.run_dir import judging
 from cluster_reconciler.actors.control.run_dir.experiments import commands_without_common_args
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encode_record
+from cluster_reconciler.actors.records.format import (
+    GroupRecord,
+    StartRecord,
+    decode_record,
+    encode_record,
+)
 from tests.kits.web.web_kit import dashboard
 
 SHAPE = """name = "sweep"
@@ -352,3 +358,26 @@ def test_summary_texts_of_a_job_with_secrets_are_hidden_while_its_record_cannot_
     assert column(table, "url") == ["***", "***", "***", "a/"]
     assert column(table, "loss") == [1] * 4
     assert "may hold a secret" in table.rows[0]["note"]
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+@pytest.mark.parametrize("word", ["numbers", "metrics"])
+def test_a_value_from_mid_run_keeps_its_note_whichever_release_has_recorded_it(user, word):
+    # given records of jobs whose fetched outputs lacked the summary
+    note = f"the summary was copied while the job ran, and may lack its last {word}"
+    forget_ended_runs()
+    shutil.rmtree(runs_dir().with_name("results"), ignore_errors=True)
+    [file] = Path("results/of/t/.results").glob("*.jsonl")
+    records = map(decode_record, file.read_bytes().splitlines())
+    noted = (r if isinstance(r, StartRecord) else replace(r, summary_fault=note) for r in records)
+    file.write_bytes(b"".join(map(encode_record, noted)))
+    for summary in Path("results/of/t").glob("t-*/m.json"):
+        summary.unlink()
+
+    # when
+    table = connect().results()
+
+    # then
+    assert column(table, "loss") == [11, 12]
+    assert all(note in text for text in column(table, "note"))
