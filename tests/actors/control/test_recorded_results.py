@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import all_results, connect
+from cluster_reconciler.actors.control.api import stale_jobs
 from cluster_reconciler.actors.control.run_dir import judging
 from cluster_reconciler.actors.control.run_dir.experiments import commands_without_common_args
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
@@ -381,3 +382,18 @@ def test_a_value_from_mid_run_keeps_its_note_whichever_release_has_recorded_it(u
     # then
     assert column(table, "loss") == [11, 12]
     assert all(note in text for text in column(table, "note"))
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_a_controller_says_what_it_cannot_check_and_claims_no_edit(user, monkeypatch, request):
+    # given a run on a controller, and no edit
+    monkeypatch.setattr(stale_jobs, "is_controller", lambda: True)
+    stale_jobs._stale_reasons_and_caveats.cache_clear()
+    request.addfinalizer(stale_jobs._stale_reasons_and_caveats.cache_clear)
+
+    # when
+    said = user("status")
+
+    # then
+    assert "2 done (not checked for changes: the files on your computer): t-0, t-1" in said

@@ -386,7 +386,7 @@ def test_downloaded_results_can_be_checked_for_staleness_while_the_controller_is
     laptop.write("cluster.toml", JOB.replace("cp input result", "tee result < input"))
     laptop.write("input", "first\n")
     laptop("up", "-d")
-    assert "not checked for changes: edits since the upload" in laptop("wait").said
+    assert "not checked for changes: the files on your computer" in laptop("wait").said
     assert "stale" not in laptop("results").said
 
     laptop.write("input", "second\n")
