@@ -130,6 +130,16 @@ def apply_command_end(
     )
 
 
+def is_retry_certain(node: ManagedNode, end: LifeEnd, now: datetime) -> bool:
+    """Return whether the job will run again after `end`, a failure that is not applied to it yet.
+
+    The answer is False for a member of a gang, because another member's failure may be final.
+    """
+    if node.life is None or end.is_success or lifecycle_of(node).together:
+        return False
+    return not tries.has_no_tries_left(node, _with_command_end(node, node.life, end, now))
+
+
 def _with_command_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
     """Return `life` updated with how the command has ended.  A failure also uses up one of the
     node's tries.

@@ -378,3 +378,30 @@ def test_a_look_does_not_start_a_waiting_retry(alice):
 
     assert [node["wait_kind"] for node in alice.nodes()] == ["restart"]
     assert (alice.cluster.home / "tried").read_text() == "x\n"
+
+
+def test_a_failed_trial_that_has_tries_left_says_that_a_retry_follows(alice):
+    # given two trials with tries left, of which the second will exit with a final code
+    trials = """
+name = "night"
+[groups.t]
+provider = "cluster"
+matrix.code = [1, 2]
+command = 'until [ -e ~/go ]; do sleep 0.2; done; exit $code'
+restart = "on-failure"
+retries = 1
+final_exit_codes = [2]
+"""
+    up(alice, trials)
+
+    # when both fail while the next pass is held
+    alice.run("scontrol", "hold", ",".join(passes(alice)))
+    (alice.cluster.home / "go").touch()
+    until(lambda: [node["state"] for node in alice.nodes()] == ["failed"] * 2, takes_s=30)
+
+    # then
+    said = alice("status")
+    retried, final = alice.nodes()
+    assert "retry" in retried["waits_for"] and "retry" not in final["waits_for"]
+    for text in said, json.loads(alice("results --json"))["warnings"]:
+        assert "failed, and will be retried: t-0" in str(text) and "failed: t-1" in str(text)
