@@ -21,6 +21,14 @@ from cluster_reconciler.actors.system.text import printable
 
 _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|\(B)")
 """Matches terminal escape sequences for colours, cursor moves, titles and links."""
+_MARGIN = r" *(\S+(?: \S+)?  +(?:\x1b\[0?m +)?)?"
+"""Matches a line's indentation, and any label that is padded to a column, such as "cause:   "."""
+_LAID_OUT = r"^\d+ \| |  "
+"""Matches the number before a quoted line of a file, or the gap between a table's columns."""
+_BARE_COMMAND = r"(?<=: )\S+ (?:-m )?pip install .*"
+"""Matches a command that installs a missing extra, which ends its message without backticks."""
+_WORD = r"""(?:`[^`]*`|(?<!\w)(?:"[^"]*"|'[^'/]*/[^']*')(?!\w)|[^ ])+"""
+"""Matches a word.  A `command`, a "value" or a 'quoted/path' counts as one, since users copy it."""
 
 
 class Output:
@@ -67,6 +75,10 @@ class Output:
                 # Do not report a closed pipe, which is normal with `| head`.
                 if not isinstance(error, BrokenPipeError):
                     self.inform(f"cannot write to stdout: {error.strerror}")
+
+    def report(self, text: str) -> None:
+        """Print sentences and tables on stdout.  In a terminal, wrap the sentences."""
+        self.data(wrap_sentences(text, terminal_width(sys.stdout)))
 
     def inform(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
         """Print a message for the user on stderr, ignoring write errors.
@@ -166,12 +178,39 @@ def wrap_to_terminal(text: str, stream: TextIO) -> str:
         width = os.get_terminal_size(stream.fileno()).columns or 80
     except (OSError, ValueError):
         return text
-    from textwrap import TextWrapper  # noqa: PLC0415  # slow to import
+    return wrap_sentences(text, width)
 
-    wrapper = TextWrapper(width, subsequent_indent="    ", break_on_hyphens=False)
-    # Do not wrap a suggested `scp` command, because line breaks would spoil pasting it.
-    lines = (line if "`scp " in line else wrapper.fill(line) for line in text.split("\n"))
+
+def wrap_sentences(text: str, width: int | None) -> str:
+    """Wrap the lines at spaces, unless `width` is None.  The rows of tables stay as they are.
+
+    A word that is wider than `width` stays whole, because a line break would spoil pasting it.
+    """
+    if width is None:
+        return text
+    return "\n".join(_wrap_line(line, width) for line in text.split("\n"))
+
+
+def _wrap_line(line: str, width: int) -> str:
+    """Wrap one line.  Further lines are indented, and begin below the text after any label."""
+    if len(line) <= width or not (margin := re.match(_MARGIN, line)):
+        return line
+    rest = line[margin.end() :]
+    if not rest or re.search(_LAID_OUT, rest):
+        return line
+    indent = " " * (_visible_length(margin[0]) if margin[1] else len(margin[0]) + 4)
+    first, *words = re.findall(f"{_BARE_COMMAND}|{_WORD}", rest)
+    lines = [margin[0] + first]
+    for word in words:
+        if _visible_length(f"{lines[-1]} {word}") <= width:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(indent + word)
     return "\n".join(lines)
+
+
+def _visible_length(text: str) -> int:
+    return len(_SEQUENCE.sub("", text))
 
 
 def as_json(report: msgspec.Struct) -> str:

@@ -67,7 +67,7 @@ def plan(options: Options, output: Output) -> int:
     lines = lines or progress or list(_plan_lines(report))
     if output.stdout_has_colour:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
-    output.data("\n".join(lines))
+    output.report("\n".join(lines))
     if old is None and not progress and new.loaded is not None:
         _warn_if_run_is_up(new.loaded, output)
         if new.loaded.shape.rows:

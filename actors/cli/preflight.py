@@ -61,7 +61,7 @@ def doctor(options: Options, output: Output) -> int:
         output.data(as_json(report))
     else:
         faults = format_faults(report.faults, sources=output.stdout_is_terminal)
-        output.data("\n".join(faults or _doctor_lines(report, colours=output.stdout_has_colour)))
+        output.report("\n".join(faults or _doctor_lines(report, colours=output.stdout_has_colour)))
     return report.exit_code
 
 
@@ -139,9 +139,9 @@ def offers(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
     elif report.faults:
-        output.data("\n".join(format_faults(report.faults, sources=output.stdout_is_terminal)))
+        output.report("\n".join(format_faults(report.faults, sources=output.stdout_is_terminal)))
     else:
-        output.data("\n".join(_offers_report_lines(report, colours=output.stdout_has_colour)))
+        output.report("\n".join(_offers_report_lines(report, colours=output.stdout_has_colour)))
         if any(group.offers for group in report.groups):
             output.inform(_PRICE_DISCLAIMER)
     return report.exit_code

@@ -62,7 +62,7 @@ def validate(options: Options, output: Output) -> int:
             if not report.valid:
                 verdict = "not valid with --strict, because of its warnings"
             lines.append(f"{printable(report.file)}: {verdict}")
-        output.data("\n".join(lines))
+        output.report("\n".join(lines))
     return code
 
 

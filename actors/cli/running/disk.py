@@ -68,7 +68,7 @@ def gc_disk(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
     else:
-        output.data(
+        output.report(
             "\n".join([*_disk_item_lines(report.items), *_disk_summary_lines(report.items)])
         )
     return LEFT_OR_DIED if report.errors else DONE

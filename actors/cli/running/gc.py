@@ -46,7 +46,7 @@ def gc(options: Options, output: Output) -> int:
             output.inform_escaped(f"{cause}; if they are yours, `{words}` removes them")
     elif not report.errors:
         more = "" if options.files else "; `gc FILE` also asks the providers of a file"
-        output.data(f"found no machine without a run{more}")
+        output.report(f"found no machine without a run{more}")
     return LEFT_OR_DIED if report.errors else DONE
 
 

@@ -7,7 +7,7 @@ from functools import wraps
 from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options, Verb
 from cluster_reconciler.actors.cli.job_events import JobEventCondenser
-from cluster_reconciler.actors.cli.output import Output, as_json, terminal_width
+from cluster_reconciler.actors.cli.output import Output, as_json, terminal_width, wrap_sentences
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.control import errors
 from cluster_reconciler.actors.control.api.costs import budget_advice
@@ -96,7 +96,7 @@ def print_report(text: str, options: Options, output: Output) -> None:
 
     A foreground `run` subcommand prints it on stderr instead, because stdout has the job's output.
     """
-    text = output.complete_commands(text)
+    text = wrap_sentences(output.complete_commands(text), _report_width(options))
     if _reports_on_stderr(options):
         output.inform(text, fit=False)
     else:
@@ -225,7 +225,7 @@ def print_summary(status: RunStatus, options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        output.data("\n".join([tables.run_summary_line(status), *tables.cost_lines(status)]))
+        output.report("\n".join([tables.run_summary_line(status), *tables.cost_lines(status)]))
         output.alert(*stale_summary_lines(status.nodes))
         _print_queued_nodes(status, output)
     return exit_codes.DONE

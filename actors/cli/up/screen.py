@@ -30,6 +30,7 @@ from cluster_reconciler.actors.cli.output import (
     highlight,
     sanitize_line,
     terminal_width,
+    wrap_sentences,
     wrap_to_terminal,
 )
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedErrorTracker
@@ -387,7 +388,7 @@ class UpScreen(RunListener):
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             width = terminal_width(sys.stderr if self._is_command else sys.stdout)
             table = self._output.complete_commands(result_text(status, width))
-            (self._prose if self._is_command else self._data).write(table)
+            (self._prose if self._is_command else self._data).write(wrap_sentences(table, width))
             for line in comparison_hints(status):
                 self.inform(line)
 

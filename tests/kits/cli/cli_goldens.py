@@ -70,7 +70,8 @@ class Terminal(io.StringIO):
 
 def _printed(arguments):
     out, err = Terminal(), Terminal()
-    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+    wide = patch.dict(os.environ, COLUMNS="1000")
+    with wide, contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         code = main(arguments)
     errors = f"[stderr]\n{err.getvalue()}" if err.getvalue() else ""
     return f"{out.getvalue()}{errors}[exit {code}]\n"

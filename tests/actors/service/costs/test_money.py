@@ -153,14 +153,14 @@ def test_the_rent_prompt_lists_uploaded_folders_and_env_files(user, shop, monkey
         (user.folder / name).write_text(text)
     shop.write(f'{JOB}\ncopy = "code"\ninputs.data = "set"\nenv_file = "code/.env"')
 
-    shown = shop.asked("up -d", "n")[1].replace(" ", "")  # A long path is wrapped anywhere.
+    shown = shop.asked("up -d", "n")[1]
 
     for line in (
         f"uploads {user.folder}/code: 1 file, 2 bytes",
         f"uploads {user.folder}/set as data: 1 file, 2.0 kB",
         f"passes on the variables of {user.folder}/code/.env",
     ):
-        assert line.replace(" ", "") in shown
+        assert line in shown
 
 
 def test_the_quote_counts_a_file_that_links_add_to_an_input_once(tmp_path, monkeypatch):
