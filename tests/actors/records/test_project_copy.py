@@ -14,7 +14,7 @@ from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, e
 from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
 from cluster_reconciler.actors.records.logs import copy_records_to_project
 from cluster_reconciler.actors.records.reader import read_records
-from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.records import Acceptance, JobRecord
 
 NOW = datetime(2026, 3, 2, tzinfo=UTC)
 
@@ -144,3 +144,19 @@ def test_a_project_that_is_gone_is_reported_and_not_created_again(sweep, tmp_pat
 
     assert all(home in warning for home in gone.homes)
     assert not (tmp_path / "gone").exists()
+
+
+@pytest.mark.parametrize("outcome", ["succeeded", "cancelled"])
+def test_an_older_copy_neither_erases_an_acceptance_nor_brings_one_back(sweep, outcome):
+    plain = job("a", outcome)
+    accepted = plain.with_acceptances((Acceptance(at=NOW, code="new"),))
+    sweep.record(plain, replace(sweep.start, ended_at=NOW))
+
+    for latest in accepted, plain:
+        older = sweep.copy.read_bytes()
+        sweep.record(latest)
+        newer = sweep.copy.read_bytes()
+        sweep.copy.write_bytes(older)
+
+        assert read_records(sweep.homes).jobs_of("r") == [latest]
+        sweep.copy.write_bytes(newer)
