@@ -137,13 +137,12 @@ def _candidate_row_indexes(known: Rows, rows: Rows) -> Iterable[int]:
 def rows_missing_from_repeat(earlier: Rows, later: Rows) -> list[Row]:
     """Return the `earlier` rows that the `later` matrix lacks, if it evidently repeats them.
 
-    It does if it has more than half of those rows and no others, although it may add variables.  A
-    smaller part is probably a deliberate choice, such as the best few settings.
+    It does if all its rows are among the earlier ones, although it may add variables.
     """
     names = {name for row in earlier for name in row}
     rows = {row_identity(row): row for row in earlier}
     repeated = {row_identity({name: row[name] for name in names & row.keys()}) for row in later}
-    if not repeated <= rows.keys() or 2 * len(repeated) <= len(rows):
+    if not repeated <= rows.keys():
         return []
     return [row for identity, row in rows.items() if identity not in repeated]
 

@@ -220,6 +220,7 @@ def notices_of_pipeline(earlier, later, after="['trial']"):
     ("earlier", "later", "named"),
     [
         ("{ lr = [1, 2, 3] }", "{ lr = [2, 1] }", "lr=3"),
+        ("{ lr = [1, 2, 3, 4, 5] }", "{ lr = [1, 2] }", "lr=3; lr=4; lr=5"),
         ("{ lr = [1, 2, 3], s = [1, 2] }", "{ s = [1, 2], lr = [1, 2] }", "lr=3 s=1; lr=3 s=2"),
         ("{ lr = [1, 2, 3] }", "{ lr = [1, 2], split = ['val', 'test'] }", "lr=3"),
         ("[{ a = 1 }, { a = 2, b = 1 }, { b = 3 }]", "[{ a = 1 }, { a = 2, b = 1 }]", "b=3"),
@@ -239,7 +240,6 @@ def test_a_step_that_repeats_a_matrix_is_told_which_rows_it_lacks(earlier, later
         pytest.param("{ lr = [1, 2, 3] }", "", id="one job for all"),
         pytest.param("{ lr = [1, 2], seed = [1, 2] }", "{ lr = [1, 2] }", id="a mean over seeds"),
         pytest.param("{ lr = [1, 2, 3] }", "{ split = [1, 2] }", id="other variables"),
-        pytest.param("{ lr = [1, 2, 3, 4] }", "{ lr = [1, 2] }", id="the best few"),
         pytest.param("{ lr = [1, 2, 3] }", "{ lr = [2, 2.5, 3] }", id="a finer search"),
         pytest.param("{ f = { files = '*.csv' } }", "{ f = { files = 'a*.csv' } }", id="files"),
     ],
