@@ -23,12 +23,16 @@ _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\
 """Matches terminal escape sequences for colours, cursor moves, titles and links."""
 _MARGIN = r" *(\S+(?: \S+)?  +(?:\x1b\[0?m +)?)?"
 """Matches a line's indentation, and any label that is padded to a column, such as "cause:   "."""
-_LAID_OUT = r"^\d+ \| |  "
-"""Matches the number before a quoted line of a file, or the gap between a table's columns."""
+_LAID_OUT = r"^\d+ \| |(?<![.!?])  "
+"""Matches the number before a quoted line of a file, or the gap between a table's columns.  Two
+spaces after a sentence are no such gap.
+"""
 _BARE_COMMAND = r"(?<=: )\S+ (?:-m )?pip install .*"
 """Matches a command that installs a missing extra, which ends its message without backticks."""
-_WORD = r"""(?:`[^`]*`|(?<!\w)(?:"[^"]*"|'[^'/]*/[^']*')(?!\w)|[^ ])+"""
-"""Matches a word.  A `command`, a "value" or a 'quoted/path' counts as one, since users copy it."""
+_WORD = r"""(?:`[^`]*`|(?<!\w)(?:"[^"]{0,60}"|'[^'/]*/[^']*')(?!\w)|[^ ])+"""
+"""Matches a word.  A `command`, a short "value" or a 'quoted/path' counts as one, since users copy
+it.
+"""
 
 
 class Output:

@@ -21,6 +21,11 @@ SHAPE = f"""[groups.t]\nrestart = "never"\ncommand = "echo '{ERROR}' >&2; exit 1
             "the job has failed, and is not retried",
             ["the job has failed,", "    and is not", "    retried"],
         ),
+        ("it has no memory.  It tried twice", ["it has no memory. It", "    tried twice"]),
+        (
+            f'said "{"word " * 13}end"',
+            ['said "word word word', *["    word word word"] * 3, '    word end"'],
+        ),
         ("  a note below a table's row", ["  a note below a", "      table's row"]),
         ("cause:  the disk was full", ["cause:  the disk was", "        full"]),
         (
