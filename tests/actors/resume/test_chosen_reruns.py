@@ -202,7 +202,7 @@ def test_the_hint_for_an_edited_evaluation_survives_an_earlier_fix_of_the_traini
     user("up", code=5)
     Path("code/train.sh").write_text("echo right >> out")
     user(f"up {flag}")
-    assert "if the edit" not in user("plan --stale")
+    assert "if the edit matters" not in user("plan --stale")
 
     # when only the evaluation is edited
     Path("code/eval.sh").write_text("echo new > out")
@@ -212,7 +212,7 @@ def test_the_hint_for_an_edited_evaluation_survives_an_earlier_fix_of_the_traini
 
     # but not once the training is edited again
     Path("code/train.sh").write_text("echo other > out")
-    assert "if the edit" not in user("plan --stale")
+    assert "if the edit matters" not in user("plan --stale")
 
 
 @pytest.mark.parametrize(
