@@ -7,6 +7,7 @@ other change, and `messages/freshness.py` alone says whether the result is then 
 from collections.abc import Sequence
 from datetime import datetime
 
+from cluster_reconciler.messages.freshness import ChangedFilesLookup
 from cluster_reconciler.messages.records import Acceptance, Fingerprints, JobRecord, MadeFrom
 from cluster_reconciler.messages.verdicts import (
     CodeChanged,
@@ -51,12 +52,17 @@ def is_stale_only_through_code(verdict: Verdict) -> bool:
     return isinstance(verdict, Stale) and {*map(type, verdict.reasons)} == {CodeChanged}
 
 
-def has_unaccepted_mixed_code(made: MadeFrom) -> bool:
+def has_unaccepted_mixed_code(made: MadeFrom, differences: ChangedFilesLookup) -> bool:
     """Return whether a job continued from the files of other code, and nobody has accepted that.
 
-    The edit was then often the fix of a bug, and those files may be wrong.
+    The edit was then often the fix of a bug, and those files may be wrong.  As for a stale result,
+    a file that was merely added is no edit.
     """
-    return not made.accepted and any(old.code_hash != made.code_hash for old in made.checkpoint)
+    if made.accepted:
+        return False
+    older = {old.code_hash for old in made.checkpoint} - {made.code_hash}
+    edits = (differences.get((old or "", made.code_hash or "")) for old in older)
+    return any(files is None or files.changed or files.removed for files in edits)
 
 
 def jobs_with_latest_acceptance(jobs: Sequence[JobRecord]) -> list[JobRecord]:

@@ -101,7 +101,7 @@ def _refusals(proposal: Proposal) -> tuple[RefusedResults, ...]:
         ),
         *(
             RefusedResults(nodes, "mixed_code", (cause,))
-            for cause, nodes in _nodes_by((_MIXED_CODE, job) for job in proposal.unnamed)
+            for cause, nodes in _nodes_by((_MIXED_CODE, job) for job in proposal.mixed_code)
         ),
     )
 
@@ -110,7 +110,10 @@ def _refusal_line(refused: RefusedResults) -> str:
     """Say why these results stay stale, and what to do about it."""
     nodes, reasons = join_first_few(refused.nodes), join_first_few(refused.reasons, 3, "; ")
     if refused.cause == "mixed_code":
-        return f"not accepted: {nodes} {reasons}; if those files were right, name each such job"
+        return (
+            f"not accepted: {nodes} {reasons}; `up --stale` starts from scratch, or if those files "
+            f"were right, name each job, as in `accept {refused.nodes[0]}`"
+        )
     return f"not accepted: {nodes} would still be stale ({reasons})"
 
 

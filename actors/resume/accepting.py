@@ -35,7 +35,7 @@ class Proposal(Struct, frozen=True):
     """The records to write, each with its new acceptance last."""
     refused: list[tuple[JobRecord, tuple[Reason, ...]]]
     """The results that are stale for another reason than their own code, with the reasons."""
-    unnamed: list[JobRecord]
+    mixed_code: list[JobRecord]
     """The results of mixed code, which are accepted only if the user names their nodes."""
 
 
@@ -72,10 +72,12 @@ class EndedRunResults:
         def acceptance_in(group: str, verdict: Verdict) -> Acceptance | None:
             return acceptance_for(verdict, present[group], now) if group in present else None
 
-        candidates, unnamed = list[JobRecord](), list[JobRecord]()
+        candidates, mixed_code = list[JobRecord](), list[JobRecord]()
+        edits = self._checker.code_edits_between_tries(stale)
         for job in stale:
-            needs_name = has_unaccepted_mixed_code(job.made_from) and job.node not in self._words
-            (unnamed if needs_name else candidates).append(job)
+            is_mixed = has_unaccepted_mixed_code(job.made_from, edits)
+            needs_name = is_mixed and job.node not in self._words
+            (mixed_code if needs_name else candidates).append(job)
         accepted = {
             job.id: job.with_acceptances((*job.made_from.accepted, acceptance))
             for job in candidates
@@ -90,7 +92,7 @@ class EndedRunResults:
                 if not isinstance(verdict := after[job.id], Done) and verdict.reasons:
                     refused.setdefault(job.id, (job, verdict.reasons))
             if accepted.keys().isdisjoint(refused):
-                return Proposal([*accepted.values()], [*refused.values()], unnamed)
+                return Proposal([*accepted.values()], [*refused.values()], mixed_code)
             accepted = {key: job for key, job in accepted.items() if key not in refused}
 
     def accept(self, proposal: Proposal, warn: Callable[[str], object]) -> None:

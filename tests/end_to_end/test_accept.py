@@ -209,6 +209,16 @@ def test_a_job_that_continued_from_older_code_is_accepted_only_by_name(user):
     assert user.json("origin outputs/trial-1")["changed_since_checkpoint"] == ["code"]
 
 
+def test_a_file_that_was_only_added_between_two_tries_needs_no_naming(user):
+    edit("code/train.sh", "> model", f"> model; [ -e {user.folder}/repaired ]")
+    user("up", code=5)
+    write(Path(), {"../repaired": "", "code/notes": ""})
+    user("up --resume")
+    append("code/plot.sh")
+
+    assert nodes_of(user.json("accept --yes")["accepted"]) == ALL
+
+
 def test_an_interrupted_repeat_costs_only_the_job_that_had_started(finished):
     user = finished
     append("code/plot.sh")
@@ -315,12 +325,14 @@ def test_a_new_trial_is_pruned_against_accepted_ones(user):
 def test_results_are_found_and_accepted_in_a_renamed_outputs_folder(user):
     Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
     user("up")
-    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
     Path("outputs").rename("models")
+    for command in "status", "results", "accept":
+        assert 'repeat their jobs; to keep them, set outputs_to = "models"' in user(command)
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
     append("code/plot.sh")
     assert stale(user) == ["trial-0", "trial-1"]
 
-    user("accept --yes")
+    assert "were moved" not in user("accept --yes")
 
     folders = [Path(row["folder"]).resolve() for row in user.json("results")["rows"]]
     assert folders == [Path(f"models/trial-{number}").resolve() for number in (0, 1)]
