@@ -95,9 +95,11 @@ class ReusedFilesInstaller:
         for old, new in {
             (self._found.outputs_root_of(o.source), o.home) for o in offers if o.source
         }:
-            if os.path.basename(old) == origins.PROJECT_COPY:
-                # These jobs' records were read from the project's `.cluster-results` folder.  Copy
-                # the file hashes stored there too, or the reused results might look stale.
+            # Leave an empty outputs folder alone, because a job in a `workdir` may expect that.
+            is_used = os.path.basename(old) == origins.PROJECT_COPY or origins.names_in(new)
+            if old != new and is_used:
+                # These jobs' records move to another folder.  Copy their file hashes and patches
+                # too, or the results might look stale, and their code could not be restored.
                 with suppress(OSError):
                     copy_listings_and_patches(old, new)
         self._copy_package_versions(offers)
