@@ -55,6 +55,9 @@ def _accept(results: EndedRunResults, options: Options, output: Output) -> Accep
     text = "\n".join(_edit_lines(report.accepted))
     if not options.json:
         output.data(text)
+    if proposal.named_despite_mixed_code:
+        nodes = join_first_few(proposal.named_despite_mixed_code)
+        output.inform_escaped(f"warning: {nodes} {_MIXED_CODE}; accept only if those were right")
     if not options.yes:
         question = "would these jobs give the same results with these edits?"
         confirm(question, text, "nothing was accepted", options, output)
@@ -114,7 +117,10 @@ def _refusal_line(refused: RefusedResults) -> str:
             f"not accepted: {nodes} {reasons}; `up --stale` starts from scratch, or if those files "
             f"were right, name each job, as in `accept {refused.nodes[0]}`"
         )
-    return f"not accepted: {nodes} would still be stale ({reasons})"
+    return (
+        f"not accepted: {nodes} would still be stale ({reasons}); only edits of the code can be "
+        "accepted, and earlier steps must be up to date"
+    )
 
 
 def _edit_lines(accepted: Sequence[AcceptedResults]) -> Iterator[str]:

@@ -165,7 +165,7 @@ def _origin_report_lines(result: _OutputsOrigin) -> Iterator[tuple[str, str]]:
         yield "continued", f"from a checkpoint that differs in: {', '.join(result.changed)}"
     for acceptance in result.accepted:
         at = f"{acceptance.at.astimezone():%Y-%m-%d %H:%M:%S}"
-        yield "accepted", f"{at}, code {acceptance.code}, which did not run:"
+        yield "accepted", f"{at}: these edits (code {acceptance.code}) were declared harmless"
         yield from (("", line) for line in acceptance.file_lines())
     if result.cost is not None:
         yield "cost", f"about {dollars(result.cost)}, for all its rented machines"

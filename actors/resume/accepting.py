@@ -37,6 +37,8 @@ class Proposal(Struct, frozen=True):
     """The results that are stale for another reason than their own code, with the reasons."""
     mixed_code: list[JobRecord]
     """The results of mixed code, which are accepted only if the user names their nodes."""
+    named_despite_mixed_code: list[str]
+    """The nodes in `accepted` for which the user has done that."""
 
 
 class EndedRunResults:
@@ -72,12 +74,10 @@ class EndedRunResults:
         def acceptance_in(group: str, verdict: Verdict) -> Acceptance | None:
             return acceptance_for(verdict, present[group], now) if group in present else None
 
-        candidates, mixed_code = list[JobRecord](), list[JobRecord]()
         edits = self._checker.code_edits_between_tries(stale)
-        for job in stale:
-            is_mixed = has_unaccepted_mixed_code(job.made_from, edits)
-            needs_name = is_mixed and job.node not in self._words
-            (mixed_code if needs_name else candidates).append(job)
+        mixed = {job.node for job in stale if has_unaccepted_mixed_code(job.made_from, edits)}
+        needs_name = mixed - self._words
+        candidates = [job for job in stale if job.node not in needs_name]
         accepted = {
             job.id: job.with_acceptances((*job.made_from.accepted, acceptance))
             for job in candidates
@@ -92,8 +92,14 @@ class EndedRunResults:
                 if not isinstance(verdict := after[job.id], Done) and verdict.reasons:
                     refused.setdefault(job.id, (job, verdict.reasons))
             if accepted.keys().isdisjoint(refused):
-                return Proposal([*accepted.values()], [*refused.values()], mixed_code)
+                break
             accepted = {key: job for key, job in accepted.items() if key not in refused}
+        return Proposal(
+            accepted=[*accepted.values()],
+            refused=[*refused.values()],
+            mixed_code=[job for job in stale if job.node in needs_name],
+            named_despite_mixed_code=[job.node for job in accepted.values() if job.node in mixed],
+        )
 
     def accept(self, proposal: Proposal, warn: Callable[[str], object]) -> None:
         """Write the proposed acceptances to the records.  Raises RequestRefused."""

@@ -65,6 +65,12 @@ def append(path):
         file.write("\n# edited")
 
 
+def commit_all():
+    git = "git", "-c", "user.name=A", "-c", "user.email=a@example.org"
+    for words in "init", "add -f .", "commit -m all":
+        subprocess.run([*git, *words.split()], check=True, capture_output=True)
+
+
 def ran(user):
     """Return the jobs that have started since the last call."""
     names = (user.folder / "ran").read_text().split()
@@ -91,13 +97,14 @@ def test_accepted_results_are_up_to_date_until_the_next_edit(finished):
     code = user.json("origin outputs/trial-0")["code"]
     append("code/plot.sh")
     Path("code/style.sh").touch()
-    assert "cannot affect the results, `accept` keeps them" in user("plan --stale")
+    assert "the results of trial, `accept trial` marks those" in user("plan --stale")
 
     said = user("accept --yes")
 
     assert "eval-0, trial-0, trial-1:\n  changed  plot.sh\n  added    style.sh\n" in said
     assert stale(user) == []
-    assert "2 done (edits of the code were accepted)" in user("plan --stale")
+    assert "2 done (2 with accepted edits)" in user("plan --stale")
+    assert "3 done (edits of the code were accepted)" in user("status")
     assert "none of the results is stale" in user("accept --yes")
 
     # and a later start keeps them, also after a file was added
@@ -110,7 +117,7 @@ def test_accepted_results_are_up_to_date_until_the_next_edit(finished):
     [accepted] = origin["accepted"]
     assert origin["code"] == code != accepted["code"]
     assert (accepted["changed"], accepted["added"]) == (["plot.sh"], ["style.sh"])
-    assert "which did not run:\n           changed  plot.sh" in user("origin outputs/trial-0")
+    assert "declared harmless\n           changed  plot.sh" in user("origin outputs/trial-0")
 
     # but an edit of a file that came with the accepted code makes them stale
     append("code/style.sh")
@@ -204,7 +211,8 @@ def test_a_job_that_continued_from_older_code_is_accepted_only_by_name(user):
     assert [(each["nodes"], each["cause"]) for each in report["refused"]] == [
         (["trial-1"], "mixed_code")
     ]
-    assert "changed  train.sh" in user("accept trial-1 --yes")
+    said = user("accept trial-1 --yes")
+    assert "changed  train.sh" in said and "warning: trial-1 continued from files" in said
     assert stale(user) == []
     assert user.json("origin outputs/trial-1")["changed_since_checkpoint"] == ["code"]
 
@@ -285,9 +293,8 @@ def test_a_clone_honours_an_acceptance_and_can_withdraw_it(user, monkeypatch, re
     user("up")
     append("code/plot.sh")
     user("accept --yes")
-    git = "git", "-c", "user.name=A", "-c", "user.email=a@example.org"
-    for words in "init", "add -f .", "commit -m results", "clone . ../clone":
-        subprocess.run([*git, *words.split()], check=True, capture_output=True)
+    commit_all()
+    subprocess.run(["git", "clone", ".", "../clone"], check=True, capture_output=True)
 
     with monkeypatch.context() as elsewhere:
         elsewhere.chdir("../clone")
@@ -337,6 +344,28 @@ def test_results_are_found_and_accepted_in_a_renamed_outputs_folder(user):
     folders = [Path(row["folder"]).resolve() for row in user.json("results")["rows"]]
     assert folders == [Path(f"models/trial-{number}").resolve() for number in (0, 1)]
     assert stale(user) == []
+
+
+def test_results_that_one_of_two_groups_has_moved_count_in_their_new_folder(user):
+    # given trials with uncommitted code, which `up` has copied to a new `outputs_to`
+    commit_all()
+    append("code/plot.sh")
+    user("up")
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    user("up --resume")
+    for number in 0, 1:
+        shutil.rmtree(f"outputs/trial-{number}")
+    append("code/plot.sh")
+
+    user("accept --yes")
+
+    folders = [Path(row["folder"]).resolve() for row in user.json("results")["rows"]]
+    assert folders == [Path(f"models/trial-{number}").resolve() for number in (0, 1)]
+    assert stale(user) == []
+    origin = user.json("origin models/trial-0")
+    assert origin["accepted"] and Path(origin["patch"]).is_file()
+    user("accept --undo")
+    assert stale(user) == ALL
 
 
 def test_code_in_a_workdir_is_accepted_too(user):
