@@ -137,14 +137,19 @@ def _candidate_row_indexes(known: Rows, rows: Rows) -> Iterable[int]:
 def rows_missing_from_repeat(earlier: Rows, later: Rows) -> list[Row]:
     """Return the `earlier` rows that the `later` matrix lacks, if it evidently repeats them.
 
-    It does if all its rows are among the earlier ones, although it may add variables.
+    It does if all its rows are among the earlier ones.  Only the variables that both matrices have
+    count, because a later step may add one, or average over one.
     """
-    names = {name for row in earlier for name in row}
-    rows = {row_identity(row): row for row in earlier}
-    repeated = {row_identity({name: row[name] for name in names & row.keys()}) for row in later}
+    names = {name for row in earlier for name in row} & {name for row in later for name in row}
+
+    def shared_part(row: Row) -> Row:
+        return {name: value for name, value in row.items() if name in names}
+
+    rows = {row_identity(row): row for row in map(shared_part, earlier)}
+    repeated = {*map(row_identity, map(shared_part, later))}
     if not repeated <= rows.keys():
         return []
-    return [row for identity, row in rows.items() if identity not in repeated]
+    return [row for identity, row in rows.items() if row and identity not in repeated]
 
 
 def variables_in(text: str) -> list[str]:

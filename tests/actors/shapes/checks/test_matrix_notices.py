@@ -220,6 +220,7 @@ def notices_of_pipeline(earlier, later, after="['trial']"):
     ("earlier", "later", "named"),
     [
         ("{ lr = [1, 2, 3] }", "{ lr = [2, 1] }", "lr=3"),
+        ("{ lr = [1, 2, 3], seed = [1, 2] }", "{ lr = [1, 2] }", "lr=3"),
         ("{ lr = [1, 2, 3, 4, 5] }", "{ lr = [1, 2] }", "lr=3; lr=4; lr=5"),
         ("{ lr = [1, 2, 3], s = [1, 2] }", "{ s = [1, 2], lr = [1, 2] }", "lr=3 s=1; lr=3 s=2"),
         ("{ lr = [1, 2, 3] }", "{ lr = [1, 2], split = ['val', 'test'] }", "lr=3"),
