@@ -457,9 +457,23 @@ class _CurrentSources(NamedTuple):
         verdict = self._compare_with_version(made)
         for accepted in made.accepted_versions() if isinstance(verdict, Stale) else ():
             verdict = self._compare_with_version(accepted)
-            if isinstance(verdict, Done):
+            if returned := self._returned_files(made, accepted):
+                others = verdict.reasons if isinstance(verdict, Stale) else ()
+                verdict = Stale((CodeChanged(FolderDiff(changed=returned)), *others))
+            elif isinstance(verdict, Done):
                 return replace(verdict, is_accepted=True)
         return verdict
+
+    def _returned_files(self, made: MadeFrom, accepted: MadeFrom) -> tuple[str, ...]:
+        """Return the files whose removal was accepted, and that are back with other content.
+
+        These are not merely added, because the job ran with another version of them.
+        """
+        since_run, since_acceptance = (
+            self._changed_files(old.code_hash, self.now.code_hash) or FolderDiff()
+            for old in (made, accepted)
+        )
+        return tuple(sorted({*since_run.changed}.intersection(since_acceptance.added)))
 
     def _compare_with_version(self, made: MadeFrom) -> Done | Stale:
         """Decide whether a result is stale, if only the code in `made` counts for it."""

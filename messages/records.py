@@ -188,8 +188,8 @@ class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=F
     It is empty if the job started from scratch.
     """
     accepted: tuple[Acceptance, ...] = ()
-    """The later versions of the code that count too, oldest first.  A release that ignores this
-    field shows the result as stale, which does no harm.
+    """The later versions of the code that count too, oldest first.  A release that ignores or drops
+    this field shows the result as stale, which is the safe side.
     """
 
     def accepted_versions(self) -> list["MadeFrom"]:

@@ -50,7 +50,8 @@ def _accept(results: EndedRunResults, options: Options, output: Output) -> Accep
     report = AcceptReport(accepted=_by_acceptance(proposal.accepted), refused=_refusals(proposal))
     output.inform_escaped(*results.warnings, *map(_refusal_line, report.refused))
     if not report.accepted:
-        output.inform("nothing was accepted" if report.refused else "none of the results is stale")
+        cause = "" if report.refused else ": none of these jobs has a result that is marked stale"
+        output.inform(f"nothing was accepted{cause}")
         return report
     text = "\n".join(_edit_lines(report.accepted))
     if not options.json:

@@ -24,7 +24,7 @@ from cluster_reconciler.messages.acceptance import (
     has_unaccepted_mixed_code,
     jobs_with_latest_acceptance,
 )
-from cluster_reconciler.messages.records import Acceptance, JobRecord
+from cluster_reconciler.messages.records import Acceptance, JobRecord, task_key
 from cluster_reconciler.messages.verdicts import Done, Reason, Verdict, is_stale
 
 
@@ -50,8 +50,11 @@ class EndedRunResults:
         self._records, self._start = records_of_ended_run(folder)
         latest = self._start.latest_job_records()
         unreplaced = self._unreplaced_results()
-        latest |= {job.task: job for job, _ in unreplaced}
         self._earlier_starts = {job.id: start for job, start in unreplaced}
+        # Use the names that `status` shows, because a plain `up` may have renumbered the tasks.
+        groups = self._start.record.groups if unreplaced else ()
+        names = {task_key(g.name, node, row): node for g in groups for node, row in g.tasks.items()}
+        latest |= {job.task: replace(job, node=names[job.task]) for job, _ in unreplaced}
         self._jobs = {job.id: job for job in latest.values()}
         self._chosen = [*latest.values()]
         if words:
@@ -159,6 +162,7 @@ class EndedRunResults:
         by_start: dict[str, tuple[RecordedStart, list[JobRecord]]] = {}
         for job in jobs:
             start = self._earlier_starts.get(job.id, self._start)
-            by_start.setdefault(start.record.id, (start, []))[1].append(job)
+            _, own = by_start.setdefault(start.record.id, (start, []))
+            own.append(start.jobs[job.id].with_acceptances(job.made_from.accepted))
         for start, own in by_start.values():
             append_job_records(self._records, start, own, warn)

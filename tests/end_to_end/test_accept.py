@@ -105,7 +105,7 @@ def test_accepted_results_are_up_to_date_until_the_next_edit(finished):
     assert stale(user) == []
     assert "2 done (2 with accepted edits)" in user("plan --stale")
     assert "3 done (edits of the code were accepted)" in user("status")
-    assert "none of the results is stale" in user("accept --yes")
+    assert "none of these jobs has a result that is marked stale" in user("accept --yes")
 
     # and a later start keeps them, also after a file was added
     Path("code/notes").touch()
@@ -134,6 +134,30 @@ def test_the_code_that_ran_still_counts_and_a_repeat_has_no_acceptance(finished)
     assert stale(finished) == [] and "accepted" not in finished("plan --stale")
     finished("up --rerun trial-0")
     assert finished.json("origin outputs/trial-0")["accepted"] == []
+
+
+def test_a_file_that_returns_with_other_content_is_an_edit(finished):
+    Path("code/plot.sh").unlink()
+    assert "removed  plot.sh" in finished("accept --yes")
+
+    Path("code/plot.sh").write_text("other")
+
+    assert "2 stale (plot.sh has changed)" in finished("plan --stale")
+    finished("accept --yes")
+    assert stale(finished) == []
+
+
+def test_the_advice_keeps_a_row_that_returns_to_the_matrix(finished):
+    edit("cluster.toml", "[1, 2]", "[1]")
+    finished("up --stale")
+    edit("cluster.toml", "[1]", "[1, 2]")
+    append("code/plot.sh")
+    assert "`up --resume` and then `accept trial`" in finished("plan --stale")
+
+    finished("up --resume")
+    finished("accept trial --yes")
+
+    assert (ran(finished), stale(finished)) == (["eval", "eval"], [])
 
 
 def test_undo_withdraws_one_acceptance_at_a_time(finished):
@@ -242,6 +266,23 @@ def test_an_interrupted_repeat_costs_only_the_job_that_had_started(finished):
 
     user("up --stale")
     assert (ran(user), stale(user)) == (["eval", "trial1"], [])
+
+
+def test_an_unreplaced_result_has_the_name_that_the_status_shows(finished):
+    # given a plain `up` that has renumbered the trials, and was interrupted
+    user = finished
+    append("code/plot.sh")
+    edit("cluster.toml", "[1, 2]", "[3, 1, 2]")
+    (user.folder / "hold").touch()
+    user("up -d")
+    until((user.folder / "ran").read_text)
+    user("down")
+    (user.folder / "hold").unlink()
+
+    assert nodes_of(user.json("accept x=1 --yes")["accepted"]) == ["trial-1"]
+
+    user("up --stale")
+    assert ran(user) == ["eval", "trial2", "trial3", "trial3"]
 
 
 def test_a_killed_run_is_refused(user):

@@ -89,6 +89,14 @@ def test_moving_the_project_folder_of_a_remotely_managed_run_gives_advice_to_mov
     assert "move the project back" in capfd.readouterr().err
 
 
+def test_accept_is_refused_for_a_run_on_a_controller(file, capfd):
+    file.write_text(FAR)
+    started(file)
+
+    assert main(["accept", "--yes"]) == 2
+    assert "`accept` does not support a run on a controller" in capfd.readouterr().err
+
+
 def test_gc_command_with_the_forget_flag_removes_the_local_record_of_a_run_on_the_named_controller(
     file, capfd
 ):
