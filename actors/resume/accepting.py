@@ -133,6 +133,8 @@ class EndedRunResults:
         interrupted `up --stale`.  Each comes with the start in whose file it counts.
         """
         starts = starts_of_same_run(self._records, self._start)
+        if len(starts) < 2:
+            return []
         standing = reusable_jobs(starts, past_false_starts=True)
         tasks = standing.asked_again & tasks_of(self._start)
         found = {}
