@@ -8,7 +8,13 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from cluster_reconciler.messages.freshness import ChangedFilesLookup
-from cluster_reconciler.messages.records import Acceptance, Fingerprints, JobRecord, MadeFrom
+from cluster_reconciler.messages.records import (
+    Acceptance,
+    Fingerprints,
+    JobRecord,
+    MadeFrom,
+    Settings,
+)
 from cluster_reconciler.messages.verdicts import (
     CodeChanged,
     Done,
@@ -56,13 +62,17 @@ def has_unaccepted_mixed_code(made: MadeFrom, differences: ChangedFilesLookup) -
     """Return whether a job continued from the files of other code, and nobody has accepted that.
 
     The edit was then often the fix of a bug, and those files may be wrong.  As for a stale result,
-    a file that was merely added is no edit.
+    a file that was merely added is no edit, unless `copy_exclude` may have hidden it before.
     """
     if made.accepted:
         return False
-    older = {old.code_hash for old in made.checkpoint} - {made.code_hash}
-    edits = (differences.get((old or "", made.code_hash or "")) for old in older)
-    return any(files is None or files.changed or files.removed for files in edits)
+    excluded = (made.settings or Settings()).copy_exclude
+    for old in (old for old in made.checkpoint if old.code_hash != made.code_hash):
+        files = differences.get((old.code_hash or "", made.code_hash or ""))
+        is_exclusion_edited = (old.settings or Settings()).copy_exclude != excluded
+        if files is None or files.changed or files.removed or is_exclusion_edited:
+            return True
+    return False
 
 
 def jobs_with_latest_acceptance(jobs: Sequence[JobRecord]) -> list[JobRecord]:

@@ -473,7 +473,11 @@ class _CurrentSources(NamedTuple):
             self._changed_files(old.code_hash, self.now.code_hash) or FolderDiff()
             for old in (made, accepted)
         )
-        return tuple(sorted({*since_run.changed}.intersection(since_acceptance.added)))
+        changed = {*since_run.changed}
+        if since_run == FolderDiff():
+            # The files that the job ran with are unknown, so assume that any of them may differ.
+            changed = {path for each in made.accepted for path in each.files.removed}
+        return tuple(sorted(changed.intersection(since_acceptance.added)))
 
     def _compare_with_version(self, made: MadeFrom) -> Done | Stale:
         """Decide whether a result is stale, if only the code in `made` counts for it."""

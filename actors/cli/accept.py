@@ -50,7 +50,7 @@ def _accept(results: EndedRunResults, options: Options, output: Output) -> Accep
     report = AcceptReport(accepted=_by_acceptance(proposal.accepted), refused=_refusals(proposal))
     output.inform_escaped(*results.warnings, *map(_refusal_line, report.refused))
     if not report.accepted:
-        cause = "" if report.refused else ": none of these jobs has a result that is marked stale"
+        cause = "" if report.refused else ": no chosen job has a result that is marked stale"
         output.inform(f"nothing was accepted{cause}")
         return report
     text = "\n".join(_edit_lines(report.accepted))
@@ -58,7 +58,9 @@ def _accept(results: EndedRunResults, options: Options, output: Output) -> Accep
         output.data(text)
     if proposal.named_despite_mixed_code:
         nodes = join_first_few(proposal.named_despite_mixed_code)
-        output.inform_escaped(f"warning: {nodes} {_MIXED_CODE}; accept only if those were right")
+        output.inform_escaped(
+            f"warning: {nodes} {_MIXED_CODE}; accept only if those files were correct"
+        )
     if not options.yes:
         question = "would these jobs give the same results with these edits?"
         confirm(question, text, "nothing was accepted", options, output)
@@ -115,8 +117,8 @@ def _refusal_line(refused: RefusedResults) -> str:
     nodes, reasons = join_first_few(refused.nodes), join_first_few(refused.reasons, 3, "; ")
     if refused.cause == "mixed_code":
         return (
-            f"not accepted: {nodes} {reasons}; `up --stale` starts from scratch, or if those files "
-            f"were right, name each job, as in `accept {refused.nodes[0]}`"
+            f"not accepted: {nodes} {reasons}; run `up --stale` to start from scratch, or, if "
+            f"those files were correct, name each job, as in `accept {refused.nodes[0]}`"
         )
     return (
         f"not accepted: {nodes} would still be stale ({reasons}); only edits of the code can be "
