@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.records.homes import absolute_path
 from cluster_reconciler.executors.origins import escape_non_utf8
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles, Row
@@ -114,6 +115,8 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_continuation: bool = False
     """Whether this start took over the results of earlier starts."""
     groups: tuple[GroupRecord, ...] = ()
+    former_outputs_to: tuple[str, ...] = ()
+    """The folders that still hold results from before `outputs_to` was edited during this start."""
     spent: float | None = None
     budget_total: float | None = None
     is_spent: bool = False
@@ -127,6 +130,10 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def outputs_to(self) -> dict[str, str]:
         """Return the `outputs_to` of each group, by the group's name."""
         return {group.name: group.outputs_to for group in self.groups}
+
+    def former_homes(self, project: str) -> list[str]:
+        """Return the paths of `former_outputs_to`, if the project's folder is now `project`."""
+        return [absolute_path(path, project) for path in self.former_outputs_to]
 
     @property
     def sort_time(self) -> datetime:
@@ -311,7 +318,7 @@ def _validated_job_record(job: JobRecord) -> JobRecord:
 def _validated_start_record(start: StartRecord) -> StartRecord:
     """Return the run's record, or raise BadRecordLine if it has an unsafe path, id or time."""
     _check_times(start.began_at, start.stopping_at, start.ended_at)
-    paths = [start.project, start.file]
+    paths = [start.project, start.file, *start.former_outputs_to]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
         if named := group.row_files:

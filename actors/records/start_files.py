@@ -18,6 +18,7 @@ from cluster_reconciler.actors.records.homes import (
     absolute_path,
     record_folder_in_state_dir,
     record_folders_by_group,
+    relative_if_inside,
 )
 from cluster_reconciler.actors.records.logs import copy_records_to_project, save_job_log
 from cluster_reconciler.actors.records.reader import read_records, read_records_file
@@ -67,7 +68,9 @@ class RunRecordWriter:
         # changed `outputs_to` before this takeover.
         before = read_start_record(self._store) or self.start
         former = record_folders_by_group(before.outputs_to, self.start.project).values()
-        records = read_records([*former, *self.homes.values()], self.start.id)
+        records = read_records(
+            [*before.former_homes(self.start.project), *former, *self.homes.values()], self.start.id
+        )
         jobs = [job for start in records.starts for job in start.jobs.values()]
         for job in jobs:
             self._record_file_in(records.outputs_root_of(job)).add(job, is_written=True)
@@ -109,8 +112,13 @@ class RunRecordWriter:
 
         The change reaches the disk through `write`.
         """
-        self.start = start
         self.homes |= record_folders_by_group(start.outputs_to, start.project)
+        # Fetched files stay where they are if `outputs_to` is edited, so note their folders.
+        used = {home for job, home in self._jobs.values() if job.outputs or job.checkpoint}
+        if former := sorted(used.difference(self.homes.values())):
+            paths = tuple(relative_if_inside(home, start.project) for home in former)
+            start = replace(start, former_outputs_to=paths)
+        self.start = start
         for home in {*self.homes.values(), *self._files}:
             if home in self._files or not _would_add_folder_to_workdir(home, start):
                 self._record_file_in(home).add(start)

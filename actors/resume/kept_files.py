@@ -95,9 +95,10 @@ class ReusedFilesInstaller:
         for old, new in {
             (self._found.outputs_root_of(o.source), o.home) for o in offers if o.source
         }:
-            # Leave an empty outputs folder alone, because a job in a `workdir` may expect that.
-            is_used = os.path.basename(old) == origins.PROJECT_COPY or origins.names_in(new)
-            if old != new and is_used:
+            # Do not fill an empty outputs folder, because a job in a `workdir` may expect it to be
+            # empty.  The records from `.cluster-results` go to the state directory instead.
+            may_write = os.path.basename(old) == origins.PROJECT_COPY or origins.names_in(new)
+            if old != new and may_write:
                 # These jobs' records move to another folder.  Copy their file hashes and patches
                 # too, or the results might look stale, and their code could not be restored.
                 with suppress(OSError):

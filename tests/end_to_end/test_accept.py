@@ -105,7 +105,7 @@ def test_accepted_results_are_up_to_date_until_the_next_edit(finished):
     assert stale(user) == []
     assert "2 done (2 with accepted edits)" in user("plan --stale")
     assert "3 done (edits of the code were accepted)" in user("status")
-    assert "none of these jobs has a result that is marked stale" in user("accept --yes")
+    assert "no chosen job has a result that is marked stale" in user("accept --yes")
 
     # and a later start keeps them, also after a file was added
     Path("code/notes").touch()
@@ -136,9 +136,15 @@ def test_the_code_that_ran_still_counts_and_a_repeat_has_no_acceptance(finished)
     assert finished.json("origin outputs/trial-0")["accepted"] == []
 
 
-def test_a_file_that_returns_with_other_content_is_an_edit(finished):
+@pytest.mark.parametrize("has_first_listing", [True, False])
+def test_a_file_that_returns_with_other_content_is_an_edit(finished, has_first_listing):
+    [listing] = Path("outputs/.results/listings").glob(
+        finished.json("origin outputs/eval-0")["code"]
+    )
     Path("code/plot.sh").unlink()
     assert "removed  plot.sh" in finished("accept --yes")
+    if not has_first_listing:
+        listing.unlink()
 
     Path("code/plot.sh").write_text("other")
 
@@ -152,7 +158,7 @@ def test_the_advice_keeps_a_row_that_returns_to_the_matrix(finished):
     finished("up --stale")
     edit("cluster.toml", "[1]", "[1, 2]")
     append("code/plot.sh")
-    assert "`up --resume` and then `accept trial`" in finished("plan --stale")
+    assert "as up to date; first run `up --resume`" in finished("plan --stale")
 
     finished("up --resume")
     finished("accept trial --yes")
@@ -249,6 +255,18 @@ def test_a_file_that_was_only_added_between_two_tries_needs_no_naming(user):
     append("code/plot.sh")
 
     assert nodes_of(user.json("accept --yes")["accepted"]) == ALL
+
+
+def test_a_file_that_was_excluded_from_an_earlier_try_needs_naming(user):
+    edit("cluster.toml", "retries = 0", "retries = 0\ncopy_exclude = ['plot.sh']")
+    edit("code/train.sh", "> model", "> model; [ -e plot.sh ]")
+    user("up", code=5)
+    edit("cluster.toml", "copy_exclude = ['plot.sh']", "")
+    user("up --resume")
+
+    report = user.json("accept trial --yes", code=2)
+
+    assert (report["accepted"], report["refused"][0]["cause"]) == ([], "mixed_code")
 
 
 def test_an_interrupted_repeat_costs_only_the_job_that_had_started(finished):
@@ -407,6 +425,54 @@ def test_results_that_one_of_two_groups_has_moved_count_in_their_new_folder(user
     assert origin["accepted"] and Path(origin["patch"]).is_file()
     user("accept --undo")
     assert stale(user) == ALL
+
+
+def test_a_move_keeps_the_logs_and_can_be_taken_back(user, monkeypatch):
+    edit("code/train.sh", "echo $x >", "echo $x | tee")
+    user("up")
+    ran(user)
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    user("up --resume")
+    monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+    user("logs trial-1")
+    assert user.out == "2\n"
+
+    user("up --resume")
+    for number in 0, 1:
+        shutil.rmtree(f"models/trial-{number}")
+    edit("cluster.toml", "outputs_to = 'models'", "")
+
+    user("up --stale")
+    assert (ran(user), stale(user)) == ([], [])
+
+
+@pytest.mark.parametrize("state", ["the same", "new"])
+def test_results_from_before_an_applied_move_still_count(user, monkeypatch, state):
+    Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
+    user("up -d --keep")
+    user("wait")
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    user("apply --yes")
+    user("down")
+    ran(user)
+    if state == "new":
+        monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+    append("code/plot.sh")
+
+    assert "were moved" not in user("accept --yes")
+
+    user("up --stale")
+    assert (ran(user), stale(user)) == ([], [])
+
+
+def test_a_backup_of_the_outputs_gets_no_acceptance(finished, monkeypatch):
+    shutil.copytree("outputs", "outputs_old")
+    monkeypatch.setenv("XDG_STATE_HOME", str(finished.folder / "other"))
+    append("code/plot.sh")
+
+    assert "were moved" not in finished("accept --yes")
+
+    assert stale(finished) == []
 
 
 def test_code_in_a_workdir_is_accepted_too(user):
