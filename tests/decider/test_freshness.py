@@ -1,5 +1,7 @@
 """The rule that says which tasks are done, stale or not done, and which of them a start runs."""
 
+from datetime import UTC, datetime
+
 import pytest
 from msgspec.structs import asdict, replace
 
@@ -20,6 +22,7 @@ from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
     OWN_FILES,
+    Acceptance,
     EarlierStep,
     Fingerprints,
     JobRecord,
@@ -710,3 +713,40 @@ def test_a_step_with_a_table_depends_on_its_numbers_but_not_on_times_or_paths(ed
     assert run.verdict(BEST) == (stale(AfterStep("trial", "other_numbers")) if is_stale else Done())
     assert run.runs(Mode.STALE) == ({BEST} if is_stale else set())
     assert not run.runs(Mode.RESUME)
+
+
+def verdict_after_accepting(*codes, ran="edited", **changes):
+    """Judge a job that ran with the code `ran`.  Each acceptance has removed `table.csv`."""
+    at, files = datetime(2026, 3, 2, tzinfo=UTC), FolderDiff(removed=("table.csv",))
+    accepted = tuple(Acceptance(at=at, code=code, files=files) for code in codes)
+    records = {PREP: success(PREP, made(code=ran, accepted=accepted, **changes))}
+    differences = FILES | {("had a table", "now"): FolderDiff(changed=("table.csv",))}
+    wanted = {"prep": WantedTasks((PREP,))}
+    return assess_task_freshness(wanted, {"prep": NOW}, records, {}, differences).verdicts[PREP]
+
+
+@pytest.mark.parametrize(
+    ("codes", "changes", "expected"),
+    [
+        (["now"], {}, Done(is_accepted=True)),
+        (["renamed", "now", "renamed"], {}, Done(is_accepted=True)),
+        (["added"], {}, Done(added=("table.csv",), is_accepted=True)),
+        (["renamed"], {"ran": "now"}, Done()),
+        (["renamed"], {}, stale(CodeChanged(RENAMED))),
+        (["now"], {"command": "old"}, stale(CommandChanged())),
+    ],
+)
+def test_accepted_code_counts_like_the_code_that_ran_and_hides_nothing_else(
+    codes, changes, expected
+):
+    assert verdict_after_accepting(*codes, **changes) == expected
+
+
+@pytest.mark.parametrize("ran", ["had a table", "unlisted"])
+def test_a_file_that_returns_after_its_accepted_removal_has_changed(ran):
+    returned = CodeChanged(FolderDiff(changed=("table.csv",)))
+
+    assert verdict_after_accepting("added", ran=ran) == stale(returned)
+    assert verdict_after_accepting("added", ran=ran, command="old") == stale(
+        returned, CommandChanged()
+    )
