@@ -470,9 +470,10 @@ class _CurrentSources(NamedTuple):
         These are not merely added, because the job ran with another version of them.
         """
         since_run, since_acceptance = (
-            self._changed_files(old.code_hash, self.now.code_hash) or FolderDiff()
-            for old in (made, accepted)
+            self._changed_files(old.code_hash, self.now.code_hash) for old in (made, accepted)
         )
+        if since_run is None or since_acceptance is None:
+            return ()
         changed = {*since_run.changed}
         if since_run == FolderDiff():
             # The files that the job ran with are unknown, so assume that any of them may differ.

@@ -734,6 +734,7 @@ def verdict_after_accepting(*codes, ran="edited", **changes):
         (["renamed"], {"ran": "now"}, Done()),
         (["renamed"], {}, stale(CodeChanged(RENAMED))),
         (["now"], {"command": "old"}, stale(CommandChanged())),
+        (["added"], {"ran": "now", "command": "old"}, stale(CommandChanged())),
     ],
 )
 def test_accepted_code_counts_like_the_code_that_ran_and_hides_nothing_else(
