@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.judging import StaleResultChecker
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
-from cluster_reconciler.actors.records.reader import RecordedStart
+from cluster_reconciler.actors.records.reader import RecordedStart, read_records
 from cluster_reconciler.actors.resume.history import reusable_jobs, tasks_of
 from cluster_reconciler.messages.acceptance import (
     acceptance_for,
@@ -62,6 +62,10 @@ class EndedRunResults:
             self._chosen = [latest[task] for task in tasks if task in latest]
         self._checker = StaleResultChecker(self._records)
         self.warnings = self._checker.warnings
+        # If the user has copied the outputs folder and named the copy in `outputs_to`, `up` reads
+        # the records in that copy.
+        named = self._checker.present_record_folders(self._start)
+        self._copies = read_records(sorted(named.difference(self._records.record_folders())))
 
     def close(self) -> None:
         """Cancel any hashing of the project's data files that is still in progress."""
@@ -110,7 +114,8 @@ class EndedRunResults:
         # Save the accepted code's file hashes.  Without them, even an added file would make the
         # results stale again, and the next edits could not be named.
         for home, group in {(self._records.outputs_root_of(j), j.group) for j in proposal.accepted}:
-            self._checker.save_file_hashes(home, present[group])
+            for each in (home, *self._copies.record_folders()):
+                self._checker.save_file_hashes(each, present[group])
         self._write(proposal.accepted, warn)
 
     def withdraw(self, warn: Callable[[str], object]) -> list[JobRecord]:
@@ -168,3 +173,5 @@ class EndedRunResults:
             own.append(start.jobs[job.id].with_acceptances(job.made_from.accepted))
         for start, own in by_start.values():
             append_job_records(self._records, start, own, warn)
+            for copy in (each for each in self._copies.starts if each.record.id == start.record.id):
+                append_job_records(self._copies, copy, (j for j in own if j.id in copy.jobs), warn)

@@ -206,12 +206,12 @@ class ReusedFilesInstaller:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
         own = (past for past in ended_runs(folder) if past.origin().name in {self._loaded.name, ""})
         archived = {read_start_record_id(past.store): past.path for past in own}
-        beside_records: dict[tuple[str, str], Path | None] = {}
+        beside_records: dict[tuple[str, str], list[Path]] = {}
         for job in jobs:
             name = job.ran_as or job.node
             if (start := (self._found.outputs_root_of(job), job.start)) not in beside_records:
                 beside_records[start] = self._found.logs_of(job)
-            runs = filter(None, (beside_records[start], archived.get(job.start)))
+            runs = filter(None, (*beside_records[start], archived.get(job.start)))
             for source in (node_log_folder(run, name) for run in runs):
                 if job.outcome == "succeeded" and _is_empty_log(source):
                     continue

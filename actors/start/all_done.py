@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, run_id_from_folder
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
-from cluster_reconciler.actors.records.homes import record_folders_of_shape
+from cluster_reconciler.actors.records.homes import record_folders_by_group, record_folders_of_shape
 from cluster_reconciler.actors.records.writer import read_start_record
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (
@@ -116,7 +116,11 @@ def _has_every_result(history: History, loaded: LoadedShape) -> bool:
     tasks = {task for group in wanted.values() for task in group.tasks}
     if not tasks or tasks != tasks_of(last):
         return False
-    homes = record_folders_of_shape(shape, project_folder(loaded))
+    project = project_folder(loaded)
+    homes = record_folders_of_shape(shape, project)
+    # A new `outputs_to` needs a new start, or `status` would keep looking in the old folder.
+    if homes != record_folders_by_group(last.record.outputs_to, project):
+        return False
     return all(
         job
         and job.is_succeeded_or_cancelled

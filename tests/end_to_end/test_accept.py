@@ -65,6 +65,10 @@ def append(path):
         file.write("\n# edited")
 
 
+def remove_eval():
+    Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
+
+
 def commit_all():
     git = "git", "-c", "user.name=A", "-c", "user.email=a@example.org"
     for words in "init", "add -f .", "commit -m all":
@@ -389,7 +393,7 @@ def test_a_new_trial_is_pruned_against_accepted_ones(user):
 
 
 def test_results_are_found_and_accepted_in_a_renamed_outputs_folder(user):
-    Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
+    remove_eval()
     user("up")
     Path("outputs").rename("models")
     for command in "status", "results", "accept":
@@ -446,15 +450,72 @@ def test_a_move_keeps_the_logs_and_can_be_taken_back(user, monkeypatch):
     assert (ran(user), stale(user)) == ([], [])
 
 
+@pytest.mark.parametrize("deleted", ["outputs", "models"])
+def test_a_move_can_be_taken_back_with_either_copy_of_the_results(user, deleted):
+    # given results in both folders, which were accepted after the move
+    remove_eval()
+    user("up")
+    ran(user)
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    user("up --resume")
+    append("code/plot.sh")
+    user("accept --yes")
+    for number in 0, 1:
+        shutil.rmtree(f"{deleted}/trial-{number}")
+
+    edit("cluster.toml", "outputs_to = 'models'", "")
+    user("up --resume")
+    shutil.rmtree("models")
+
+    assert stale(user) == []
+    user("up --stale")
+    assert (ran(user), Path("outputs/trial-1/model").read_text()) == ([], "2\n")
+
+
+@pytest.mark.parametrize("state", ["the same", "new"])
+def test_a_copy_that_outputs_to_now_names_gets_the_acceptance(user, monkeypatch, state):
+    remove_eval()
+    user("up")
+    ran(user)
+    shutil.copytree("outputs", "results")
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'results'")
+    if state == "new":
+        monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+    append("code/plot.sh")
+
+    user("accept --yes")
+
+    Path("code/notes").touch()
+    assert stale(user) == []
+    user("up --stale")
+    assert (ran(user), stale(user)) == ([], [])
+
+
+def test_logs_that_one_start_has_saved_in_two_folders_are_found(user, monkeypatch):
+    remove_eval()
+    edit("code/train.sh", "echo $x >", "echo $x | tee")
+    user("up -d --keep")
+    user("wait")
+    edit("cluster.toml", "[1, 2]", "[1, 2, 3]\noutputs_to = 'models'")
+    for command in "apply --yes", "wait", "down", "up --resume":
+        user(command)
+    monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+
+    for number in 0, 2:
+        user(f"logs trial-{number}")
+        assert user.out == f"{number + 1}\n"
+
+
 @pytest.mark.parametrize("state", ["the same", "new"])
 def test_results_from_before_an_applied_move_still_count(user, monkeypatch, state):
-    Path("cluster.toml").write_text(Path("cluster.toml").read_text().partition("[groups.eval]")[0])
+    remove_eval()
     user("up -d --keep")
     user("wait")
     edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
     user("apply --yes")
     user("down")
     ran(user)
+    shutil.copytree("outputs", "outputs_old")
     if state == "new":
         monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
     append("code/plot.sh")
@@ -465,14 +526,19 @@ def test_results_from_before_an_applied_move_still_count(user, monkeypatch, stat
     assert (ran(user), stale(user)) == ([], [])
 
 
-def test_a_backup_of_the_outputs_gets_no_acceptance(finished, monkeypatch):
+@pytest.mark.parametrize("of_eval", ['outputs = ["score"]', ""])
+def test_a_backup_of_the_outputs_gets_no_acceptance(user, monkeypatch, of_eval):
+    edit("cluster.toml", 'outputs = ["score"]', of_eval)
+    user("up")
     shutil.copytree("outputs", "outputs_old")
-    monkeypatch.setenv("XDG_STATE_HOME", str(finished.folder / "other"))
+    [records] = Path("outputs_old/.results").glob("*.jsonl")
+    before = records.read_bytes()
+    monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
     append("code/plot.sh")
 
-    assert "were moved" not in finished("accept --yes")
+    assert "were moved" not in user("accept --yes")
 
-    assert stale(finished) == []
+    assert (stale(user), records.read_bytes()) == ([], before)
 
 
 def test_code_in_a_workdir_is_accepted_too(user):

@@ -202,7 +202,7 @@ def test_fuzzed_job_records_never_crash_the_reader_or_escape_the_outputs_folder(
             paths = (
                 records.outputs_folder_of(found),
                 records.checkpoint_folder_of(found),
-                records.logs_of(found),
+                *records.logs_of(found),
             )
             assert all(home in Path(path).resolve().parents for path in paths if path), line
 

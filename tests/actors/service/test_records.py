@@ -64,7 +64,7 @@ def test_result_records_copied_with_the_outputs_have_metrics_and_logs_but_no_sec
     records, [job] = read_records(["copy"]), jobs_in("copy")
     assert (job.outcome, job.exit_code, job.numbers["loss"]) == ("succeeded", 0, 0.5)
     assert records.outputs_folder_of(job) == f"{user.folder}/copy/task-0"
-    assert OutputReader(records.logs_of(job)).read("task-0")
+    assert OutputReader(*records.logs_of(job)).read("task-0")
     files = [path for path in Path("copy/.results").rglob("*") if path.is_file()]
     assert not any(b"s3cret" in path.read_bytes() for path in files)
 
@@ -240,7 +240,7 @@ def test_the_missing_result_records_of_an_ended_run_are_rebuilt_without_duplicat
     assert (job.numbers, job.result_id) == (recorded.numbers, recorded.result_id)
     assert job.made_from.command == recorded.made_from.command
     assert job.made_from.inputs == {"data": None}
-    assert OutputReader(read_records(["outputs"]).logs_of(job)).read("task-0")
+    assert OutputReader(*read_records(["outputs"]).logs_of(job)).read("task-0")
 
 
 def test_rebuilt_result_records_never_claim_that_a_job_used_results_created_later(user):
