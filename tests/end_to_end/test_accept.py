@@ -450,7 +450,7 @@ def test_a_move_keeps_the_logs_and_can_be_taken_back(user, monkeypatch):
     assert (ran(user), stale(user)) == ([], [])
 
 
-@pytest.mark.parametrize("deleted", ["outputs", "models"])
+@pytest.mark.parametrize("deleted", ["outputs/trial-*", "models/trial-*", "models/trial-*/model"])
 def test_a_move_can_be_taken_back_with_either_copy_of_the_results(user, deleted):
     # given results in both folders, which were accepted after the move
     remove_eval()
@@ -460,11 +460,10 @@ def test_a_move_can_be_taken_back_with_either_copy_of_the_results(user, deleted)
     user("up --resume")
     append("code/plot.sh")
     user("accept --yes")
-    for number in 0, 1:
-        shutil.rmtree(f"{deleted}/trial-{number}")
+    subprocess.run(["sh", "-c", f"rm -r {deleted}"], check=True)
 
     edit("cluster.toml", "outputs_to = 'models'", "")
-    user("up --resume")
+    user("up --stale")
     shutil.rmtree("models")
 
     assert stale(user) == []
@@ -489,6 +488,25 @@ def test_a_copy_that_outputs_to_now_names_gets_the_acceptance(user, monkeypatch,
     assert stale(user) == []
     user("up --stale")
     assert (ran(user), stale(user)) == ([], [])
+
+
+@pytest.mark.parametrize("state", ["the same", "new"])
+def test_a_job_that_is_cancelled_after_an_applied_move_stays_cancelled(user, monkeypatch, state):
+    edit("cluster.toml", 'after = ["trial"]', "")
+    edit("code/eval.sh", "cat outputs/trial-*/model", "echo 1")
+    edit("code/train.sh", "echo", "[ $x = 1 ] && echo")
+    user("up -d --keep")
+    user("wait", code=5)
+    edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
+    user("apply --yes")
+    user("down")
+    ran(user)
+    if state == "new":
+        monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
+
+    user("cancel trial-1")
+
+    assert "1 cancelled" in user("plan --resume")
 
 
 def test_logs_that_one_start_has_saved_in_two_folders_are_found(user, monkeypatch):

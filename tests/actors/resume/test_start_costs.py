@@ -62,7 +62,7 @@ def test_a_kept_log_is_copied_privately_without_its_links_or_attributes(tmp_path
     (old / "lives/0.0").write_text("restart\n")
     (old / "2.0").symlink_to(old / "1.0")
     os.mkfifo(old / "3.0")
-    found = SimpleNamespace(logs_of=lambda _: tmp_path / "old", outputs_root_of=lambda _: "")
+    found = SimpleNamespace(logs_of=lambda _: [tmp_path / "old"], outputs_root_of=lambda _: "")
     files = ReusedFilesInstaller(SimpleNamespace(name="x"), found)
     job = JobRecord(id="a", run="x", group="t", node="t-0", outcome="succeeded")
     run = RunFolder(tmp_path / "runs/1")
@@ -85,7 +85,7 @@ def test_a_blank_log_of_a_success_is_not_copied(tmp_path):
     for node in "t-0", "t-1":
         node_log_folder(tmp_path / "old", node).mkdir(parents=True)
         (node_log_folder(tmp_path / "old", node) / "1.0").touch()
-    found = SimpleNamespace(logs_of=lambda _: tmp_path / "old", outputs_root_of=lambda _: "")
+    found = SimpleNamespace(logs_of=lambda _: [tmp_path / "old"], outputs_root_of=lambda _: "")
     good = JobRecord(id="a", run="x", group="t", node="t-0", outcome="succeeded")
     bad = replace(good, id="b", node="t-1", outcome="failed")
 

@@ -65,7 +65,7 @@ def test_result_records_and_logs_of_every_run_are_downloaded_from_the_controller
     jobs = [job for start in records.starts for job in start.jobs.values()]
     for job, text in zip(jobs, ("one", "second"), strict=True):
         assert Path(records.outputs_folder_of(job), "result").read_text() == text
-        assert [line.text for line in OutputReader(records.logs_of(job)).read(job.node)] == [text]
+        assert [line.text for line in OutputReader(*records.logs_of(job)).read(job.node)] == [text]
     # The controller has the shape file under another path, but it still stands for the run.
     laptop("status", f"{laptop.project}/cluster.toml", "job-0")
 
