@@ -201,6 +201,7 @@ def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkey
     site.program("scancel", "rm script")
     site.program("scontrol", REFUSE)
     run.folder.slurm_queue.return_value = None
+    run.record = None
 
     with pytest.raises(RequestRefused, match="scontrol has failed"):
         passes.SlurmPassScheduler(run.folder, print).start_scheduling(
