@@ -4,6 +4,8 @@ After `from config import cfg`, a function of the script is pickled with a copy 
 node's import makes another.  If the call writes either, its pickle refers to the node's instead.
 An object that is only read stays two, so that the script's code has the script's paths in it, and
 the modules' code has the node's device.
+
+An indirect write, as in `get_cfg().lr = 1`, is not detected, so the script's function misses it.
 """
 
 from collections.abc import Container, Mapping
