@@ -6,6 +6,9 @@ for reported capacity, or for a provider that cannot report its capacity and has
 
 Reported capacity may be gone, or may not be for rent after all.  So a provider gets one such move
 (a *visit*), and the next only once the job's number of machines there has changed.
+
+A task that its scheduler has just started looks queued until the next poll, so it may be moved
+needlessly.  A `wait` of the later providers that exceeds `poll_interval` makes that less likely.
 """
 
 from collections.abc import Iterator
