@@ -130,7 +130,9 @@ job.
 
 Otherwise the node's `srun` would start tasks on the other nodes' hosts, and libraries would use
 Slurm's ranks instead of the ones that we assign.  Its temporary SLURM_HOSTFILE is unlinked at once,
-so that nothing is left behind.
+so that nothing is left behind.  Because of that hostfile, an `srun -n2` in a script that we did
+not inspect fails with "Failure getting NodeNames from hostfile".  `sbatch = "--nodes=1"` avoids
+the failure, by giving each node a Slurm job of its own.
 """
 _HOSTS = 'scontrol show hostnames "$(squeue --noheader --jobs="$1" --format=%N)" | sed "s/^/host|/"'
 _TOO_LARGE_REASONS = re.compile(

@@ -27,6 +27,8 @@ IMAGE_MAX = 1024
 DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
 """The default seconds for which an offered machine must stay available.  FINISH_DURATION_S applies
 to jobs that finish without a reconciler, whose results may wait on the machine for days.
+A shape file's `min_duration = "24h"` equals the key's default and counts as unset, so such jobs
+still require FINISH_DURATION_S.
 """
 EXAMPLE_IMAGE = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 PORTS_MAX = 63

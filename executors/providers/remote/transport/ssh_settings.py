@@ -1,4 +1,8 @@
-"""The options with which `ssh` is run.  All else is up to the user's configuration."""
+"""The options with which `ssh` is run.  All else is up to the user's configuration.
+
+We use a `ControlMaster` connection that is already open.  With `ControlMaster auto` and no
+`ControlPersist`, the user's interactive session therefore hangs at logout while we share it.
+"""
 
 import os
 import pwd
