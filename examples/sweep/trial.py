@@ -15,6 +15,7 @@ def predict(x: float) -> float:
     return fmean(y for _, y in nearest)
 
 
-error = fmean((predict(x) - y) ** 2 for x, y in data["validation"])
-Path("score.json").write_text(json.dumps({"k": k, "error": round(error, 4)}) + "\n")
-print(f"k = {k}: error {error:.4f}")
+# The loss is the mean squared error on the validation samples.
+loss = fmean((predict(x) - y) ** 2 for x, y in data["validation"])
+Path("score.json").write_text(json.dumps({"k": k, "loss": round(loss, 4)}) + "\n")
+print(f"k = {k}: loss {loss:.4f}")

@@ -63,4 +63,4 @@ def test_the_sweep_example_picks_the_best_of_all_its_trials(repository, tmp_path
     scores = [json.loads(path.read_text()) for path in folder.glob("outputs/trial-*/score.json")]
     best = json.loads((folder / "outputs/best-0/best.json").read_text())
     assert len({score["k"] for score in scores}) == 12
-    assert best == min(scores, key=lambda score: score["error"]) | {"trials": 12}
+    assert best == min(scores, key=lambda score: score["loss"]) | {"trials": 12}
