@@ -10,6 +10,7 @@ from msgspec.structs import asdict, astuple, replace
 from cluster_reconciler.messages.lifecycle import Lifecycle, lifecycle_setting_errors
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.row_files import RowFiles
+from cluster_reconciler.messages.settings import BOOT_OPTIONS, Edit, defaults_of, rows_in_use
 
 LITERAL = "literal:"
 """The prefix that marks the rest of an `env` value as plain text, whatever it looks like."""
@@ -127,6 +128,7 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     the configuration file restarts no node.
     """
 
+    # Each field needs a row in `messages/settings.py`.
     ssh_user: str = ""
     verify_commands: tuple[str, ...] = ()
     start_swactor_command: str = ""
@@ -217,6 +219,29 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
             mine == others or (field in IN_ANY_ORDER and _has_same_items(mine, others))
             for field, mine, others in both
         )
+
+
+_WITHOUT_IN_PLACE = defaults_of(BootSpec, Edit.IN_PLACE)
+
+
+def command_settings(boot: BootSpec) -> BootSpec:
+    """Return a copy without the settings that can change while the node's command runs."""
+    lifecycle = boot.lifecycle and boot.lifecycle.of_the_command()
+    return replace(boot, lifecycle=lifecycle, **_WITHOUT_IN_PLACE)
+
+
+def required_state_format(boot: BootSpec) -> int:
+    """Return the lowest format of the state file that can hold these settings."""
+    return max((row.state_format for row in rows_in_use(boot, boot.lifecycle)), default=1)
+
+
+def required_boot_options(boot: BootSpec) -> list[str]:
+    """Return what a provider must list in its `boot_options` to run a node with these settings."""
+    needed = {row.support for row in rows_in_use(boot, boot.lifecycle)}
+    if boot.lifecycle:
+        # Such a node gets a snapshot of its code, which already lacks the excluded files.
+        needed.discard("copy_exclude")
+    return [option for option in BOOT_OPTIONS if option in needed]
 
 
 def verify_commands_timeout(boot: BootSpec) -> timedelta:

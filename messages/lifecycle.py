@@ -14,6 +14,7 @@ from msgspec.structs import force_setattr, replace
 
 from cluster_reconciler.messages.matrix import MatrixFiles, Row, Rows, substitute_variables
 from cluster_reconciler.messages.row_files import row_with_node_paths
+from cluster_reconciler.messages.settings import Edit, defaults_of
 
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
@@ -48,8 +49,6 @@ RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
 WRITTEN = "written"
 """The value of `require_outputs` with which only files that a try has written count."""
-WRITTEN_OPTION = 'require_outputs = "written"'
-"""The name of that setting in a provider's `boot_options`."""
 
 TRIALS_MIN = 3
 """How many trials must have reached a rung before any is pruned there."""
@@ -130,6 +129,7 @@ class Pruned(Struct, frozen=True, gc=False, omit_defaults=True):
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The settings for a node's setup, restarts and outputs.  Durations may be given in seconds."""
 
+    # Each field needs a row in `messages/settings.py`.
     restart: RestartPolicy = "always"
     """When the command restarts.  "on-failure" and "never" make the node a job, which can end."""
     restart_on: RestartOn = "same-machine"
@@ -370,25 +370,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         The others, such as `retries` and `outputs`, are reset to their defaults.  Comparing two
         such copies shows whether a configuration change requires a restart.
         """
-        return replace(
-            self,
-            retries=RETRIES,
-            outputs=(),
-            outputs_to="",
-            fetch_timeout=FETCH_TIMEOUT,
-            setup_time=None,
-            checkpoints=(),
-            checkpoint_every=None,
-            summary="",
-            scalars={},
-            final_exit_codes=(),
-            require_outputs=False,
-            max_failures=None,
-            prune=None,
-            matrix_files=self.matrix_files and self.matrix_files.of_one_task(),
-            matrix_table="",
-            requirements="",
-        )
+        files = self.matrix_files and self.matrix_files.of_one_task()
+        return replace(self, matrix_files=files, **_WITHOUT_IN_PLACE)
+
+
+_WITHOUT_IN_PLACE = defaults_of(Lifecycle, Edit.IN_PLACE)
 
 
 def output_folder_name(node: str) -> str:

@@ -4,12 +4,13 @@ from enum import StrEnum, auto
 
 from msgspec.structs import replace
 
-from cluster_reconciler.messages.boot import BootSpec
+from cluster_reconciler.messages.boot import BootSpec, command_settings
 from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.money import MAX_PRICE
 from cluster_reconciler.messages.pools import is_pooled_task
+from cluster_reconciler.messages.settings import Edit, defaults_of, fields_of_machine
 from cluster_reconciler.messages.shape import (
     ClusterShape,
     DesiredNodeShape,
@@ -46,24 +47,11 @@ _RESOURCES = (
 """The options that set a job's resources, such as memory or GPUs.  Changing them does not repeat a
 job that has succeeded.
 """
-_SUPERVISION = (
-    "time_limit",
-    "silence_limit",
-    "restart",
-    "restart_on",
-    "ready",
-    "verify_time",
-    "stop_time",
-    "stop_signal",
-    "before_stop",
-    "stdout_sources",
-    "stderr_sources",
-)
-"""The fields of `Lifecycle` and `BootSpec` that say how a command is watched, stopped and retried.
-A running command gets them by a restart, but they cannot change the result of one that has ended.
-"""
-_PLAIN_JOB = Lifecycle(restart="never")
-_PLAIN_BOOT = BootSpec()
+_BOOT_SUPERVISION = defaults_of(BootSpec, Edit.RESTARTS)
+_JOB_SUPERVISION = defaults_of(Lifecycle, Edit.RESTARTS) | {"restart": "never"}
+"""A plain job's values for the fields that say how a command is watched, stopped and retried."""
+_BOOT_OF_MACHINE = fields_of_machine(BootSpec)
+_LIFECYCLE_OF_MACHINE = fields_of_machine(Lifecycle)
 _ENABLE = "enable"
 """The key in `shape.options` that turns on opt-in options.  Such an option takes effect only if its
 name is in this key's space-separated value.
@@ -90,7 +78,7 @@ def classify_spec_change(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChan
     was, now = old.boot.lifecycle, new.boot.lifecycle
     if was is None or now is None:
         return SpecChange.NEW_MACHINE
-    if _settings_that_need_restart(old, was) == _settings_that_need_restart(new, now):
+    if _settings_that_need_restart(old) == _settings_that_need_restart(new):
         return SpecChange.IN_PLACE
     stays = was.restart_on == "same-machine" and machine_settings(old) == machine_settings(new)
     return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
@@ -133,14 +121,8 @@ def _with_default_supervision_settings(spec: LogicalNodeSpec) -> LogicalNodeSpec
         # Leave a service's spec unchanged.  With a job's default for `restart`, a service would
         # look like a job, and an edit that turns a job into a service would go unnoticed.
         return spec
-    lifecycle = replace(lifecycle, **_supervision_fields(_PLAIN_JOB))
-    boot = replace(spec.boot, lifecycle=lifecycle, **_supervision_fields(_PLAIN_BOOT))
-    return replace(spec, boot=boot)
-
-
-def _supervision_fields(table: Lifecycle | BootSpec) -> dict[str, object]:
-    """Return the fields of `table` that control how a command is watched, stopped and retried."""
-    return {key: getattr(table, key) for key in _SUPERVISION if key in table.__struct_fields__}
+    lifecycle = replace(lifecycle, **_JOB_SUPERVISION)
+    return replace(spec, boot=replace(spec.boot, lifecycle=lifecycle, **_BOOT_SUPERVISION))
 
 
 def _without_resource_requests(spec: LogicalNodeSpec) -> LogicalNodeSpec:
@@ -180,7 +162,7 @@ def group_settings_needing_restart(group: RunNodeGroupSpec) -> LogicalNodeSpec:
     the user's latest code.  `group.boot.lifecycle` must be set.
     """
     assert group.boot.lifecycle is not None, f"{group.group_id}: its machine keeps the whole spec"
-    return _settings_that_need_restart(first_node(group), group.boot.lifecycle)
+    return _settings_that_need_restart(first_node(group))
 
 
 def machine_settings(spec: LogicalNodeSpec) -> LogicalNodeSpec:
@@ -190,24 +172,20 @@ def machine_settings(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     Comparing two such copies shows whether the node needs a new machine.  `spec.boot.lifecycle`
     must be set.
     """
-    boot = spec.boot
-    assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
-    lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)
-    if boot.lifecycle.task_inputs:
-        lifecycle = replace(lifecycle, task_inputs=boot.lifecycle.task_inputs)
-    if boot.lifecycle.results_file:
-        lifecycle = replace(lifecycle, results_file=boot.lifecycle.results_file)
-    if files := boot.matrix_files:
-        lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
-    if named := boot.row_files:
-        lifecycle = replace(lifecycle, row_files=named.variables, row_folder=named.folder)
+    boot, given = spec.boot, spec.boot.lifecycle
+    assert given is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
+    kept = {name: getattr(given, name) for name in _LIFECYCLE_OF_MACHINE}
+    if given.matrix_files:
+        kept["matrix_files"] = given.matrix_files.of_one_task()
+    if not given.row_files:
+        del kept["row_folder"]
     # A pool's machine runs `setup` only once, so a task with a different `setup` needs a new
     # machine.  Keep `setup` in the returned spec, so that a comparison shows the difference.
-    if boot.lifecycle.reuse:
-        setup = boot.lifecycle.setup_key if is_pooled_task(spec) else ""
-        lifecycle = replace(lifecycle, reuse=True, setup=setup)
-    kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)
-    return replace(_without_options(spec, COPY, *NEXT_RENTAL_OPTIONS), boot=kept)
+    if given.reuse and is_pooled_task(spec):
+        kept["setup"] = given.setup_key
+    of_boot = {name: getattr(boot, name) for name in _BOOT_OF_MACHINE}
+    of_boot["lifecycle"] = Lifecycle(**kept)
+    return replace(_without_options(spec, COPY, *NEXT_RENTAL_OPTIONS), boot=BootSpec(**of_boot))
 
 
 def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
@@ -235,12 +213,9 @@ def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
     return replace(boot, lifecycle=lifecycle, env=boot.env | env, env_file=env_file)
 
 
-def _settings_that_need_restart(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
+def _settings_that_need_restart(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     """Return a node's configuration without the settings that can change while its command runs."""
-    # Ignore `copy_exclude`.  If a change to it selects different files, that is detected as a
-    # change of the code.
-    boot = replace(spec.boot, lifecycle=lifecycle.of_the_command(), copy_exclude=())
-    return replace(_without_options(spec, *NEXT_RENTAL_OPTIONS), boot=boot)
+    return replace(_without_options(spec, *NEXT_RENTAL_OPTIONS), boot=command_settings(spec.boot))
 
 
 def _without_options(spec: LogicalNodeSpec, *keys: str) -> LogicalNodeSpec:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.messages import BootstrapSessionSpec, LogicalNodeSpec
 from cluster_reconciler.messages.addresses import referenced_node
-from cluster_reconciler.messages.boot import IN_ANY_ORDER
+from cluster_reconciler.messages.boot import IN_ANY_ORDER, command_settings
 from cluster_reconciler.messages.lifecycle import SETUP_TIME
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.spec_changes import machine_settings, with_moved_files
@@ -51,12 +51,13 @@ def life_digest(session: BootstrapSessionSpec) -> str:
     if session.life and (move := session.life.move):
         boot = with_moved_files(boot, Move(move.new, move.old))
     env = {name: value for name, value in boot.env.items() if not referenced_node(value)}
-    lifecycle = boot.lifecycle and boot.lifecycle.of_the_command()
+    boot = command_settings(boot)
+    lifecycle = boot.lifecycle
     if lifecycle and lifecycle.time_limit and session.life and session.life.is_setup:
         # Hash a constant in place of the time limit of `setup`.  Otherwise, editing `setup_time`
         # would make a running `setup` look like a different command.
         lifecycle = replace(lifecycle, time_limit=SETUP_TIME)
-    return digest_of(replace(boot, env=env, lifecycle=lifecycle, copy_exclude=()))
+    return digest_of(replace(boot, env=env, lifecycle=lifecycle))
 
 
 def recipe_digest(session: BootstrapSessionSpec) -> str:

@@ -254,21 +254,10 @@ def _restart_location(group: GroupTable, written: Lifecycle) -> RestartOn:
 
 def _is_plain_service(lifecycle: Lifecycle) -> bool:
     """Return whether the settings ask for nothing but a command that is kept running."""
-    return not (
-        lifecycle.is_job
-        or lifecycle.setup
-        or lifecycle.requirements
-        or lifecycle.install
-        or lifecycle.time_limit
-        or lifecycle.silence_limit
-        or lifecycle.together
-        or lifecycle.inputs
-        or lifecycle.outputs
-        or lifecycle.row_files
-        or lifecycle.results_file
-        or lifecycle.reuse
-        or lifecycle.prune
-    )
+    if lifecycle.requirements or lifecycle.outputs or lifecycle.prune:
+        return False
+    # The other settings that can change in place, such as `retries`, mean nothing on their own.
+    return lifecycle.of_the_command() == Lifecycle(restart_on=lifecycle.restart_on)
 
 
 def _with_local_paths(file: str, group: GroupTable, lifecycle: Lifecycle) -> Lifecycle:

@@ -18,7 +18,8 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, declared_keys
-from cluster_reconciler.messages import Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.settings import SETTINGS, Edit
 from cluster_reconciler.messages.spec_changes import NEXT_RENTAL_OPTIONS
 from tests.kits.cli.shape_file_kit import read, told
 
@@ -157,11 +158,8 @@ def test_provider_settings_saved_by_version_0_2_still_match_an_unchanged_shape_f
 
 
 def test_each_group_setting_correctly_declares_whether_changing_it_replaces_nodes():
-    named = Lifecycle(*Lifecycle.__struct_fields__)
-    marked = msgspec.structs.replace(named, matrix_files=None).of_the_command()
-    in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
+    in_place = {name for name, setting in SETTINGS.items() if setting.edit is Edit.IN_PLACE}
     in_place.remove("requirements")  # Not its path counts, but the digest of its files.
-    in_place.add("copy_exclude")  # Only the files that it selects count.
     of_next = {name.removeprefix("rent_") for name in NEXT_RENTAL_OPTIONS}
 
     # A file gives `providers` as a list under the key `provider`.

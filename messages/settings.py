@@ -1,0 +1,150 @@
+"""Says what each setting of a node means for an edit, for the state file and for providers.
+
+Each field of `BootSpec` and `Lifecycle` has a row, from which the rest of the package derives its
+lists.  Changing a released row changes digests or state files; see tests/compat/README.md.
+"""
+
+from collections.abc import Callable, Iterator
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from msgspec import Struct
+
+
+class Edit(Enum):
+    """What an edit of a setting does to a job.  A node without a `Lifecycle` is always replaced."""
+
+    IN_PLACE = auto()
+    """A running command continues, and a success stays."""
+    RESTARTS = auto()
+    """A running command restarts, but a success stays, because its result cannot be affected."""
+    REPEATS = auto()
+    """A running command restarts, and a job that has succeeded runs again."""
+
+
+class LaterValues(NamedTuple):
+    """Values that a setting has gained in a later release, with their own format and support."""
+
+    include: Callable[[Any], object]
+    """Tests a value of the setting, which is never the default."""
+    state_format: int
+    support: str | None
+
+
+class Setting(NamedTuple):
+    """What must be decided about every setting."""
+
+    edit: Edit
+    state_format: int
+    """The first format of the state file that can hold a value other than the default.  An older
+    release refuses such a file, instead of ignoring the setting.
+    """
+    support: str | None
+    """What a provider must list in its `boot_options` to accept a value other than the default.
+
+    None means that providers take no part, or that all have always implemented the setting.
+    """
+    is_of_machine: bool = False
+    """Whether a machine gets the setting only when it is created, so an edit needs a new one."""
+    later: tuple[LaterValues, ...] = ()
+
+
+IN_PLACE, RESTARTS, REPEATS = Edit.IN_PLACE, Edit.RESTARTS, Edit.REPEATS
+
+_MOUNT_OPTIONS = LaterValues(lambda mounts: any(mount.options for mount in mounts), 3, None)
+_HTTP = LaterValues(lambda ready: ready.http, 3, "ready.http")
+_PORT_STEP = LaterValues(lambda ready: ready.port_step, 3, None)
+_WRITTEN = LaterValues(lambda value: value == "written", 9, 'require_outputs = "written"')
+_PRUNE_KEYS = LaterValues(
+    lambda prune: prune.after % 1 or prune.within or prune.step or prune.last_step, 10, None
+)
+
+SETTINGS = {
+    # The fields of `BootSpec`.
+    "ssh_user": Setting(REPEATS, 1, None, is_of_machine=True),
+    "verify_commands": Setting(REPEATS, 1, None),
+    "start_swactor_command": Setting(REPEATS, 1, None),
+    "stdout_sources": Setting(RESTARTS, 1, None),
+    "stderr_sources": Setting(RESTARTS, 1, None),
+    "env": Setting(REPEATS, 1, None),
+    "args": Setting(REPEATS, 1, None),
+    "mounts": Setting(REPEATS, 1, None, is_of_machine=True, later=(_MOUNT_OPTIONS,)),
+    "ready": Setting(RESTARTS, 1, None, later=(_HTTP, _PORT_STEP)),
+    "stop_time": Setting(RESTARTS, 1, None),
+    "verify_time": Setting(RESTARTS, 1, None),
+    "shell": Setting(REPEATS, 2, None),
+    # This row is about gaining or losing a `Lifecycle`.  Its fields have their own rows.
+    "lifecycle": Setting(REPEATS, 2, None, is_of_machine=True),
+    "stop_signal": Setting(RESTARTS, 3, "stop_signal"),
+    "before_stop": Setting(RESTARTS, 4, "before_stop"),
+    "env_file": Setting(REPEATS, 5, None),
+    # If an edit selects other files, that is detected as a change of the code.
+    "copy_exclude": Setting(IN_PLACE, 10, "copy_exclude"),
+    # The fields of `Lifecycle`.
+    "restart": Setting(RESTARTS, 2, None),
+    "restart_on": Setting(RESTARTS, 2, None, is_of_machine=True),
+    "retries": Setting(IN_PLACE, 2, None),
+    "setup": Setting(REPEATS, 2, None),
+    "time_limit": Setting(RESTARTS, 2, None),
+    "together": Setting(REPEATS, 2, None),
+    "outputs": Setting(IN_PLACE, 2, None),
+    "outputs_to": Setting(IN_PLACE, 2, None),
+    "fetch_timeout": Setting(IN_PLACE, 2, None),
+    "setup_time": Setting(IN_PLACE, 5, None),
+    "inputs": Setting(REPEATS, 5, "inputs", is_of_machine=True),
+    "checkpoints": Setting(IN_PLACE, 5, None),
+    "checkpoint_every": Setting(IN_PLACE, 5, None),
+    "summary": Setting(IN_PLACE, 2, None),
+    "reuse": Setting(RESTARTS, 5, None, is_of_machine=True),
+    "scalars": Setting(IN_PLACE, 2, None),
+    "task_inputs": Setting(REPEATS, 6, "inputs", is_of_machine=True),
+    "final_exit_codes": Setting(IN_PLACE, 6, None),
+    # Only the part that `MatrixFiles.of_one_task` keeps counts as an edit.
+    "matrix_files": Setting(REPEATS, 7, "inputs", is_of_machine=True),
+    "matrix_table": Setting(IN_PLACE, 7, None),
+    # This is only the file's path.  An edit of its content changes `requirements_digest`.
+    "requirements": Setting(IN_PLACE, 7, "requirements"),
+    "requirements_digest": Setting(REPEATS, 2, None),
+    "row_files": Setting(REPEATS, 8, "inputs", is_of_machine=True),
+    "row_folder": Setting(REPEATS, 2, None, is_of_machine=True),
+    "require_outputs": Setting(IN_PLACE, 8, None, later=(_WRITTEN,)),
+    "max_failures": Setting(IN_PLACE, 8, None),
+    "install": Setting(REPEATS, 9, "install"),
+    "silence_limit": Setting(RESTARTS, 9, "silence_limit"),
+    "results_file": Setting(REPEATS, 9, "inputs", is_of_machine=True),
+    "prune": Setting(IN_PLACE, 9, None, later=(_PRUNE_KEYS,)),
+}
+
+_SUPPORTS = (row.support for setting in SETTINGS.values() for row in (setting, *setting.later))
+BOOT_OPTIONS = tuple(dict.fromkeys(filter(None, _SUPPORTS)))
+"""Everything that a provider can list in its `boot_options`.  A built-in provider lists all of it,
+except what it leaves out by name.
+"""
+
+
+def defaults_of(table: type[Struct], edit: Edit) -> dict[str, Any]:
+    """Return the defaults of those fields of `BootSpec` or `Lifecycle` whose edit has this effect.
+
+    Two versions that are reset to these defaults differ only if another edit was made.
+    """
+    plain = table()
+    names = (name for name in table.__struct_fields__ if SETTINGS[name].edit is edit)
+    return {name: getattr(plain, name) for name in names}
+
+
+def fields_of_machine(table: type[Struct]) -> tuple[str, ...]:
+    """Return those fields of `BootSpec` or `Lifecycle` whose edit needs a new machine."""
+    return tuple(name for name in table.__struct_fields__ if SETTINGS[name].is_of_machine)
+
+
+def rows_in_use(*tables: Struct | None) -> Iterator[Setting | LaterValues]:
+    """Yield the row of each field that differs from its default, and the later values among them.
+
+    `tables` are a `BootSpec` and its `Lifecycle`, if it has one.
+    """
+    for table in filter(None, tables):
+        plain = type(table)()
+        for name in table.__struct_fields__:
+            if (value := getattr(table, name)) != getattr(plain, name):
+                yield SETTINGS[name]
+                yield from (later for later in SETTINGS[name].later if later.include(value))

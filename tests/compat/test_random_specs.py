@@ -1,0 +1,23 @@
+"""Random specs and edits mean to this build what they meant to a release."""
+
+import json
+
+import pytest
+
+from tests.compat.record import HERE
+from tests.compat.runs import COMMITS, Place
+from tests.kits.releases import released_build
+from tests.kits.seeds import SEED
+
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
+
+
+def test_digests_formats_and_the_effects_of_edits_equal_those_of_a26a2285(tmp_path):
+    place, words = Place(tmp_path), (str(HERE / "random_specs.py"), str(SEED), "5000")
+
+    released = place.python(*words, build=released_build(COMMITS["a26a2285"])).splitlines()
+    present = place.python(*words).splitlines()
+
+    assert {json.loads(line)["format"] for line in released} == {*range(1, 11)}
+    for number, (then, now) in enumerate(zip(released, present, strict=True)):
+        assert json.loads(now) == json.loads(then), f"edit {number}"
