@@ -115,7 +115,10 @@ SETTINGS = {
     "prune": Setting(IN_PLACE, 9, None, later=(_PRUNE_KEYS,)),
 }
 
-_SUPPORTS = (row.support for setting in SETTINGS.values() for row in (setting, *setting.later))
+_SUPPORTS = [
+    *(setting.support for setting in SETTINGS.values()),
+    *(later.support for setting in SETTINGS.values() for later in setting.later),
+]
 BOOT_OPTIONS = tuple(dict.fromkeys(filter(None, _SUPPORTS)))
 """Everything that a provider can list in its `boot_options`.  A built-in provider lists all of it,
 except what it leaves out by name.

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder, active_r
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.node.agent.caches import cache_name_from_tags
 from cluster_reconciler.executors.node.disk.main import ANSWER_PREFIX, run_disk_gc_request
 from cluster_reconciler.executors.node.disk.verdict import ItemKind, KeepReason
@@ -189,24 +190,16 @@ def _disk_item_from_row(host: str, row: dict[str, Any]) -> DiskItem:
 
 
 def _provider_state_dirs(loaded: LoadedShape) -> Iterator[_StateDir]:
-    """Yield the state directories of the shape's `ssh`, `slurm` and `process` providers.
-
-    These kinds leave files on their hosts after a node has ended.
-    """
+    """Yield the state directories in which the shape's providers leave files after a node ends."""
     for entry in loaded.providers.values():
         settings = entry.settings
         state_dir = str(settings.get("state_dir", ""))
-        hosts = []
-        if entry.kind == "ssh":
-            hosts = [getattr(host, "host", host) for host in settings.get("hosts", ())]
-        elif entry.kind == "slurm" and "login" in settings:
-            hosts = [settings["login"]]
-        elif entry.kind in {"slurm", "process"} and state_dir:
-            yield _StateDir("", os.path.expanduser(state_dir))
         python = settings.get("python", "python3")
-        yield from (
-            _StateDir(host, state_dir, python, settings.get("ssh_config")) for host in hosts
-        )
+        for host in kind_of(entry.kind).hosts_with_state_dir(settings):
+            if host:
+                yield _StateDir(host, state_dir, python, settings.get("ssh_config"))
+            else:
+                yield _StateDir("", os.path.expanduser(state_dir))
 
 
 def _query_disk_usage(place: _StateDir, request: dict[str, Any]) -> dict[str, Any]:

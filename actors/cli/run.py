@@ -31,6 +31,7 @@ from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.actors.shapes.schema.notify_targets import is_webhook
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.shapes.syntax.command_words import quote_except_variables
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.paths import with_absolute_file_reference
 from cluster_reconciler.executors.support.durations import FINISH
 
@@ -245,7 +246,7 @@ def _with_provider_and_folder(
     if options.copy and table.get("workdir"):
         group["workdir"] = ""
     elif not (options.copy or table.get("copy") or table.get("workdir")):
-        is_local = table.get("kind", provider) == "process" and not options.controller
+        is_local = kind_of(str(table.get("kind", provider))).is_local and not options.controller
         group["workdir" if is_local else "copy"] = here
     return shape | {"groups": {GROUP: group}}
 

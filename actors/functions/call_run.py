@@ -41,13 +41,11 @@ from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_start_rules
 from cluster_reconciler.actors.start.program_run import log_warning, parse_mode
 from cluster_reconciler.actors.start.table import StartMethod, StartStep
-from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.kinds import DEFAULT, kind_of
+from cluster_reconciler.executors.kinds.kind import Kind
 from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.start_mode import Mode
-
-OWN_KINDS = frozenset({"process", "docker", "ssh", "slurm", "kubernetes"})
-"""The kinds whose machines are not rented.  A plug-in's machines may be."""
 
 
 class CallRunSettings(Struct, frozen=True, kw_only=True):
@@ -72,15 +70,15 @@ class CallRun:
         """Start the run, or with `resume` attach to the run that an earlier script has left."""
         self.name, self._settings = settings.name, settings
         self._provider, table = _resolve_provider_argument(settings.provider)
-        kind = str(table.get("kind") or self._provider)
+        kind = kind_of(str(table.get("kind") or self._provider))
         self.mode = parse_mode(settings.resume)
-        self.is_rented = kind not in OWN_KINDS
+        self.is_rented = not kind.is_free
         self.copy = os.fspath(settings.keys.get("copy") or table.get("copy") or "")
         self.surroundings: ScriptSurroundings | None = None
         """What the calls' reads are compared with.  A rented machine is told nothing of it."""
         if not self.is_rented:
             self.surroundings = ScriptSurroundings(
-                {**table, **settings.keys}, is_local=kind == "process"
+                {**table, **settings.keys}, is_local=kind.is_local
             )
         self.files = CallFolder(self.name, Path.cwd())
         self._is_new = False
@@ -152,7 +150,7 @@ class CallRun:
             if task in progress.assessment.verdicts
         }
 
-    def _build_shape_settings(self, kind: str, table: Mapping[str, object]) -> dict[str, Any]:
+    def _build_shape_settings(self, kind: Kind, table: Mapping[str, object]) -> dict[str, Any]:
         """Return the run's shape as a dict.  If it defines no provider, `up` adds one later."""
         shape: dict[str, Any] = {"groups": {self.name: self._build_group_settings(kind, table)}}
         if self._settings.budget is not None:
@@ -160,7 +158,7 @@ class CallRun:
         is_given = isinstance(self._settings.provider, Mapping)
         if is_given:
             shape["providers"] = {self._provider: table}
-        if kind == "slurm" and table.get("reconciler") == "job":
+        if kind.can_run_reconciler and table.get("reconciler") == "job":
             cause = 'reconciler = "job" does not apply to calls, since the script submits them'
             log_warning(f"{cause}; keep the script alive, for example in tmux")
             own = {key: value for key, value in table.items() if not key.startswith("reconciler")}
@@ -168,7 +166,7 @@ class CallRun:
             shape = of_project | shape | {"providers": {self._provider: own}}
         return shape
 
-    def _build_group_settings(self, kind: str, table: Mapping[str, object]) -> dict[str, Any]:
+    def _build_group_settings(self, kind: Kind, table: Mapping[str, object]) -> dict[str, Any]:
         given = self._settings.keys
         if given.get("restart") == "always":
             raise ValueError(
@@ -176,7 +174,7 @@ class CallRun:
                 '"on-failure" or "never"'
             )
         defaults: dict[str, object] = {"restart": "on-failure"}
-        if kind in {"process", "docker"}:
+        if kind.is_one_computer:
             defaults["parallel"] = os.cpu_count() or 1
         elif self.is_rented:
             defaults |= {"parallel": 1, "reuse": True}
@@ -185,12 +183,12 @@ class CallRun:
         keys = call_group_settings(str(self.files.path), self._python_command(kind, table), given)
         return defaults | keys | {"open_matrix": True}
 
-    def _python_command(self, kind: str, table: Mapping[str, object]) -> str:
+    def _python_command(self, kind: Kind, table: Mapping[str, object]) -> str:
         """Return the shell's command for Python on a node."""
         if self._settings.python:
             return self._settings.python
         keys = {**table, **self._settings.keys}
-        if kind != "process" or keys.get("requirements"):
+        if not kind.is_local or keys.get("requirements"):
             # Let the node find Python on its PATH.  If the group has `requirements`, PATH starts
             # with the environment that holds those packages.
             return "python3"
@@ -273,13 +271,12 @@ def call_ids_from_rented_machines(name: str, provider: str, status: RunStatus) -
     homes = record_folders_by_group(
         {g.group: g.outputs_to or "" for g in status.groups}, os.getcwd()
     )
-    own = {*OWN_KINDS, provider}
     return {
         job.values.get("call")
         for start in read_records(homes.values()).starts
         for job in start.jobs.values()
         if (job.group, job.outcome) == (name, "succeeded")
-        if job.cost or job.provider not in own
+        if job.cost or not (job.provider == provider or kind_of(job.provider).is_free)
     }
 
 

@@ -8,6 +8,7 @@ from cluster_reconciler.actors.shapes.former_settings import specs_on_unlisted_p
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.images import Image, RunsImages
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ProviderKind, RunNodeGroupSpec
 from cluster_reconciler.messages.freshness import ImageTag
@@ -48,7 +49,7 @@ def _groups_on_docker(loaded: LoadedShape, engines: Container[str]) -> Iterator[
     for group in loaded.shape.groups:
         for spec in (*elsewhere.get(group.group_id, {}).values(), *group.on_each_provider()):
             entry = loaded.providers.get(spec.provider)
-            if spec.provider in engines or (entry and entry.kind == "docker"):
+            if spec.provider in engines or (entry and kind_of(entry.kind).has_engine):
                 yield spec
 
 

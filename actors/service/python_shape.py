@@ -9,10 +9,9 @@ from typing import Any, NoReturn, cast
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.service.project_provider import project_keys_for_provider
-from cluster_reconciler.actors.shapes.checks.provider_lists import SUPPLIES
 from cluster_reconciler.actors.shapes.group import to_plain_data
 from cluster_reconciler.actors.shapes.schema.group_keys import LONG_FORMS
-from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.kinds import DEFAULT, kind_of
 from cluster_reconciler.executors.sources.matrix_files import split_pattern
 from cluster_reconciler.executors.support.durations import FINISH
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec, ShapeError
@@ -90,7 +89,7 @@ def _rules_out_unattended_finish(entries: list[object], providers: dict[str, Any
         str(_dict_or_empty(providers.get(name)).get("kind", name))
         for name in map(_provider_name_of, entries)
     )
-    return not is_one_name and Supply.STARTING_QUEUE in map(SUPPLIES.get, kinds)
+    return not is_one_name and any(kind_of(kind).supply is Supply.STARTING_QUEUE for kind in kinds)
 
 
 def _group_table(group: object, provider: str | None) -> object:

@@ -258,7 +258,7 @@ def pod_output_lifetimes(loaded: LoadedShape) -> dict[str, timedelta]:
 
     The time counts from when the pod stops its command.  Groups without outputs are left out.
     """
-    pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
+    pods = {name for name, entry in loaded.providers.items() if kind_of(entry.kind).is_ephemeral}
     return {
         group.group_id: lifecycle.fetch_timeout
         for group in loaded.shape.on_each_provider()

@@ -33,6 +33,7 @@ from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.actors.ssh_controller.requests import Secrets
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.kinds.kind import Kind
 from cluster_reconciler.executors.kinds.paths import (
     is_absolute_or_from_home,
     resolve_from_shape_file,
@@ -41,7 +42,6 @@ from cluster_reconciler.executors.kinds.plug_in import installed_plug_ins
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, TreeBuilder
 from cluster_reconciler.executors.origins import LIVE
 from cluster_reconciler.executors.own_packages.versions import MIRRORED_VERSIONS, version_from_git
-from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX, needs_resolving
 from cluster_reconciler.executors.sources import copied_files, named_inputs
@@ -59,7 +59,6 @@ _CREDENTIAL_PATHS = (
     ".vast_api_key",
     ".netrc",
 )
-_AWS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _ENV_REFERENCE = re.compile(rb"(?m)\$\{(\w+)|^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*(?:#.*|\r)?$")
 """Finds the environment variables that a `.env` file reads, written as `${NAME}` or as a line with
 only `NAME`.
@@ -285,12 +284,17 @@ class _UploadNeeds(Struct):
     def add_provider(self, name: str, entry: ProviderEntry) -> None:
         """Add the provider's files and libraries.  Raises RequestRefused."""
         self.data.add(entry.settings.get("ssh_config", ""))
-        self.extras |= kinds.kind_of(entry.kind).extras.keys() - {"ssh"}
+        kind = kinds.kind_of(entry.kind)
+        self._add_extras(kind)
         _refuse_local_credentials(name, entry, self.host, self.written.is_on_controller)
-        if entry.kind in {"vast", "ec2"}:
+        if kind.rents:
             self.clouds.add(entry.kind)
         if entry.kind not in kinds.BUILT_IN:
             self._add_plug_in(entry.kind.removeprefix(kinds.PLUG_IN))
+
+    def _add_extras(self, kind: Kind) -> None:
+        """Add the kind's extras, except "ssh", which only replaces a missing `ssh` program."""
+        self.extras |= kind.extras.keys() - {"ssh"}
 
     def _add_plug_in(self, kind: str) -> None:
         """Add the plug-in as code if it is beside the shape file, and else as a library."""
@@ -299,7 +303,8 @@ class _UploadNeeds(Struct):
         folder = os.path.dirname(self.written.file)
         # Install the libraries of all built-in providers on the controller.  A plug-in may import
         # them without declaring them as dependencies.
-        self.extras |= {"docker", "vast", "ec2"}
+        for built_in in kinds.built_in_kinds().values():
+            self._add_extras(built_in)
         if PathFinder.find_spec(module, [folder]):
             self.code.add(folder)
         else:
@@ -433,11 +438,8 @@ def read_secrets(run: RemoteRun) -> Secrets:
             names |= {
                 (braced or bare).decode() for braced, bare in _ENV_REFERENCE.findall(files[path])
             }
-    keys = {name: os.environ[name] for name in _AWS if name in os.environ and "ec2" in run.clouds}
-    if "vast" in run.clouds:
-        with suppress(ProviderError, ImportError):
-            from cluster_reconciler.executors.providers.vast import api  # noqa: PLC0415 - an extra
-
-            keys[api.KEY_VARIABLE] = api.resolve_api_key(None)
+    keys: dict[str, str] = {}
+    for cloud in run.clouds:
+        keys |= kinds.kind_of(cloud).credentials()
     variables = {name: os.environ[name] for name in names if name in os.environ}
     return Secrets(variables, files, run.secret_files, keys)

@@ -1,5 +1,6 @@
 """The kind `docker`: nodes are containers of a Docker or Podman engine."""
 
+import os
 from datetime import timedelta
 from functools import partial
 from typing import Annotated
@@ -31,6 +32,7 @@ from cluster_reconciler.executors.kinds.paths import with_absolute_mount_source
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.common.options import OF_DOCKER
 from cluster_reconciler.executors.support.text import quoted
+from cluster_reconciler.messages.provider_lists import Supply
 
 
 def _validate_option_format(key: str, text: str) -> str | None:
@@ -142,6 +144,10 @@ class _DockerKind(Kind):
     group_keys = declared_keys(DockerGroupKeys)
     opt_in = OF_DOCKER
     extras = {"docker": "docker"}
+    supply = Supply.GPUS
+    is_free = True
+    is_one_computer = True
+    has_engine = True
     sets_any_variable = True
     variables = VARIABLES["docker"]
     unread = "a docker provider does not read this key; remove it"
@@ -173,6 +179,11 @@ class _DockerKind(Kind):
         """Return whether several of the group's containers use the host's network at once."""
         network = group.short.get("network") or group.shape.options.get("network")
         return (network or settings.get("network")) == "host" and group.at_once > 1
+
+    def runs_here(self, settings: Values) -> bool:
+        """Return whether the engine is reached through a local socket."""
+        engine: str = settings.get("host") or os.environ.get("DOCKER_HOST", "")
+        return not engine or engine.startswith("unix:")
 
 
 def _warn_of_host_port_clashes(

@@ -31,6 +31,7 @@ from cluster_reconciler.executors.providers.common.options import OF_CLOUDS
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.support.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, amount_hint_if_invalid
+from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.uncoded import strip_expected_prefix
 
 _FILE, _WORDS_MAX = re.compile(r"[\w.][\w./-]*\.\w+"), 100
@@ -287,3 +288,5 @@ class SchedulerKind(MachinesKind):
     # Restart commands on the same machine, because a request for a new machine would go to the back
     # of the scheduler's queue.
     restart_on = "same-machine"
+    supply = Supply.QUEUE
+    is_free = True

@@ -15,6 +15,7 @@ from cluster_reconciler.executors.kinds.kind import (
     check_address,
 )
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS
+from cluster_reconciler.messages.provider_lists import Supply
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
@@ -76,6 +77,11 @@ class _ProcessKind(Kind):
     settings = declared_keys(_ProcessSettings)
     group_keys = declared_keys(ProcessGroupKeys)
     opt_in = OF_PROCESS
+    supply = Supply.GPUS
+    is_free = True
+    is_local = True
+    is_one_computer = True
+    keeps_working_folders = True
     unread = "a process provider does not read this key: its nodes run directly on this machine"
 
     def make(self, request: ProviderRequest) -> "Provider":
@@ -97,6 +103,9 @@ class _ProcessKind(Kind):
 
     def local_address(self, settings: Values) -> str:
         return str(settings.get("address", "127.0.0.1"))
+
+    def hosts_with_state_dir(self, settings: Values) -> Iterable[str]:
+        return [""] if settings.get("state_dir") else []
 
     def location_id(self, name: str, settings: Values) -> str:
         """Return the provider's state directory, which identifies where it keeps its nodes."""

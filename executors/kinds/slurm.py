@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -35,6 +35,7 @@ from cluster_reconciler.executors.providers.slurm import request as asked
 from cluster_reconciler.executors.support.text import quoted
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import address_references_in
+from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.uncoded import split_at_first_semicolon, strip_expected_prefix
 
 if TYPE_CHECKING:
@@ -219,6 +220,8 @@ class _SlurmKind(login.SchedulerKind):
     settings = declared_keys(_SlurmSettings) | login.SchedulerKind.settings
     group_keys = declared_keys(SlurmGroupKeys)
     opt_in = OF_REMOTE
+    supply = Supply.STARTING_QUEUE
+    can_run_reconciler = True
     variables = VARIABLES["slurm"]
     unread = "a slurm provider does not read this key; ask for it with an option in sbatch"
 
@@ -276,6 +279,12 @@ class _SlurmKind(login.SchedulerKind):
                 "alone; for one `srun` on all hosts, replace count and together by "
                 f'sbatch = "--nodes={group.count} --ntasks-per-node=1"',
             )
+
+    def hosts_with_state_dir(self, settings: Values) -> Iterable[str]:
+        """Return the login node, which shares `state_dir` with the compute nodes."""
+        if "login" in settings:
+            return [settings["login"]]
+        return [""] if settings.get("state_dir") else []
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         """Return whether Slurm may put several of the group's nodes on one host."""

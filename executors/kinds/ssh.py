@@ -1,6 +1,6 @@
 """The kind `ssh`: nodes run on a list of hosts."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from typing import Annotated
 
@@ -105,6 +105,9 @@ class _SshKind(Kind):
     group_keys = declared_keys(SshGroupKeys)
     opt_in = OF_SSH
     extras = {"ssh": "asyncssh"}
+    is_free = True
+    has_hosts = True
+    keeps_working_folders = True
     unread = "an ssh provider does not read this key: its nodes run directly on existing hosts"
     unread_parts = {
         "boot.ssh_user": 'an ssh provider does not read this key; write "user@host" in its hosts'
@@ -208,6 +211,9 @@ class _SshKind(Kind):
     ) -> None:
         """Report the group's settings that conflict with its `workdir`, such as `copy`."""
         common_keys.check_workdir(findings, key_path, group, settings)
+
+    def hosts_with_state_dir(self, settings: Values) -> Iterable[str]:
+        return [getattr(host, "host", host) for host in settings.get("hosts", ())]
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         """Return whether some host has to run several of the group's nodes at once."""

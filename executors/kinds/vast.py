@@ -26,7 +26,7 @@ from cluster_reconciler.executors.kinds.kind import (
     Values,
 )
 from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
-from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.gpus.key import parse_gpu_alternatives
 from cluster_reconciler.executors.providers.vast import label, requirements
 from cluster_reconciler.executors.redaction.secret_references import is_reference
@@ -229,6 +229,13 @@ class _VastKind(login.CloudKind):
 
         arguments = {**request.settings, **login.provider_arguments(request)}
         return VastProvider(**arguments, cannot_rent="; ".join(request.unread.values()))
+
+    def credentials(self) -> dict[str, str]:
+        with suppress(ProviderError, ImportError):
+            from cluster_reconciler.executors.providers.vast import api
+
+            return {api.KEY_VARIABLE: api.resolve_api_key(None)}
+        return {}
 
     def check(self, findings: Findings, usage: ProviderUsage) -> None:
         """Run the common cloud checks, and warn of an unpinned torch or unreachable ports."""

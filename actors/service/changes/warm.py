@@ -21,6 +21,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApp
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.executors.sources import code, fingerprints
@@ -77,7 +78,7 @@ def env_variables_digest(loaded: LoadedShape) -> str:
             texts += re.findall(r"\w+", Path(file).read_text(errors="replace"))
     values = handed_over.environment()
     for group in loaded.shape.on_each_provider():
-        if loaded.providers[group.provider].kind == "process":
+        if kind_of(loaded.providers[group.provider].kind).is_local:
             texts += INHERITED
         if group.shape.options.get("inherit_env") == "true":
             texts += filterfalse(NEVER_INHERITED.fullmatch, values)

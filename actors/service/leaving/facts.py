@@ -1,6 +1,5 @@
 """Collects what the rule for leaving needs from the providers and the nodes' status."""
 
-import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -18,6 +17,7 @@ from cluster_reconciler.decider.leaving import (
     UnattendedMachineFate,
 )
 from cluster_reconciler.executors.capabilities import Capabilities
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -39,7 +39,7 @@ def unattended_behaviour_of(
 ) -> UnattendedBehaviour:
     """Return how a group behaves without a reconciler.  `entry` is its provider's table, if any."""
     job, can = lifecycle_of(group), Capabilities.of(provider)
-    kind = entry.kind if entry else provider.kind
+    kind = kind_of(entry.kind if entry else provider.kind)
     period = unattended_time_of(provider) or timedelta(0)
     finishes = job.is_job and finishes_jobs_unattended(provider)
     has_time = finishes or bool(job.is_job and job.time_limit and job.time_limit <= period)
@@ -54,12 +54,9 @@ def unattended_behaviour_of(
         if alone := can.timers.left_alone(spec) if can.timers else None:
             has_time = alone.lets_finish
             end = UnattendedMachineFate.STOPS if alone.keeps_disk else end
-    elif can.lacks_shared_disk or (kind == "kubernetes" and job.outputs and not finishes):
+    elif can.lacks_shared_disk or (kind.is_ephemeral and job.outputs and not finishes):
         end = UnattendedMachineFate.VANISHES
-    is_here = kind == "process"
-    if kind == "docker":
-        engine = (entry.settings.get("host") if entry else "") or os.environ.get("DOCKER_HOST")
-        is_here = not engine or engine.startswith("unix:")
+    is_here = kind.runs_here(entry.settings if entry else {})
     return UnattendedBehaviour(
         job.is_job, None if has_time else period, end, bool(job.outputs), is_here
     )

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import Notice, UploadNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.system.text import counted, size_text
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import is_controller
@@ -42,7 +43,7 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
     is_mirrored = checked.file.controller and not is_controller()
     for group in shape.on_each_provider():
         entry = checked.providers.get(group.provider)
-        if is_mirrored or (entry.kind if entry else group.provider) != "process":
+        if is_mirrored or not kind_of(entry.kind if entry else group.provider).is_local:
             links = named_inputs.input_links_of(group, shape)
             key_path = key_path_of(document, paths[group.group_id], "inputs")
             for name, source in links.inputs.items():

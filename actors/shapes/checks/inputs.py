@@ -119,7 +119,7 @@ def check_requirements(
         if key_path not in document.positions:
             key_path = ("providers", group.provider, "requirements")
         file = "" if document.has_fault(key_path) else requirements_path_of(document.file, group)
-        if file and checked.providers[group.provider].kind == "docker":
+        if file and checked.kind_of(group).has_engine:
             remedy = "install the packages in the image or in `setup`, and remove requirements"
             document.report_conflict(key_path, "on Docker the image is the environment", remedy)
             continue

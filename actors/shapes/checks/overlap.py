@@ -47,7 +47,7 @@ def _check_local_cpu_load(document: Document, checked: CheckedFile, path: Path) 
     """Suggest `parallel` if many local tasks start at once, more than this computer has cores."""
     group = checked.groups[path]
     provider = checked.providers[group.provider]
-    if provider.kind != "process" or checked.file.controller or group.parallel:
+    if not checked.kind_of(group).is_local or checked.file.controller or group.parallel:
         return
     waits_for_gpu = to_option_text(group.option("gpu", provider.settings) or "") not in {"", "0"}
     cores = _usable_core_count()

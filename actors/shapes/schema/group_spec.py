@@ -49,10 +49,6 @@ define them.
 Do not extend this list.  A value that is parsed differently after an upgrade would make running
 nodes look outdated.
 """
-KINDS_WITHOUT_REUSE = "process", "docker"
-"""The providers that ignore `reuse` and give each task a new machine.  They still accept the key,
-so that a shape file written for rented machines can be tried locally.
-"""
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
@@ -135,7 +131,7 @@ def spec_of(
         if value is not long:
             spec = _with_nested_value(spec, key.path_in_spec, value)
     lifecycle = lifecycle_of(file, group)
-    if lifecycle and lifecycle.reuse and provider.kind in KINDS_WITHOUT_REUSE:
+    if lifecycle and lifecycle.reuse and kind.is_one_computer:
         timeout = spec.idle_timeout if spec.open_matrix else None
         lifecycle, spec = replace(lifecycle, reuse=False), replace(spec, idle_timeout=timeout)
     may_be_ignored = {*kind.opt_in} if knows_kind else {*kind.opt_in, COPY}
