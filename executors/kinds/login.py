@@ -289,4 +289,3 @@ class SchedulerKind(MachinesKind):
     # of the scheduler's queue.
     restart_on = "same-machine"
     supply = Supply.QUEUE
-    is_free = True

@@ -221,6 +221,7 @@ class _SlurmKind(login.SchedulerKind):
     group_keys = declared_keys(SlurmGroupKeys)
     opt_in = OF_REMOTE
     supply = Supply.STARTING_QUEUE
+    is_free = True
     can_run_reconciler = True
     variables = VARIABLES["slurm"]
     unread = "a slurm provider does not read this key; ask for it with an option in sbatch"

@@ -176,3 +176,23 @@ def test_the_table_of_variables_has_those_of_every_built_in_kind():
     }
 
     assert declared == kinds.VARIABLES
+
+
+@pytest.mark.parametrize(
+    ("fact", "expected"),
+    [
+        ("rents", {"ec2", "vast"}),
+        ("is_free", {"process", "docker", "ssh", "slurm", "kubernetes"}),
+        ("is_local", {"process"}),
+        ("is_one_computer", {"process", "docker"}),
+        ("has_hosts", {"ssh"}),
+        ("has_engine", {"docker"}),
+        ("keeps_working_folders", {"process", "ssh"}),
+        ("is_ephemeral", {"kubernetes"}),
+        ("can_run_reconciler", {"slurm"}),
+    ],
+)
+def test_a_fact_holds_for_its_own_kinds_and_is_not_assumed_of_a_plug_in(fact, expected):
+    names = "process", "docker", "ssh", "slurm", "kubernetes", "ec2", "vast", "a-plug-in"
+
+    assert {name for name in names if getattr(kinds.kind_of(name), fact)} == expected
