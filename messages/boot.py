@@ -221,13 +221,13 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
         )
 
 
-_WITHOUT_IN_PLACE = defaults_of(BootSpec, Edit.IN_PLACE)
+_IN_PLACE_DEFAULTS = defaults_of(BootSpec, Edit.IN_PLACE)
 
 
 def command_settings(boot: BootSpec) -> BootSpec:
     """Return a copy without the settings that can change while the node's command runs."""
     lifecycle = boot.lifecycle and boot.lifecycle.of_the_command()
-    return replace(boot, lifecycle=lifecycle, **_WITHOUT_IN_PLACE)
+    return replace(boot, lifecycle=lifecycle, **_IN_PLACE_DEFAULTS)
 
 
 def required_state_format(boot: BootSpec) -> int:
@@ -237,7 +237,7 @@ def required_state_format(boot: BootSpec) -> int:
 
 def required_boot_options(boot: BootSpec) -> list[str]:
     """Return what a provider must list in its `boot_options` to run a node with these settings."""
-    needed = {row.support for row in rows_in_use(boot, boot.lifecycle)}
+    needed = {row.boot_option for row in rows_in_use(boot, boot.lifecycle)}
     if boot.lifecycle:
         # Such a node gets a snapshot of its code, which already lacks the excluded files.
         needed.discard("copy_exclude")

@@ -371,10 +371,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         such copies shows whether a configuration change requires a restart.
         """
         files = self.matrix_files and self.matrix_files.of_one_task()
-        return replace(self, matrix_files=files, **_WITHOUT_IN_PLACE)
+        return replace(self, matrix_files=files, **_IN_PLACE_DEFAULTS)
 
 
-_WITHOUT_IN_PLACE = defaults_of(Lifecycle, Edit.IN_PLACE)
+_IN_PLACE_DEFAULTS = defaults_of(Lifecycle, Edit.IN_PLACE)
 
 
 def output_folder_name(node: str) -> str:

@@ -6,9 +6,11 @@ lists.  Changing a released row changes digests or state files; see tests/compat
 
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
+from functools import cache
 from typing import Any, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import asdict, astuple
 
 
 class Edit(Enum):
@@ -23,12 +25,12 @@ class Edit(Enum):
 
 
 class LaterValues(NamedTuple):
-    """Values that a setting has gained in a later release, with their own format and support."""
+    """Values that a setting has gained in a later release, with their own format and option."""
 
-    include: Callable[[Any], object]
+    matches: Callable[[Any], object]
     """Tests a value of the setting, which is never the default."""
     state_format: int
-    support: str | None
+    boot_option: str | None
 
 
 class Setting(NamedTuple):
@@ -39,13 +41,17 @@ class Setting(NamedTuple):
     """The first format of the state file that can hold a value other than the default.  An older
     release refuses such a file, instead of ignoring the setting.
     """
-    support: str | None
+    boot_option: str | None
     """What a provider must list in its `boot_options` to accept a value other than the default.
 
     None means that providers take no part, or that all have always implemented the setting.
     """
     is_of_machine: bool = False
     """Whether a machine gets the setting only when it is created, so an edit needs a new one."""
+    is_auxiliary: bool = False
+    """Whether this field of `Lifecycle` only adjusts other fields.  A service that sets no other
+    field needs no `Lifecycle`.
+    """
     later: tuple[LaterValues, ...] = ()
 
 
@@ -82,44 +88,41 @@ SETTINGS = {
     "copy_exclude": Setting(IN_PLACE, 10, "copy_exclude"),
     # The fields of `Lifecycle`.
     "restart": Setting(RESTARTS, 2, None),
-    "restart_on": Setting(RESTARTS, 2, None, is_of_machine=True),
-    "retries": Setting(IN_PLACE, 2, None),
+    "restart_on": Setting(RESTARTS, 2, None, is_of_machine=True, is_auxiliary=True),
+    "retries": Setting(IN_PLACE, 2, None, is_auxiliary=True),
     "setup": Setting(REPEATS, 2, None),
     "time_limit": Setting(RESTARTS, 2, None),
     "together": Setting(REPEATS, 2, None),
     "outputs": Setting(IN_PLACE, 2, None),
-    "outputs_to": Setting(IN_PLACE, 2, None),
-    "fetch_timeout": Setting(IN_PLACE, 2, None),
-    "setup_time": Setting(IN_PLACE, 5, None),
+    "outputs_to": Setting(IN_PLACE, 2, None, is_auxiliary=True),
+    "fetch_timeout": Setting(IN_PLACE, 2, None, is_auxiliary=True),
+    "setup_time": Setting(IN_PLACE, 5, None, is_auxiliary=True),
     "inputs": Setting(REPEATS, 5, "inputs", is_of_machine=True),
-    "checkpoints": Setting(IN_PLACE, 5, None),
-    "checkpoint_every": Setting(IN_PLACE, 5, None),
-    "summary": Setting(IN_PLACE, 2, None),
+    "checkpoints": Setting(IN_PLACE, 5, None, is_auxiliary=True),
+    "checkpoint_every": Setting(IN_PLACE, 5, None, is_auxiliary=True),
+    "summary": Setting(IN_PLACE, 2, None, is_auxiliary=True),
     "reuse": Setting(RESTARTS, 5, None, is_of_machine=True),
-    "scalars": Setting(IN_PLACE, 2, None),
+    "scalars": Setting(IN_PLACE, 2, None, is_auxiliary=True),
     "task_inputs": Setting(REPEATS, 6, "inputs", is_of_machine=True),
-    "final_exit_codes": Setting(IN_PLACE, 6, None),
+    "final_exit_codes": Setting(IN_PLACE, 6, None, is_auxiliary=True),
     # Only the part that `MatrixFiles.of_one_task` keeps counts as an edit.
     "matrix_files": Setting(REPEATS, 7, "inputs", is_of_machine=True),
-    "matrix_table": Setting(IN_PLACE, 7, None),
+    "matrix_table": Setting(IN_PLACE, 7, None, is_auxiliary=True),
     # This is only the file's path.  An edit of its content changes `requirements_digest`.
     "requirements": Setting(IN_PLACE, 7, "requirements"),
     "requirements_digest": Setting(REPEATS, 2, None),
     "row_files": Setting(REPEATS, 8, "inputs", is_of_machine=True),
     "row_folder": Setting(REPEATS, 2, None, is_of_machine=True),
-    "require_outputs": Setting(IN_PLACE, 8, None, later=(_WRITTEN,)),
-    "max_failures": Setting(IN_PLACE, 8, None),
+    "max_failures": Setting(IN_PLACE, 8, None, is_auxiliary=True),
     "install": Setting(REPEATS, 9, "install"),
     "silence_limit": Setting(RESTARTS, 9, "silence_limit"),
+    "require_outputs": Setting(IN_PLACE, 8, None, is_auxiliary=True, later=(_WRITTEN,)),
     "results_file": Setting(REPEATS, 9, "inputs", is_of_machine=True),
     "prune": Setting(IN_PLACE, 9, None, later=(_PRUNE_KEYS,)),
 }
 
-_SUPPORTS = [
-    *(setting.support for setting in SETTINGS.values()),
-    *(later.support for setting in SETTINGS.values() for later in setting.later),
-]
-BOOT_OPTIONS = tuple(dict.fromkeys(filter(None, _SUPPORTS)))
+_ROWS = [row for setting in SETTINGS.values() for row in (setting, *setting.later)]
+BOOT_OPTIONS = tuple(dict.fromkeys(row.boot_option for row in _ROWS if row.boot_option))
 """Everything that a provider can list in its `boot_options`.  A built-in provider lists all of it,
 except what it leaves out by name.
 """
@@ -140,14 +143,32 @@ def fields_of_machine(table: type[Struct]) -> tuple[str, ...]:
     return tuple(name for name in table.__struct_fields__ if SETTINGS[name].is_of_machine)
 
 
+def needs_lifecycle(lifecycle: Struct) -> bool:
+    """Return whether a `Lifecycle` asks for more than a command that is kept running."""
+    return not all(setting.is_auxiliary for setting, _ in _settings_in_use(lifecycle))
+
+
 def rows_in_use(*tables: Struct | None) -> Iterator[Setting | LaterValues]:
     """Yield the row of each field that differs from its default, and the later values among them.
 
     `tables` are a `BootSpec` and its `Lifecycle`, if it has one.
     """
     for table in filter(None, tables):
-        plain = type(table)()
-        for name in table.__struct_fields__:
-            if (value := getattr(table, name)) != getattr(plain, name):
-                yield SETTINGS[name]
-                yield from (later for later in SETTINGS[name].later if later.include(value))
+        for setting, value in _settings_in_use(table):
+            yield setting
+            yield from (later for later in setting.later if later.matches(value))
+
+
+def _settings_in_use(table: Struct) -> Iterator[tuple[Setting, Any]]:
+    """Yield (row, value) for each field that differs from its default."""
+    rows = _rows_and_defaults(type(table))
+    for (setting, default), value in zip(rows, astuple(table), strict=True):
+        # Count all empty values as equal, because a program may pass `[]` for a default of `()`.
+        if (value or default) and value != default:
+            yield setting, value
+
+
+@cache
+def _rows_and_defaults(table: type[Struct]) -> tuple[tuple[Setting, Any], ...]:
+    """Return (row, default) for each field of `BootSpec` or `Lifecycle`."""
+    return tuple((SETTINGS[name], default) for name, default in asdict(table()).items())

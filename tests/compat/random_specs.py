@@ -103,7 +103,7 @@ def conclusions(old, new):
     return {
         "digests": [digest_of(new), life_digest(session), command_digest(new.boot, "")],
         "format": state_format(new.boot),
-        "options": sorted(boot_options(new.boot)),
+        "options": boot_options(new.boot),
         "change": classify_spec_change(old, new),
         "same work": [is_same_work(old, new), is_same_work(old, new, ignores_supervision=False)],
     }

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import fields, replace
 
+from cluster_reconciler import Group
 from cluster_reconciler.actors.store.file import VERSION
 from cluster_reconciler.messages import BootSpec, Lifecycle, ProviderMount, ReadyCheck
 from cluster_reconciler.messages.boot import (
@@ -32,7 +33,14 @@ def test_a_new_field_inside_a_setting_is_noticed():
 
 
 def test_this_build_can_read_the_format_of_each_setting():
-    assert max(setting.state_format for setting in SETTINGS.values()) <= VERSION
+    rows = (row for setting in SETTINGS.values() for row in (setting, *setting.later))
+
+    assert max(row.state_format for row in rows) <= VERSION
+
+
+def test_a_service_gets_a_lifecycle_only_for_a_setting_that_is_not_auxiliary():
+    assert Group("a", command="serve", restart_on="new-machine").boot.lifecycle is None
+    assert Group("a", command="serve", outputs=["log"]).boot.lifecycle.outputs == ("log",)
 
 
 def test_each_duration_may_be_given_in_seconds():
@@ -69,6 +77,7 @@ def test_each_setting_that_repeats_a_job_also_makes_the_result_of_an_ended_run_s
     [
         (BootSpec(start_swactor_command="serve"), 1, []),
         (BootSpec(lifecycle=Lifecycle()), 2, []),
+        (BootSpec(lifecycle=Lifecycle(row_files=[])), 2, []),
         (BootSpec(ready=ReadyCheck(http="http://localhost/")), 3, ["ready.http"]),
         (BootSpec(lifecycle=Lifecycle(inputs={"a": "/a"}, row_files=("b",))), 8, ["inputs"]),
         (BootSpec(lifecycle=Lifecycle(require_outputs=True)), 8, []),

@@ -32,6 +32,7 @@ from cluster_reconciler.executors.providers.common.options import (
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
 from cluster_reconciler.messages.boot import normalize_signal_name
 from cluster_reconciler.messages.lifecycle import RestartOn, normalize_input_name
+from cluster_reconciler.messages.settings import needs_lifecycle
 from cluster_reconciler.messages.spec_changes import COPY
 
 OPTIONS = "shape.options."
@@ -218,7 +219,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         outputs=_outputs_to_fetch(written),
         restart_on=_restart_location(group, written),
     )
-    if always_has_one or not _is_plain_service(lifecycle):
+    if always_has_one or needs_lifecycle(lifecycle):
         return _with_local_paths(file, group, lifecycle)
     if group.is_listed:
         return _with_local_paths(file, group, replace(lifecycle, restart_on="new-machine"))
@@ -246,14 +247,6 @@ def _restart_location(group: GroupTable, written: Lifecycle) -> RestartOn:
         # than the others, so restart on new machines.
         return "new-machine"
     return written.restart_on
-
-
-def _is_plain_service(lifecycle: Lifecycle) -> bool:
-    """Return whether the settings ask for nothing but a command that is kept running."""
-    if lifecycle.requirements or lifecycle.outputs or lifecycle.prune:
-        return False
-    # The other settings that can change in place, such as `retries`, mean nothing on their own.
-    return lifecycle.of_the_command() == Lifecycle(restart_on=lifecycle.restart_on)
 
 
 def _with_local_paths(file: str, group: GroupTable, lifecycle: Lifecycle) -> Lifecycle:

@@ -27,6 +27,7 @@ from cluster_reconciler.executors.kinds.key import Alternatives, Key, Keys, Numb
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import SHARDS_MAX
 from cluster_reconciler.messages.provider_lists import LISTED_MAX
+from cluster_reconciler.messages.settings import SETTINGS
 
 Schema = dict[str, Any]
 
@@ -69,16 +70,15 @@ def _add_group_schema(tables: Schema) -> None:
     for name, key in keys.items():
         schema = properties[name] = _key_schema_across_kinds(name, tables) or properties[name]
         if key.replaces:
-            is_kept = name in {
-                "mounts",
-                "restart_on",
-                "inputs",
-                "task_inputs",
-                "row_files",
-                "results_file",
-            } or not key.to.startswith("boot.")
-            effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
+            effect = _REPLACES if _needs_new_machine(key) else _RESTARTS
             schema["description"] = f"{schema['description']}  {effect}"
+
+
+def _needs_new_machine(key: Key) -> bool:
+    """Return whether an edit of this group key replaces a node's machine, whatever `restart_on`."""
+    if key.to.startswith("boot."):
+        return SETTINGS[key.path_in_spec[-1]].is_of_machine
+    return key.name != "copy"
 
 
 def _add_provider_list_schema(tables: Schema) -> None:
