@@ -121,8 +121,12 @@ SETTINGS = {
     "prune": Setting(IN_PLACE, 9, None, later=(_PRUNE_KEYS,)),
 }
 
-_ROWS = [row for setting in SETTINGS.values() for row in (setting, *setting.later)]
-BOOT_OPTIONS = tuple(dict.fromkeys(row.boot_option for row in _ROWS if row.boot_option))
+_OPTIONS_OF_ROWS = [
+    option
+    for setting in SETTINGS.values()
+    for option in (setting.boot_option, *(later.boot_option for later in setting.later))
+]
+BOOT_OPTIONS = tuple(dict.fromkeys(filter(None, _OPTIONS_OF_ROWS)))
 """Everything that a provider can list in its `boot_options`.  A built-in provider lists all of it,
 except what it leaves out by name.
 """
