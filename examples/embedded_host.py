@@ -148,7 +148,7 @@ def run_host(folder: Path, *, rescale: int | None = None, drain: bool = True) ->
     finally:
         cluster.close(drain=drain)
         host.stop()
-    print(f"the host has stopped; {len(cluster.possibly_left())} machines are left")
+    print(f"the host program has stopped; {len(cluster.possibly_left())} machines are left")
 
 
 if __name__ == "__main__":

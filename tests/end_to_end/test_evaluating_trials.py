@@ -92,7 +92,7 @@ def assert_only_needed_jobs_run(reader, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(reader.project.with_name("other-state")))
     add_trial = f"sed -i 's/3, 10/2, 3, 10/' train.toml{UPDATE_ALL}"
     assert reader.jobs_run_by(add_trial) == [*evaluations(3), "train 2"]
-    scores = sorted(reader.results("evaluate"), key=lambda row: float(row["error"]))
+    scores = sorted(reader.results("evaluate"), key=lambda row: float(row["loss"]))
     assert [row["k"] for row in scores] == ["30", "10", "3", "2"]
     assert reader.stale_rows("train") == reader.stale_rows("evaluate") == 0
 

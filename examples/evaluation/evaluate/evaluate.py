@@ -7,5 +7,5 @@ from pathlib import Path
 from statistics import fmean
 
 levels = json.loads(Path(sys.argv[1]).read_text())
-error = fmean((levels[x * len(levels) // 1000] - math.sin(x / 100)) ** 2 for x in range(1000))
-Path("score.json").write_text(json.dumps({"error": round(error, 4)}) + "\n")
+loss = fmean((levels[x * len(levels) // 1000] - math.sin(x / 100)) ** 2 for x in range(1000))
+Path("score.json").write_text(json.dumps({"loss": round(loss, 4)}) + "\n")
