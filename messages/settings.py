@@ -137,6 +137,8 @@ def defaults_of(table: type[Struct], edit: Edit) -> dict[str, Any]:
 
     Two versions that are reset to these defaults differ only if another edit was made.
     """
+    missing = [name for name in table.__struct_fields__ if name not in SETTINGS]
+    assert not missing, f"{table.__name__}.{missing[0]} needs a row in messages/settings.py"
     plain = table()
     names = (name for name in table.__struct_fields__ if SETTINGS[name].edit is edit)
     return {name: getattr(plain, name) for name in names}

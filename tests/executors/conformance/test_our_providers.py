@@ -23,7 +23,6 @@ def test_process_provider_does_not_rerun_a_command_after_a_reconciler_restart(tm
     check(law, Subject(make, quiet_time=0.2))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ProcessProvider, DockerProvider, SshProvider, MachinesProvider])
 def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_hooks_and_inputs(
     kind,
