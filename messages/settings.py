@@ -6,11 +6,10 @@ lists.  Changing a released row changes digests or state files; see tests/compat
 
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
-from functools import cache
 from typing import Any, NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import asdict, astuple
+from msgspec.structs import astuple
 
 
 class Edit(Enum):
@@ -167,14 +166,8 @@ def rows_in_use(*tables: Struct | None) -> Iterator[Setting | LaterValues]:
 
 def _settings_in_use(table: Struct) -> Iterator[tuple[Setting, Any]]:
     """Yield (row, value) for each field that differs from its default."""
-    rows = _rows_and_defaults(type(table))
-    for (setting, default), value in zip(rows, astuple(table), strict=True):
+    values, defaults = astuple(table), astuple(type(table)())
+    for name, value, default in zip(table.__struct_fields__, values, defaults, strict=True):
         # Count all empty values as equal, because a program may pass `[]` for a default of `()`.
         if (value or default) and value != default:
-            yield setting, value
-
-
-@cache
-def _rows_and_defaults(table: type[Struct]) -> tuple[tuple[Setting, Any], ...]:
-    """Return (row, default) for each field of `BootSpec` or `Lifecycle`."""
-    return tuple((SETTINGS[name], default) for name, default in asdict(table()).items())
+            yield SETTINGS[name], value
