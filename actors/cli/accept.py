@@ -9,7 +9,7 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.command import confirm, parse_run_and_arguments
 from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
-from cluster_reconciler.actors.control.client.run import connection_of
+from cluster_reconciler.actors.control.client.run import Run, connection_of
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.reports.acceptances import (
     AcceptanceView,
@@ -33,22 +33,29 @@ def accept(options: Options, output: Output) -> int:
     """Accept the edits for the chosen results.  Return 2 if any of those stays stale."""
     run, words = parse_run_and_arguments(options, output, results=True)
     if not run.has_ended():
-        raise RequestRefused(
-            f"cannot accept edits, because run {run.name} has not ended; let it finish, or end it "
-            "with `down`"
-        )
+        raise RequestRefused(f"cannot accept edits, because {_refusal_of_active_run(run)}")
     with closing(EndedRunResults(connection_of(run).current_files(), words)) as results:
-        report = (_withdraw if options.undo else _accept)(results, options, output)
+        if options.undo:
+            report = _withdraw(results, options, output)
+        else:
+            report = _accept(run, results, options, output)
     if options.json:
         output.data(as_json(report))
     return INVALID if report.refused else DONE
 
 
-def _accept(results: EndedRunResults, options: Options, output: Output) -> AcceptReport:
+def _refusal_of_active_run(run: Run) -> str:
+    """Say why a run that has not ended is refused, and what to do."""
+    if not run.status(details=False).run.jobs:
+        return f"run {run.name} has no jobs; name the run that has the results with `-r`"
+    return f"run {run.name} has not ended; let it finish, or end it with {run.hint('down')}"
+
+
+def _accept(run: Run, results: EndedRunResults, options: Options, output: Output) -> AcceptReport:
     """Show the edits, ask for confirmation, and record the acceptance."""
     proposal = results.propose()
     report = AcceptReport(accepted=_by_acceptance(proposal.accepted), refused=_refusals(proposal))
-    output.inform_escaped(*results.warnings, *map(_refusal_line, report.refused))
+    output.inform_escaped(*results.warnings, *(_refusal_line(run, one) for one in report.refused))
     if not report.accepted:
         cause = "" if report.refused else ": no chosen job has a result that is marked stale"
         output.inform(f"nothing was accepted{cause}")
@@ -66,7 +73,8 @@ def _accept(results: EndedRunResults, options: Options, output: Output) -> Accep
         confirm(question, text, "nothing was accepted", options, output)
     results.accept(proposal, output.inform_escaped)
     count = counted(len(proposal.accepted), "result")
-    output.inform(f"accepted the edits for {count}; `accept --undo` withdraws that")
+    undo = run.hint("accept --undo")
+    output.inform_escaped(f"accepted the edits for {count}; {undo} withdraws that")
     if any(map(results.is_unreplaced, proposal.accepted)):
         output.inform("the last `up` was to repeat some of these results; `up --stale` keeps them")
     return report
@@ -112,13 +120,13 @@ def _refusals(proposal: Proposal) -> tuple[RefusedResults, ...]:
     )
 
 
-def _refusal_line(refused: RefusedResults) -> str:
+def _refusal_line(run: Run, refused: RefusedResults) -> str:
     """Say why these results stay stale, and what to do about it."""
     nodes, reasons = join_first_few(refused.nodes), join_first_few(refused.reasons, 3, "; ")
     if refused.cause == "mixed_code":
         return (
             f"not accepted: {nodes} {reasons}; run `up --stale` to start from scratch, or, if "
-            f"those files were correct, name each job, as in `accept {refused.nodes[0]}`"
+            f"those files were correct, name each job, as in {run.hint('accept', refused.nodes[0])}"
         )
     return (
         f"not accepted: {nodes} would still be stale ({reasons}); only edits of the code can be "

@@ -315,6 +315,22 @@ def test_a_killed_run_is_refused(user):
     assert "has not ended" in user("accept --yes", code=2)
 
 
+def test_beside_a_running_service_the_advice_leads_to_the_run_with_the_results(finished):
+    user = finished
+    Path("cluster.toml").rename("job.toml")
+    Path("web.toml").write_text('name = "web"\n[groups.web]\ncommand = "exec sleep 1000"')
+    user("up --resume job.toml")
+    user("up -d web.toml")
+    append("code/plot.sh")
+
+    refusal = user("accept trial --yes", code=2)
+    accepted = user("accept -r job --yes")
+
+    assert "run web has no jobs" in refusal and "down" not in refusal
+    assert "`accept --undo -r job`" in accepted
+    assert nodes_of(user.json("accept --undo -r job")["withdrawn"]) == ALL
+
+
 class Terminal(io.StringIO):
     def __init__(self, answer, meanwhile=bool):
         super().__init__(answer)
