@@ -11,6 +11,7 @@ from cluster_reconciler.actors.cli.running.command import confirm, parse_run_and
 from cluster_reconciler.actors.cli.running.reporting import with_error_reporting
 from cluster_reconciler.actors.control.client.run import Run, connection_of
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.stored import saved_status_source
 from cluster_reconciler.actors.reports.acceptances import (
     AcceptanceView,
     AcceptedResults,
@@ -46,7 +47,8 @@ def accept(options: Options, output: Output) -> int:
 
 def _refusal_of_active_run(run: Run) -> str:
     """Say why a run that has not ended is refused, and what to do."""
-    if not run.status(details=False).run.jobs:
+    groups = saved_status_source(connection_of(run).current_files()).last_status().groups
+    if groups and not any(group.is_job for group in groups):
         return f"run {run.name} has no jobs; name the run that has the results with `-r`"
     return f"run {run.name} has not ended; let it finish, or end it with {run.hint('down')}"
 

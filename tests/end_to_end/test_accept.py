@@ -315,6 +315,14 @@ def test_a_killed_run_is_refused(user):
     assert "has not ended" in user("accept --yes", code=2)
 
 
+def test_an_open_matrix_without_rows_is_told_to_end_first(user):
+    remove_eval()
+    edit("cluster.toml", "matrix.x = [1, 2]", "open_matrix = true\nrestart = 'on-failure'")
+    user("up -d --no-wait")
+
+    assert "has not ended" in user("accept --yes", code=2)
+
+
 def test_beside_a_running_service_the_advice_leads_to_the_run_with_the_results(finished):
     user = finished
     Path("cluster.toml").rename("job.toml")
@@ -323,10 +331,9 @@ def test_beside_a_running_service_the_advice_leads_to_the_run_with_the_results(f
     user("up -d web.toml")
     append("code/plot.sh")
 
-    refusal = user("accept trial --yes", code=2)
+    until(lambda: "run web has no jobs; name the run" in user("accept trial --yes", code=2))
     accepted = user("accept -r job --yes")
 
-    assert "run web has no jobs" in refusal and "down" not in refusal
     assert "`accept --undo -r job`" in accepted
     assert nodes_of(user.json("accept --undo -r job")["withdrawn"]) == ALL
 
