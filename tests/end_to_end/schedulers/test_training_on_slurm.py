@@ -75,8 +75,9 @@ def test_a_slurm_gang_runs_exactly_once_although_the_reconciler_is_killed_at_ran
 
     # when it is killed five times, unless the run ends before that
     for _ in range(5):
-        up, calls = alice.up(), len(alice.log.read_text())
-        alice.cluster.until(lambda calls=calls: "3 nodes" in alice.log.read_text()[calls:])
+        earlier = len(alice.log.read_text())
+        up = alice.up()
+        alice.cluster.until(lambda earlier=earlier: "3 nodes" in alice.log.read_text()[earlier:])
         time.sleep(chance.uniform(0, 2) ** 2)
         up.kill()
         if any(results.glob("*/result")):
