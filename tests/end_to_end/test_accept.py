@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect
+from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from tests.kits.exec_kit import provider_table
 from tests.kits.file_trees import write
 from tests.kits.waiting import until
@@ -319,6 +321,8 @@ def test_an_open_matrix_without_rows_is_told_to_end_first(user):
     remove_eval()
     edit("cluster.toml", "matrix.x = [1, 2]", "open_matrix = true\nrestart = 'on-failure'")
     user("up -d --no-wait")
+    saved = StoredSource(find_run(None))
+    until(lambda: saved.last_status().groups)
 
     assert "has not ended" in user("accept --yes", code=2)
 
