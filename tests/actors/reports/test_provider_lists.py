@@ -13,12 +13,14 @@ from cluster_reconciler.actors.control.run_dir.summaries import JobRow, build_re
 from cluster_reconciler.actors.reports.events import EventKind, state_word
 from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
+from cluster_reconciler.actors.service.status_view import nodes_yet_to_start
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.machines import NoRoom, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.messages import Step, WaitKind
 from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.decider.several_providers import Several, entry, sweep
 
 
 def world_of(count, wait=600, services=(), **keys):
@@ -122,6 +124,46 @@ def test_a_move_is_an_event_and_never_shows_as_a_failure_or_a_restart():
     events = world.cluster.events
     assert [event.node for event in events if event.step is Step.MOVED] == ["t-0"]
     assert {EventKind.RESTARTED, EventKind.FAILED}.isdisjoint(event.kind for event in events)
+
+
+def test_a_job_has_not_started_while_its_only_task_moves_to_another_provider():
+    # given a task that its first provider refuses
+    world = world_of(1, wait=0)
+    world.provider.script.create().refuse("sold out", times=None)
+
+    # when the status is read after each message, until the task is at the second provider
+    statuses = []
+    while world.cluster.status().nodes[0].provider != "cloud":
+        world.pump()
+        world.cluster.step()
+        statuses.append(world.cluster.status())
+
+    # then
+    assert "queued" in [state_word(status.nodes[0]) for status in statuses]
+    assert all(map(nodes_yet_to_start, statuses))
+
+
+def test_a_start_does_not_wait_for_a_task_that_no_provider_takes_yet():
+    world = world_of(2)
+    world.provider.script.create().refuse("sold out", times=None)
+
+    world.run(10)
+
+    assert [node.node for node in nodes_yet_to_start(world.cluster.status())] == ["t-0"]
+
+
+@pytest.mark.parametrize("keys", [{}, {"setup": "prepare"}], ids=["command", "setup"])
+def test_a_start_does_not_wait_for_a_task_that_has_failed_and_waits_to_fail_over(keys):
+    fallback = entry("lab", wait=600, failover=True)
+    world = Several(sweep(1, "desk", fallback, retries=1, **keys), desk=1, lab=1)
+    world.run(10)
+
+    for _ in range(2):
+        world.exit("g-0", code=1)
+
+    status = world.cluster.status()
+    assert (status.nodes[0].failover.awaits, status.entries[0].state) == (("lab",), "open")
+    assert nodes_yet_to_start(status) == []
 
 
 def test_an_entry_that_is_set_aside_has_its_error_and_no_task_waits_for_it():
