@@ -23,6 +23,8 @@ from cluster_reconciler.messages.codes import WaitKind
 
 LISTING_S = 10.0
 """The least seconds for which a client reuses Slurm's answer, unless a pass has run since."""
+BETWEEN_TRIES = WaitKind.RESTART, WaitKind.GANG
+"""The waits of a node that may have a Slurm job, but whose command is known not to run."""
 
 
 class SlurmQueueState(NamedTuple):
@@ -36,7 +38,7 @@ class SlurmQueueState(NamedTuple):
 
     def with_slurm_job_state(self, node: NodeView) -> NodeView:
         """Return a node's saved status, updated with the current state of its Slurm job."""
-        if node.result or not node.machine:
+        if node.result or not node.machine or node.wait_kind in BETWEEN_TRIES:
             return node
         if self.jobs is None:
             return node.without_live_state("unknown")

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.cli.running.tables import status_lines
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
 from cluster_reconciler.actors.service.changes import file_edits
 from cluster_reconciler.actors.service.changes.desired_shape import describe_setting_changes
 from cluster_reconciler.actors.service.changes.live_settings import with_immediate_poll_interval
@@ -57,6 +58,8 @@ def status(*nodes):
         (node("starting", wait="poll", needs_user=True), PassTrigger(("7",), seconds=AGAIN_S)),
         (node("restarting", wait="restart", seconds=40), PassTrigger(("7",), seconds=40)),
         (node("restarting", wait="restart", seconds=2), None),
+        (node("starting", "8", "restart", seconds=40), PassTrigger(("7",), seconds=40)),
+        (node("starting", "8", "gang"), PassTrigger(("7", "8"))),
         (node("setup", "8"), PassTrigger(("7", "8"), seconds=SETUP_S)),
         (node("setup", "8", "poll"), None),
         (node("starting"), None),
@@ -93,6 +96,14 @@ def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other
 )
 def test_a_pass_in_which_nothing_moves_ends_unless_it_copies_files(only, trigger):
     assert next_pass_trigger(status(only), is_stuck=True) == trigger
+
+
+def test_a_gang_whose_job_has_ended_waits_only_for_its_retry():
+    gang = node("starting", "8-0", "restart", seconds=40), node("starting", "8-1", "gang")
+    without_its_job = SlurmQueueState("Slurm job 9 is queued", {})
+
+    assert next_pass_trigger(status(*gang)) == PassTrigger(seconds=40)
+    assert tuple(map(without_its_job.with_slurm_job_state, gang)) == gang
 
 
 @pytest.mark.parametrize("is_early", [True, False])

@@ -380,6 +380,34 @@ def test_a_look_does_not_start_a_waiting_retry(alice):
     assert (alice.cluster.home / "tried").read_text() == "x\n"
 
 
+@pytest.mark.parametrize(
+    ("keys", "waits"),
+    [("", ["restart"]), ("count = 2\ntogether = true", ["restart", "gang"])],
+    ids=["task", "gang"],
+)
+def test_the_next_pass_awaits_the_retry_of_a_failure_that_a_reconciler_saw(alice, keys, waits):
+    def are_all_passes_timed():
+        queued = alice.run("squeue", "-ho%r %E", "-j", ",".join(passes(alice)))
+        return set(queued.splitlines()) == {"BeginTime (null)"}
+
+    # given
+    fails_first = "until [ -e ~/go$CLUSTER_RECONCILER_INDEX ]; do sleep 0.2; done; echo"
+    up(alice, PAUSES_LONG.replace("echo", fails_first) + keys)
+    until(lambda: {node["state"] for node in alice.nodes()} == {"running"}, "it runs")
+
+    # when t-0 fails while `exec` keeps a reconciler on the login node
+    look = f"touch {HOME}/go0; until [ -e {HOME}/seen ]; do sleep 0.2; done"
+    alice.start(PROGRAM, "exec", "t-0", "--", "sh", "-c", look)
+    until(lambda: [node["wait_kind"] for node in alice.nodes()] == waits, alice.nodes)
+    (alice.cluster.home / "seen").touch()
+
+    # then
+    until_between_passes(alice)
+    until(are_all_passes_timed, lambda: alice.run("squeue") + alice("events"))
+    assert [node["wait_kind"] for node in alice.nodes() if node["machine"]] == waits
+    assert (alice.cluster.home / "tried").read_text() == "x\n"
+
+
 def test_a_failed_trial_that_has_tries_left_says_that_a_retry_follows(alice):
     # given two trials with tries left, of which the second will exit with a final code
     trials = """
