@@ -1,7 +1,7 @@
 """Asks Slurm about a run whose reconciler runs as short jobs (passes), between two of those."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -24,7 +24,9 @@ from cluster_reconciler.messages.codes import WaitKind
 LISTING_S = 10.0
 """The least seconds for which a client reuses Slurm's answer, unless a pass has run since."""
 BETWEEN_TRIES = WaitKind.RESTART, WaitKind.GANG
-"""The waits of a node that may have a Slurm job, but whose command is known not to run."""
+"""The waits of a failed node and of its gang's other members.  These nodes may keep an ended Slurm
+job until the retry.
+"""
 
 
 class SlurmQueueState(NamedTuple):
@@ -36,9 +38,19 @@ class SlurmQueueState(NamedTuple):
     is_blocked: bool = False
     """Whether the next pass is held, or its partition is closed."""
 
+    def with_slurm_job_states(self, nodes: Sequence[NodeView]) -> tuple[NodeView, ...]:
+        """Return `nodes` with the state of their Slurm jobs, unless they wait for a retry."""
+        retrying = {node.group for node in nodes if node.wait_kind == WaitKind.RESTART}
+        return tuple(
+            node
+            if node.group in retrying and node.wait_kind in BETWEEN_TRIES
+            else self.with_slurm_job_state(node)
+            for node in nodes
+        )
+
     def with_slurm_job_state(self, node: NodeView) -> NodeView:
         """Return a node's saved status, updated with the current state of its Slurm job."""
-        if node.result or not node.machine or node.wait_kind in BETWEEN_TRIES:
+        if node.result or not node.machine:
             return node
         if self.jobs is None:
             return node.without_live_state("unknown")

@@ -212,7 +212,7 @@ class StoredSource:
         if last is None or info.state == "stopping":
             return self.last_status()
         queue = self._folder.slurm_queue() if info.pid is None else None
-        nodes = tuple(map(queue.with_slurm_job_state, last.nodes)) if queue else last.nodes
+        nodes = queue.with_slurm_job_states(last.nodes) if queue else last.nodes
         running = [node.group for node in nodes if node.state == "running"]
         info = replace(info, state="running", wanted=last.run.wanted, running=len(running))
         leaving = last.leaving

@@ -103,7 +103,16 @@ def test_a_gang_whose_job_has_ended_waits_only_for_its_retry():
     without_its_job = SlurmQueueState("Slurm job 9 is queued", {})
 
     assert next_pass_trigger(status(*gang)) == PassTrigger(seconds=40)
-    assert tuple(map(without_its_job.with_slurm_job_state, gang)) == gang
+    assert without_its_job.with_slurm_job_states(gang) == gang
+
+
+def test_a_gang_that_awaits_no_retry_shows_that_its_job_has_ended():
+    gang = node("starting", "8-0", "gang"), node("setup", "8-1")
+    without_its_job = SlurmQueueState("Slurm job 9 is queued", {})
+
+    shown = without_its_job.with_slurm_job_states(gang)
+
+    assert [member.state for member in shown] == ["finishing", "finishing"]
 
 
 @pytest.mark.parametrize("is_early", [True, False])
