@@ -380,31 +380,52 @@ def test_a_look_does_not_start_a_waiting_retry(alice):
     assert (alice.cluster.home / "tried").read_text() == "x\n"
 
 
-@pytest.mark.parametrize(
+TASK_AND_GANG = pytest.mark.parametrize(
     ("keys", "waits"),
     [("", ["restart"]), ("count = 2\ntogether = true", ["restart", "gang"])],
     ids=["task", "gang"],
 )
-def test_the_next_pass_awaits_the_retry_of_a_failure_that_a_reconciler_saw(alice, keys, waits):
-    def are_all_passes_timed():
-        queued = alice.run("squeue", "-ho%r %E", "-j", ",".join(passes(alice)))
-        return set(queued.splitlines()) == {"BeginTime (null)"}
+AWAITS_GO = "until [ -e ~/go$CLUSTER_RECONCILER_INDEX ]; do sleep 0.2; done; echo"
 
-    # given
-    fails_first = "until [ -e ~/go$CLUSTER_RECONCILER_INDEX ]; do sleep 0.2; done; echo"
-    up(alice, PAUSES_LONG.replace("echo", fails_first) + keys)
+
+def fail_in_sight_of_a_reconciler(alice, waits):
+    """Let t-0 fail while `exec` keeps a reconciler on the login node."""
     until(lambda: {node["state"] for node in alice.nodes()} == {"running"}, "it runs")
-
-    # when t-0 fails while `exec` keeps a reconciler on the login node
     look = f"touch {HOME}/go0; until [ -e {HOME}/seen ]; do sleep 0.2; done"
     alice.start(PROGRAM, "exec", "t-0", "--", "sh", "-c", look)
     until(lambda: [node["wait_kind"] for node in alice.nodes()] == waits, alice.nodes)
     (alice.cluster.home / "seen").touch()
 
-    # then
+
+@TASK_AND_GANG
+def test_the_next_pass_awaits_the_retry_of_a_failure_that_a_reconciler_saw(alice, keys, waits):
+    def are_all_passes_timed():
+        queued = alice.run("squeue", "-ho%r %E", "-j", ",".join(passes(alice)))
+        return set(queued.splitlines()) == {"BeginTime (null)"}
+
+    up(alice, PAUSES_LONG.replace("echo", AWAITS_GO) + keys)
+
+    fail_in_sight_of_a_reconciler(alice, waits)
+
     until_between_passes(alice)
     until(are_all_passes_timed, lambda: alice.run("squeue") + alice("events"))
     assert [node["wait_kind"] for node in alice.nodes() if node["machine"]] == waits
+    assert (alice.cluster.home / "tried").read_text() == "x\n"
+
+
+@proof
+@TASK_AND_GANG
+def test_passes_retry_a_failure_that_a_reconciler_saw(alice, keys, waits):
+    # given a command that succeeds if it starts after the failure was seen
+    text = PAUSES_LONG.replace("1h", "20s").replace("echo", f"[ -e ~/seen ] && exit; {AWAITS_GO}")
+    up(alice, text + keys)
+
+    # when it fails, and no further subcommand is run
+    fail_in_sight_of_a_reconciler(alice, waits)
+    until(lambda: not alice.cluster.jobs(), "all jobs have ended", takes_s=90)
+
+    # then
+    assert [node["result"] for node in alice.nodes()] == ["succeeded"] * len(waits)
     assert (alice.cluster.home / "tried").read_text() == "x\n"
 
 
