@@ -29,9 +29,9 @@ that ends in good order removes the file.
 PROBED_FILE = "probed"
 """The file that the trial job creates as it ends, so that nobody has to poll Slurm for that."""
 CLEAR_S = 30.0
-LATE_S, CHECK_MINUTES = 300, 60
+LATE_S, CHECK_S = 300, 3600
 """A held pass never ends, so its backup also starts LATE_S after that pass's time, or else when an
-awaited job has run for another CHECK_MINUTES.
+awaited job has run for another CHECK_S.
 """
 _NEEDED_VARIABLES = (
     r"PATH|HOME|USER|LOGNAME|LANG|LC_(ALL|CTYPE)|TZ|LD_LIBRARY_PATH|PYTHON[A-Z8]+|XDG_\w+|KRB5\w+"
@@ -124,10 +124,13 @@ def is_pass_of_earlier_release() -> bool:
     return "SLURM_JOB_ID" in os.environ and _OWN_SCRIPT not in os.environ
 
 
-def _dependency_after_more_runtime(job: Job) -> str:
-    """Return a Slurm `--dependency` that is met once `job` has run for another CHECK_MINUTES."""
+def _dependency_after_more_runtime(job: Job, seconds: float) -> str:
+    """Return a Slurm `--dependency` that is met once `job` has run for another `seconds`.
+
+    Slurm counts in whole minutes, so the dependency is met up to a minute later.
+    """
     elapsed = max(0.0, time.time() - int(job.start)) if job.start.isdecimal() else 0.0
-    return f"after:{job.id}+{int(elapsed / 60) + CHECK_MINUTES}"
+    return f"after:{job.id}+{math.ceil((elapsed + seconds) / 60)}"
 
 
 class ReconcilerJobChain:
@@ -224,7 +227,8 @@ class ReconcilerJobChain:
     def schedule_next_pass(self, trigger: PassTrigger, *, adds_backup: bool = False) -> None:
         """Make sure that a Slurm job for the reconciler is queued, and that `trigger` starts it.
 
-        `adds_backup` queues a second job, in case the first is cancelled, killed or held.
+        `adds_backup` queues a second job, in case the first is cancelled, killed or held.  A
+        `trigger` with both a dependency and a time always gets a second job, if Slurm allows it.
         """
         jobs = self.jobs()
         queued = [job.id for job in self.select_reconciler_jobs(jobs) if job.state == "PENDING"]
@@ -242,21 +246,42 @@ class ReconcilerJobChain:
         first = self._reschedule_or_submit(
             queued[:1], dependency, trigger.earliest if dependency else seconds
         )
-        if adds_backup or queued[1:]:
+        if dependency and seconds is not None:
+            # A Slurm job cannot wait for "this time or this dependency, whichever comes first".
+            # So `first` waits for the dependency, and the backup for the time.  If Slurm refuses
+            # the backup, `first` needs a less exact timer.
+            try:
+                self._reschedule_or_submit(queued[1:2], "", seconds)
+            except ProviderError:
+                self._add_timer(first, trigger, seconds, jobs)
+        elif adds_backup or queued[1:]:
             # Queue a second pass as a backup.  Ignore a failure, because the cluster's limit on
             # submitted jobs may not allow another job.
             with suppress(ProviderError):
-                # A Slurm job cannot wait for "this time or this dependency, whichever comes first".
-                # The pass `first` already waits for the dependency, so let the backup pass wait for
-                # the time.
-                if dependency and seconds is not None:
-                    self._reschedule_or_submit(queued[1:2], "", seconds)
-                elif trigger.ends:
-                    check = _dependency_after_more_runtime(jobs[trigger.ends[0]])
+                if trigger.ends:
+                    check = _dependency_after_more_runtime(jobs[trigger.ends[0]], CHECK_S)
                     self._reschedule_or_submit(queued[1:2], f"afterany:{first}?{check}", None)
                 else:
                     self._reschedule_or_submit(queued[1:2], "", (seconds or 0) + LATE_S)
         self._cancel_pending_jobs(queued[2:])
+
+    def _add_timer(
+        self, only_pass: str, trigger: PassTrigger, seconds: float, jobs: Mapping[str, Job]
+    ) -> None:
+        """Make the only queued pass also start after about `seconds`.
+
+        The runtime of an awaited job serves as the timer, so a job's time in the queue delays it.
+        If no awaited job can start, replace the dependency with a start time.
+        """
+        awaited = sorted(
+            (jobs[job] for job in trigger.ends), key=lambda job: job.state == "PENDING"
+        )
+        if clock := next((job for job in awaited if not (job.is_held or job.never_starts)), None):
+            timer = _dependency_after_more_runtime(clock, seconds)
+            dependency, delay = f"{trigger.dependency}?{timer}", trigger.earliest
+        else:
+            dependency, delay = "", min(seconds, max(LATE_S, trigger.earliest))
+        self._reschedule_or_submit([only_pass], dependency, delay)
 
     def replace_passes(self, seconds: float) -> None:
         """Submit a new Slurm job for the reconciler, to start in `seconds`.  Then cancel the

@@ -56,8 +56,14 @@ class Site:
         return (self.folder / f"{name}.calls").read_text().splitlines()
 
     def queue(self, *jobs):
-        blank = Job._make([""] * len(Job._fields))._replace(state="PENDING")
-        rows = (blank._replace(id=job, name=name, reason_code=why) for job, name, why in jobs)
+        """Lists these jobs.  One without a reason to wait is running."""
+        blank = Job._make([""] * len(Job._fields))
+        rows = (
+            blank._replace(
+                id=job, name=name, reason_code=why, state="PENDING" if why else "RUNNING"
+            )
+            for job, name, why in jobs
+        )
         self.program("squeue", "\n".join(f"echo '{'|'.join(row)}'" for row in rows))
 
 
@@ -109,6 +115,24 @@ def test_a_held_pass_is_replaced_and_the_backup_does_not_wait_for_a_pass_alone(s
     assert site.calls("scancel") == ["--quiet --state=PENDING 2"]
     waits = [call.partition("--dependency=")[2] for call in site.calls("sbatch")]
     assert waits == ["afterany:3", "afterany:9?after:3+60"]
+
+
+@pytest.mark.parametrize(
+    ("why", "seconds", "wait"),
+    [
+        ("", 90, "Dependency=afterany:3?after:3+2 StartTime=now+0"),
+        ("Priority", 300, "Dependency=afterany:3?after:3+5 StartTime=now+0"),
+        ("JobHeldUser", 90, "Dependency= StartTime=now+90"),
+        ("PartitionTimeLimit", 3600, "Dependency= StartTime=now+300"),
+    ],
+)
+def test_the_first_pass_gets_the_timer_if_slurm_refuses_the_backup(site, chain, why, seconds, wait):
+    site.queue(("2", "pass", "Dependency"), ("3", "task", why))
+    site.program("sbatch", REFUSE)
+
+    chain.schedule_next_pass(PassTrigger(("3",), seconds=seconds), adds_backup=True)
+
+    assert site.calls("scontrol")[-1] == f"update JobId=2 {wait}"
 
 
 def test_a_pass_waits_for_both_its_dependency_and_its_earliest_time(site, chain):
