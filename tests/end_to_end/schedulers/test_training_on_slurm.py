@@ -5,6 +5,7 @@ The tests of the launchers need `torch` and `lightning` in the Python that runs 
 
 import json
 import random
+import re
 import shlex
 import shutil
 import sys
@@ -24,6 +25,9 @@ TORCHRUN = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nproc-per-
 FIRST_HOST = '$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed 1q)'
 TWO_HOSTS = 'sbatch = "--nodes=2 --ntasks-per-node=1"'
 GANG = "count = 2\ntogether = true"
+ENDED_BY_ITSELF = (
+    r"job (\d+)-\d has stopped: (?:it has ended by itself|its part of the job has ended)"
+)
 LAUNCHES = {
     "a gang with torchrun": (GANG, f"{TORCHRUN} train.py"),
     "a gang with srun and torchrun": (GANG, f"srun {TORCHRUN} train.py"),
@@ -86,4 +90,7 @@ def test_a_slurm_gang_runs_exactly_once_although_the_reconciler_is_killed_at_ran
 
     assert [path.read_text() for path in results.glob("*/result")] == ["done\n"] * 3
     assert sorted((alice.cluster.home / "starts").read_text().split()) == ["0", "1", "2"]
-    assert (len(alice.cluster.jobs("all")), alice.left()) == (1, [])
+    # On a busy host, all five reconcilers may be killed before they start the command.  The idle
+    # job then ends by itself, which is the only reason for a second job.
+    ended_idle = re.findall(ENDED_BY_ITSELF, alice("events"))
+    assert (len(alice.cluster.jobs("all").keys() - ended_idle), alice.left()) == (1, [])
