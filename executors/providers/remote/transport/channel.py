@@ -64,6 +64,22 @@ class Readable(Protocol):
         """Read up to `n` bytes.  Return no bytes at the end of the stream."""
 
 
+async def _unknown_exit_code() -> None:
+    return None
+
+
+async def shell_exit_code(exited: Awaitable[int | None]) -> int | None:
+    """Wait briefly for the exit code `exited`, and return it as a shell does: 128+N for signal N.
+
+    Return None if the program runs on, or if the connection to it has ended.
+    """
+    with suppress(TimeoutError, Fault):
+        async with asyncio.timeout(EXIT_WAIT_S):
+            code = await exited
+        return 128 - code if code is not None and code < 0 else code
+    return None
+
+
 class Channel(Struct, frozen=True):
     """The standard input, output and error streams of a program."""
 
@@ -72,6 +88,10 @@ class Channel(Struct, frozen=True):
     stderr: Readable
     drain: Callable[[], Awaitable[object]]
     """A function that waits until most of the written data has been sent."""
+    exit_code: Callable[[], Awaitable[int | None]] = _unknown_exit_code
+    """A function to call after `stdout` has ended.  It returns within `EXIT_WAIT_S`, with the exit
+    code, 128+N for signal N, or None if the code is unknown.
+    """
 
 
 def environment_without(unset: str) -> dict[str, str]:
@@ -158,7 +178,13 @@ class LocalProgram(asyncio.SubprocessProtocol):
 
     def channel(self) -> Channel:
         """Return the program's standard streams."""
-        return Channel(self._write_stdin, self.stdout, self.stderr, self._is_writable.wait)
+        return Channel(
+            self._write_stdin,
+            self.stdout,
+            self.stderr,
+            self._is_writable.wait,
+            lambda: shell_exit_code(self.exit_code()),
+        )
 
     def pipes(self) -> tuple[IO[bytes], IO[bytes]]:
         """Return our ends of the program's stdin and stdout pipes."""

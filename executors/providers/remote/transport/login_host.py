@@ -42,6 +42,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     masked_last_line,
     program_start_fault,
     python_start_fault,
+    shell_exit_code,
 )
 from cluster_reconciler.executors.providers.remote.transport.host_names import format_ssh_address
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
@@ -141,7 +142,13 @@ class RemoteProgram:
         Writes have no backpressure (`drain` does nothing).  Callers that send much data already
         wait for replies.
         """
-        return Channel(self._write_stdin, self._stdout, self._stderr, lambda: asyncio.sleep(0))
+        return Channel(
+            self._write_stdin,
+            self._stdout,
+            self._stderr,
+            lambda: asyncio.sleep(0),
+            lambda: shell_exit_code(self.exit_code()),
+        )
 
     def close_input(self) -> None:
         """Close the program's stdin once the buffered data has been written."""

@@ -18,6 +18,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     Channel,
     Fault,
     ReachPhase,
+    shell_exit_code,
 )
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
     JUMPS_MAX,
@@ -60,8 +61,18 @@ async def run_with_asyncssh(target: Target, command: str) -> AsyncIterator[Chann
             with suppress(OSError, asyncssh.Error):
                 await process.stdin.drain()
 
+        async def exited() -> int | None:
+            await process.wait_closed()
+            return process.returncode
+
         try:
-            yield Channel(process.stdin.write, process.stdout, process.stderr, drain)
+            yield Channel(
+                process.stdin.write,
+                process.stdout,
+                process.stderr,
+                drain,
+                lambda: shell_exit_code(exited()),
+            )
         except asyncssh.Error as error:
             raise ConnectionError(error.reason) from error
 
