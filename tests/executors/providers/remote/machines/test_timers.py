@@ -342,3 +342,20 @@ def test_a_machine_without_a_running_shutdown_timer_gives_a_warning(monkeypatch,
 
     warning = first(cluster, EventKind.WARNING, "no self-destruct timer runs")
     assert ("w-0" in warning, cloud.boxes[0].ip in warning, restarts(cluster)) == (True, True, 0)
+
+
+@pytest.mark.parametrize(
+    ("keys", "install", "seconds"),
+    [
+        ({"restart": "never", "time_limit": 600}, (), 601),
+        ({"restart": "never", "time_limit": 600}, (".",), 601 + HOUR),
+        ({"restart": "never"}, (".",), 0),
+        ({"restart_on": "same-machine"}, (".",), 0),
+    ],
+    ids=["a job", "a job that installs", "no time limit", "a service"],
+)
+def test_the_longest_time_of_a_job_includes_the_install_of_its_packages(keys, install, seconds):
+    spec = shape(**keys).expand()["w-0"]
+    boot = replace(spec.boot, lifecycle=replace(spec.boot.lifecycle, install=install))
+
+    assert timers.max_job_seconds(replace(spec, boot=boot)) == seconds
