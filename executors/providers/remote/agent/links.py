@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from cluster_reconciler.executors.machines import Address
+from cluster_reconciler.executors.machines import Address, SshAddress
 from cluster_reconciler.executors.outages import HostLogin
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import AbandonedDirectoryNames
@@ -179,6 +179,20 @@ class LinkPool:
         self._users[address] += 1
         return self._links[address]
 
+    async def move(self, link: Link, address: SshAddress) -> bool:
+        """Make a broken connection dial `address` from now on, and return whether it does.
+
+        A connection that has recovered or was closed stays as it is.  So does one whose new address
+        belongs to another connection.
+        """
+        is_broken = self._links.get(link.address) is link and not link.up.is_set()
+        if not is_broken or address in self._links:
+            return False
+        self._links[address] = self._links.pop(link.address)
+        self._users[address] = self._users.pop(link.address)
+        link.move_to(address)
+        return True
+
     def change_settings(self, settings: LinkSettings) -> None:
         """Apply new settings, such as timeouts, to all current and future connections to
         machines.
@@ -246,7 +260,9 @@ class LinkPool:
         elif link.fault is None:
             if isinstance(link.abandoned, AbandonedDirectoryNames):
                 link.abandoned.reload(link.machine)
-            if self._warned.pop(link, None) and self.warns:
+            # A machine that keeps dropping its connections is not back until one has lasted.
+            is_back = not link.short_connections.flapping_since
+            if is_back and self._warned.pop(link, None) and self.warns:
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")
         elif not (self.settings.shares_hosts or link.machine):

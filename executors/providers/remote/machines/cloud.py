@@ -28,6 +28,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
     LeaseRecords,
 )
 from cluster_reconciler.executors.providers.remote.machines.timers import max_job_seconds
+from cluster_reconciler.executors.providers.remote.transport.channel import ReachPhase
 from cluster_reconciler.executors.support.background import NO_LIMIT
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -68,13 +69,17 @@ class CloudRecord(LeaseRecord):
         return self.lifecycle.is_job and not (session.asked.life and session.asked.life.is_setup)
 
     def has_new_address(self, entry: Machine) -> bool:
-        """Return whether the machine has come back online at a different address."""
+        """Return whether the machine has come back online at an address that we cannot follow."""
         if not self.was_kept or self.is_connected:
             return False
         node = self.node
         if node is None or not node.session:
             return False
-        return entry.alive and entry.address not in {None, node.link.address}
+        if entry.address not in {None, node.link.address}:
+            return entry.alive and not self.can_follow_address
+        fault = node.link.fault
+        has_new_key = fault is not None and fault.phase is ReachPhase.HOST_KEY
+        return entry.alive and self.has_moved and has_new_key
 
     def offline_wait_status(self) -> Wait | None:
         """Return the status to show while waiting for an offline machine, or None if the machine is
@@ -190,7 +195,7 @@ class CloudMachineSource:
         if life is None or life.is_setup:
             return None
         left = (
-            node.link.down_since + max_job_seconds(spec) - monotonic()
+            node.link.unreachable_since + max_job_seconds(spec) - monotonic()
             if max_job_seconds(spec)
             else None
         )

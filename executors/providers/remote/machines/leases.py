@@ -44,6 +44,7 @@ from cluster_reconciler.executors.providers.remote.machines.logins import (
     BootMonitor,
     StoppedMachineRestarter,
 )
+from cluster_reconciler.executors.providers.remote.machines.new_addresses import AddressFollower
 from cluster_reconciler.executors.providers.remote.machines.orders import MachineRequester
 from cluster_reconciler.executors.providers.remote.machines.records import (
     KEPT_ITS_DISK,
@@ -112,6 +113,7 @@ class MachineLeases(Generic[R]):
         self.expiry = CommandEndResolver(records, listing, self.disk)
         self._addresses = AddressResolver(machines)
         self._last_addresses = LastAddressStore(runner.ownership)
+        self._follower = AddressFollower(records, self._addresses, self._last_addresses)
         self._resumptions = StoppedMachineRestarter(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
         """The ids of accidentally duplicated machines that are being destroyed but are not gone
@@ -251,9 +253,10 @@ class MachineLeases(Generic[R]):
 
         This updates each machine's time limit; pass `may_be_lifted` if a limit may have been
         removed.  If the list shows that one of our nodes has accidentally got a second machine,
-        that duplicate is destroyed.
+        that duplicate is destroyed.  A job's silent machine is dialled at its present address.
         """
         self.expiry.schedule_wall_time_stops(listed, may_be_lifted=may_be_lifted)
+        self._follower.check_addresses()
         ids = {entry.id for entries in listed.machines.values() for entry in entries}
         for extra, removal in self._destroys.copy().items():
             if extra not in ids or not removal.is_active:

@@ -147,6 +147,8 @@ class LeaseRecord(Struct):
 
     was_looked_up: bool = False
     has_had_login: bool = False
+    has_moved: bool = False
+    """Whether the connection has followed the machine to a new address."""
     has_died: bool = False
     is_unfit: bool = False
     """Whether a faulty host has kept the node, or the gang that shares its job, from starting."""
@@ -173,6 +175,16 @@ class LeaseRecord(Struct):
         """Return whether the connection to the machine was up earlier and is down now."""
         node = self.node
         return node is not None and bool(node.link.machine) and not node.link.up.is_set()
+
+    @property
+    def can_follow_address(self) -> bool:
+        """Return whether the machine's job may run on if the machine gets a new address.
+
+        The peers of a service or a gang would keep the old address.  And only a known host key
+        proves that the new address leads to our machine, which is about to get our secrets.
+        """
+        node, job = self.node, self.lifecycle
+        return bool(node and node.link.known_host_key and job.is_job and not job.together)
 
     @property
     def lifecycle(self) -> Lifecycle:
