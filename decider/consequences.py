@@ -4,7 +4,6 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.lives import rentals
 from cluster_reconciler.decider.lives.backlog import without_suspended_time
 from cluster_reconciler.decider.lives.pools import (
@@ -30,19 +29,6 @@ from cluster_reconciler.decider.state import (
     pool_assignment_of,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeObservation
-
-
-def apply_report_with_try_refund(
-    situation: Situation, node: ManagedNode, news: NodeObservation
-) -> ManagedNode:
-    """Return the node updated with `news`, a provider call's result or a status report.
-
-    If a rented machine was lost before it was used, that try does not count against `retries`.
-    """
-    folded = fold(node, news, situation.now, situation.retry)
-    if situation.state.rules.excuses_rentals:
-        return rentals.refund_try_for_lost_rental(node, folded)
-    return folded
 
 
 def free_slots_of_stopped_machines(

@@ -1,6 +1,6 @@
-"""Finds the risks to a service about which the user gets a warning.
+"""Finds the risks to a service or a job about which the user gets a warning.
 
-These are nodes that keep failing or lack money, and a removal or stop of nodes that may take the
+These are nodes that keep failing or lack money, and a removal or stop of nodes that may take a
 service down.  Such a request is carried out all the same, so that it never blocks a script.
 """
 
@@ -59,6 +59,18 @@ def keeps_failing(
     is_unproven = bool(node.trial_time) and node.ready_at is None
     failures = crashes if node.had_failed else retry.consecutive_failures
     return has_failed and (is_unproven or failures >= FAILURES_IN_A_LOOP)
+
+
+def keeps_losing_machines(node: ManagedNode) -> bool:
+    """Return whether a job's machines fail again and again at no cost in tries.
+
+    On a free provider that may go on for ever, because the provider may still recover.
+    """
+    life = node.life
+    if life is None or node.retry.consecutive_failures - life.tries < FAILURES_IN_A_LOOP:
+        return False
+    has_failed = has_failed_attempt(node) or life.had_unfit_machine
+    return has_failed and lifecycle_of(node).is_job and not (life.result or life.has_succeeded)
 
 
 def has_failed_attempt(node: ManagedNode) -> bool:

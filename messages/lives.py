@@ -208,6 +208,12 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """What the command ran with, for the job's record.  Leave it out unless it is certain."""
     is_unbegun: bool = False
     """Whether a wall time came before the command or `setup` began, as during a build."""
+    is_unsent: bool = False
+    """Whether the provider can prove that no request to start `setup` or the command has been sent
+    to this machine for the node, or still can be.
+
+    This answers a stop, with the cause LOST.  If the machine was lost, that then uses no try.
+    """
 
     @property
     def is_success(self) -> bool:
@@ -332,13 +338,16 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class NotFetched(Struct, frozen=True, gc=False, tag=True):
+class NotFetched(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Reports that the outputs cannot be fetched.
 
     `reason` says why, and where they may still be.
     """
 
     reason: str
+    is_machine_gone: bool = False
+    """Whether the machine was taken away with the outputs.  A job with a try left then runs again.
+    """
 
 
 FetchAnswer = Fetching | Fetched | NotFetched

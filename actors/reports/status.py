@@ -19,6 +19,7 @@ from cluster_reconciler.actors.reports.changes import (
     StuckRollout,
     failing_service_warnings,
     healthy_time_deadlines,
+    lost_machine_warnings,
 )
 from cluster_reconciler.actors.reports.life_status import JobStatusBuilder
 from cluster_reconciler.actors.reports.money import budget_wait_text, spend_of
@@ -47,7 +48,7 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.addresses import nodes_awaited_for_address
 from cluster_reconciler.decider.allowances import QUEUE_ALLOWANCE, extra_startup_timeout
 from cluster_reconciler.decider.convergence import is_converged
-from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.retry import END_OF_TIME
@@ -55,6 +56,7 @@ from cluster_reconciler.decider.state import needs_repair
 from cluster_reconciler.decider.steps import due, is_suspected_gone
 from cluster_reconciler.decider.stop_order import StopOrder
 from cluster_reconciler.messages import (
+    Fetching,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -380,6 +382,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         + _rollout_and_failure_warnings(changes, listed_state, desired, provider_errors)
         + (
             *failing_service_warnings(changes.stalled, last_failure, restarts, state, desired, now),
+            *lost_machine_warnings(listed_state, desired),
         ),
         stalled=changes.stalled,
         finished=lives.groups.have_all_jobs_finished(desired),
@@ -646,6 +649,16 @@ def _not_created_status(
     )
 
 
+def _present_error(node: ManagedNode, failure: FailureNote | None) -> str | None:
+    """Return the node's latest error, but not that of a download which has advanced since."""
+    life, error = node.life, node.retry.last_error
+    if not (life and life.end and life.stuck_since and failure and type(life.fetch) is Fetching):
+        return error
+    if error in {life.end.reason, node.record.failed_reason} or life.stuck_since <= failure.at:
+        return error
+    return life.end.reason if life.end.result is JobResult.FAILED else None
+
+
 def _node_status(
     node_id: LogicalNodeId,
     node: ManagedNode,
@@ -674,7 +687,7 @@ def _node_status(
         lease_id=record.lease.lease_id if record.lease is not None else None,
         session_id=node.active_bootstrap,
         consecutive_failures=node.retry.consecutive_failures,
-        last_error=node.retry.last_error,
+        last_error=_present_error(node, failure),
         last_failure=failure,
         last_error_attempt=node.retry.last_error_attempt,
         restarts=restarts,

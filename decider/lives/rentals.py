@@ -1,17 +1,14 @@
-"""Keeps what others do to a rented machine from failing or blocking the jobs of a run.
+"""Keeps a rented machine that stays stopped from blocking the other jobs of a run.
 
-- A machine that is lost before the command begins costs no try, until `RENTALS_MAX` in a row are.
-- A job is *stranded* when its result waits on a stopped machine that does not start.  It keeps the
-  machine, but gives up its slot of `parallel`, and its pool gets another node.  The machine's full
-  price still counts against `budget.per_hour`, because the cloud may start it at any moment.
+A job is *stranded* when its result waits on a stopped machine that does not start.  It keeps the
+machine, but gives up its slot of `parallel`, and its pool gets another node.  The machine's full
+price still counts against `budget.per_hour`, because the cloud may start it at any moment.
 """
 
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider import tries
-from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.lives.pools import assigned_pool_machine
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.state import (
@@ -23,46 +20,13 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import (
     CommandStopped,
-    EndCause,
     NodeGroupId,
     NodeObservation,
     OperationSucceeded,
 )
-from cluster_reconciler.messages.money import RENTALS_MAX
 
 STRANDED_AFTER = timedelta(minutes=2)
 """The time that a stopped machine gets to start before the queued tasks go on without it."""
-
-
-def refund_try_for_lost_rental(old: ManagedNode, new: ManagedNode) -> ManagedNode:
-    """Refund the try of a node that has just lost its rented machine before its command began.
-
-    `old` and `new` are the node before and after a report.  From the `RENTALS_MAX`-th such loss in
-    a row on, the try is used up, so that the renting ends.
-    """
-    was, life = old.life, new.life
-    if not (was and life and life.end and (old.bill or is_rental(old))):
-        return new
-    if life.end.is_unfit and life.tries < was.tries:
-        # The machine was unusable, and `new` already has its try refunded.  Count the failure.
-        if old.failed_rentals + 1 < RENTALS_MAX:
-            return replace(new, failed_rentals=old.failed_rentals + 1)
-        # This is failure number `RENTALS_MAX` or later.  Undo the refund, so that the node cannot
-        # keep renting machines for ever.
-        return replace(new, life=tries.restore_try_count(life, was, was.end))
-    is_lost = life.end.cause is EndCause.LOST or life.end.is_last
-    if not (is_lost and life.is_setup and life.tries > was.tries):
-        return new
-    # Add 1 only if the setup was still running before this report (`was.runs`).  The same loss can
-    # be reported again when the node is stopped, and must not count twice.
-    losses = old.failed_rentals + was.runs
-    if max(losses, new.failed_rentals) >= RENTALS_MAX:
-        # Too many rented machines were lost, so the try is not refunded.  Do not store `losses` in
-        # `failed_rentals`: reaching `RENTALS_MAX` there announces a pause in renting, but this case
-        # causes no pause.
-        return replace(new, failed_rentals=max(old.failed_rentals, new.failed_rentals))
-    life = tries.restore_try_count(life, was, replace(life.end, result=None))
-    return replace(new, life=life, failed_rentals=losses)
 
 
 def mark_stranded_jobs(

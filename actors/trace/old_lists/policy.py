@@ -10,10 +10,10 @@ from cluster_reconciler.actors.trace.old_lists.judge import (
     with_provider_failure,
 )
 from cluster_reconciler.actors.trace.old_lists.survey import AvoidedProviders, place_waiting_tasks
-from cluster_reconciler.decider.consequences import apply_report_with_try_refund
 from cluster_reconciler.decider.lives.entries import with_queue_state
 from cluster_reconciler.decider.lives.failing_providers import without_provider_failures
 from cluster_reconciler.decider.lives.results import are_results_still_valid
+from cluster_reconciler.decider.losses import apply_report_with_try_refund
 from cluster_reconciler.decider.notices import (
     PolicyNotice,
     ProviderCleared,

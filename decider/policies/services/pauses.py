@@ -6,10 +6,10 @@ providers.  The pauses are in `ClusterState.provider_faults`.
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.consequences import apply_report_with_try_refund
 from cluster_reconciler.decider.folding.failures import RENTAL_PAUSE
 from cluster_reconciler.decider.lives.entries import with_queue_state
 from cluster_reconciler.decider.lives.failing_providers import has_failed_by_itself
+from cluster_reconciler.decider.losses import apply_report_with_try_refund
 from cluster_reconciler.decider.notices import NoEntryLeft
 from cluster_reconciler.decider.policies.services.arrivals import requested_at, with_arrival_time
 from cluster_reconciler.decider.policies.services.crashes import update_provider_tie

@@ -50,6 +50,7 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import (
     exclude_hosts,
     is_in_kueue_group,
     labels_from_tags,
+    prefer_other_hosts,
     protect_from_autoscalers,
 )
 from cluster_reconciler.executors.providers.kubernetes.scale_ups import ScaleUpMonitor
@@ -173,6 +174,8 @@ class KubernetesMachines:
         self._known: dict[str, _KnownMachine] = {}
         self._has_seen_all = False
         self._lock = threading.Lock()
+        self.last_resorts_of: Callable[[Mapping[str, str]], Collection[str]] = lambda _tags: ()
+        """A callback that returns the avoided hosts that the pod with these tags may still use."""
         self._products = GpuProductLabels(self._kubectl.run_command)
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
@@ -208,7 +211,7 @@ class KubernetesMachines:
     ) -> Json:
         """Build the manifest of a node's pod, inside a Kubernetes Job if `wrap_in_job` is set.
 
-        `hosts` names the hosts on which the pod must not run.
+        `hosts` names the hosts that the pod should avoid.
         """
         if not shape.image:
             raise ProviderError(
@@ -234,7 +237,9 @@ class KubernetesMachines:
         pod["metadata"]["annotations"][UNATTENDED_ANNOTATION] = str(
             round(self._unattended_seconds(tags))
         )
-        exclude_hosts(pod, hosts)
+        last_resorts = self.last_resorts_of(tags)
+        exclude_hosts(pod, (host for host in hosts if host not in last_resorts))
+        prefer_other_hosts(pod, sorted(last_resorts))
         if is_job(boot):
             protect_from_autoscalers(pod, has_owner=self._wraps)
         return job_manifest(pod) if self._wraps else pod
@@ -676,6 +681,7 @@ class KubernetesProvider(MachinesProvider):
             **others,
         )
         self.machines.finishes_jobs = lambda: self.finishes_jobs
+        self.machines.last_resorts_of = self._last_resorts_for_tags
 
     def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:  # noqa: ARG002
         """Register `demand`, which tells whether a pod's task could move to another provider."""
@@ -715,6 +721,11 @@ class KubernetesProvider(MachinesProvider):
         identity = self._ownership.identity_from_tags(tags)
         spec = self._leases.records.get_or_blank(identity).spec if identity else None
         return spec.boot if spec else None
+
+    def _last_resorts_for_tags(self, tags: Mapping[str, str]) -> Collection[str]:
+        """Return the suspected hosts that the pod with these tags may use if no other is free."""
+        identity = self._ownership.identity_from_tags(tags)
+        return self._leases.records.get_or_blank(identity).last_resorts if identity else ()
 
     def _run_state_file_path(self, tags: Mapping[str, str], name: str) -> Path | None:
         """Return the path of a local file for data that must survive a restart of the reconciler.

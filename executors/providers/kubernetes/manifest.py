@@ -12,7 +12,7 @@ have ended.
 import json
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 
 from cluster_reconciler.executors.node.keeper.pod import VARIABLE
@@ -297,6 +297,20 @@ def exclude_hosts(pod: Json, hosts: Iterable[str]) -> None:
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
         _add_required_node_affinity(pod["spec"], "matchFields", expression)
+
+
+def prefer_other_hosts(pod: Json, hosts: Collection[str]) -> None:
+    """Edit the pod's manifest so that it goes to these hosts only if no other has capacity.
+
+    Excluding a host that is only suspected would leave the pod pending if no other host exists.
+    The highest weight outweighs the scheduler's default preference for an idle host.
+    """
+    if hosts:
+        others = [{"key": "metadata.name", "operator": "NotIn", "values": [host]} for host in hosts]
+        affinity = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {})
+        key = "preferredDuringSchedulingIgnoredDuringExecution"
+        preference = {"weight": 100, "preference": {"matchFields": others}}
+        affinity[key] = [*(affinity.get(key) or ()), preference]
 
 
 def _add_required_node_affinity(spec: Json, kind: str, expression: Json) -> None:

@@ -221,9 +221,7 @@ class SchedulerMachineSource:
             return self._find_endpoint(record, machine)
         except ProviderError as error:
             if not record.cause or not self.leases.expiry.has_succeeded(record, machine):
-                is_unused = record.cause and record.is_new and not record.has_had_login
-                if is_unused and self.leases.orders.avoid_host_if_faulty(record):
-                    error.error = replace(error.error, is_unfit=True)
+                self.leases.orders.blame.add_verdict(record, error)
                 raise
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
@@ -302,7 +300,7 @@ class SchedulerMachineSource:
         if record.cause:
             raise ProviderError(record.cause, Disposition.ATTEMPT_ENDING)
         if entry is not None and entry.never_starts and not record.has_had_login:
-            return boots.report_cannot_start(record, entry)
+            return self.leases.handle_unstartable_machine(record, entry)
         if boots.raised.get(identity) == WaitKind.NEVER_STARTS:
             del boots.raised[identity]
         if self._listing.last_error(identity.run_id):

@@ -7,8 +7,6 @@ import threading
 from contextlib import suppress
 from functools import partial
 
-from msgspec.structs import replace
-
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
@@ -135,6 +133,15 @@ class CloudMachineSource:
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
         """Return the machine's endpoint, or an answer that it is not ready yet or is gone."""
         record = self.records.get(identity) or self.records.new(identity, machine=machine)
+        try:
+            return self._find_endpoint(record, machine)
+        except ProviderError as error:
+            self.leases.orders.blame.add_verdict(record, error)
+            raise
+
+    def _find_endpoint(self, record: CloudRecord, machine: str) -> Lookup:
+        """Try to log in to the machine, and otherwise answer from the cloud's list."""
+        identity = record.identity
         is_first = not (record.was_looked_up or record.is_new)
         if (answer := self.leases.try_login(record, machine)) is not None:
             return answer
@@ -156,7 +163,7 @@ class CloudMachineSource:
                 record.show_wait(Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
         if entry is not None and entry.never_starts and not record.has_had_login:
-            return self.leases.boots.report_cannot_start(record, entry)
+            return self.leases.handle_unstartable_machine(record, entry)
         if entry is not None and not entry.alive:
             return self._lookup_stopped_machine(record, entry)
         if self._runner.session(identity) is None:
@@ -176,9 +183,7 @@ class CloudMachineSource:
             # Ignore the outdated "offline" state.  The machine has reconnected while the cloud's
             # list was being fetched.
             return EndpointLookup()
-        error = ProviderError(self._declare_stopped(record, entry), Disposition.ATTEMPT_ENDING)
-        error.error = replace(error.error, lacks_capacity=bool(entry.gone_offer))
-        raise error
+        raise ProviderError(self._declare_stopped(record, entry), Disposition.ATTEMPT_ENDING)
 
     def _reason_to_wait(self, record: CloudRecord) -> Wait | None:
         """Return a reason to keep waiting for a machine that does not answer, or None.
@@ -217,14 +222,6 @@ class CloudMachineSource:
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown."""
         record = self.records.get_or_blank(identity)
-        # Normally, no work starts until the upload to the machine has finished.  But with `setup`,
-        # the upload is part of the setup, and in a gang, other members can start earlier.
-        is_plain = not (record.lifecycle.setup_line or record.lifecycle.together)
-        node = record.node if is_plain and record.has_died and record.bill.offer else None
-        if node and (unbegun := node.result_if_lost_before_start(life)):
-            # The rented machine was lost during the upload.  Report that the command never began,
-            # so that the loss does not count against `retries`.
-            return unbegun
         with self.leases.flag_provider_outage(identity):
             end = self.leases.stop(record, machine, life)
             return self.leases.expiry.result_given_wall_time(

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from typing import Generic
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.machines import Address
+from cluster_reconciler.executors.machines import Address, Machine
 from cluster_reconciler.executors.node.written import HYDRA_FOLDER
 from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
@@ -313,13 +314,22 @@ class MachineLeases(Generic[R]):
                 with suppress(Unreachable):
                     self._links.run(node.claim_slot())
             except AgentFailed as error:
+                if self.orders.blame.should_try_other_host(record):
+                    raise ProviderError(str(error), Disposition.ATTEMPT_ENDING) from error
                 reason = f"{error}; set state_dir to a folder that you may write to"
                 raise ProviderError(reason, Disposition.ATTEMPT_ENDING, needs_user=True) from error
         record.has_had_login = True
+        self.orders.blame.record_login(record)
         self._addresses.forget(machine)
         self._last_addresses.save(record.identity, machine, node.link)
         self.records.report_hourly_price(record)
         return answer
+
+    def handle_unstartable_machine(self, record: R, entry: Machine) -> EndpointLookup:
+        """Answer a lookup for a machine listed as unable to start.  Raises ProviderError."""
+        if self.orders.blame.should_replace(record):
+            raise ProviderError(self.records.why_stopped(entry), Disposition.ATTEMPT_ENDING)
+        return self.boots.report_cannot_start(record, entry)
 
     def _connect_node(
         self, record: R, machine: str, *, is_urgent: bool = True
@@ -368,6 +378,7 @@ class MachineLeases(Generic[R]):
             node.timeout.is_new = True
             node.link.lasting_pause_max = LOGIN_PAUSE_MAX_S
         node.excuse = partial(self.excuse, record)
+        node.note_unfit = partial(self.orders.blame.should_try_other_host, record)
         node.on_attach.append(self.expiry.wall_times.schedule_stops)
         if self.disk is not None:
             self.disk.configure_node(record, machine, node)
@@ -507,14 +518,32 @@ class MachineLeases(Generic[R]):
         disk = self.disk
         fetch = partial(self._fetch_from_machine, record, machine, paths, folder)
         with self.flag_provider_outage(identity):
-            answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
+            try:
+                answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
+            except ProviderError as error:
+                # Ask for a retry, because the caller might otherwise give the outputs up by itself.
+                # Our polling finds out whether a disconnected machine was taken away, and why.
+                if record.has_lost_connection and error.error.retry_after is None:
+                    error.error = replace(error.error, retry_after=timedelta(0))
+                raise
         if isinstance(answer, Fetching):
             self._resumptions.note_fetch_progress(record, answer.done)
         if isinstance(answer, NotFetched):
-            return explain_lost_outputs(record) or NotFetched(
-                self.timers.explain_loss(record, answer.reason)
-            )
+            return explain_lost_outputs(record) or self._explain_failed_fetch(record, answer)
         return answer
+
+    def _explain_failed_fetch(self, record: R, answer: NotFetched) -> NotFetched:
+        """Add to a download's final failure whether the machine was taken away, and how."""
+        explained = self.timers.explain_loss(record, answer.reason)
+        has_destroyed_itself = explained != answer.reason
+        if has_destroyed_itself or (record.is_connected and not record.has_died):
+            return NotFetched(explained)
+        reason = answer.reason
+        if record.listed is not None and not record.listed.alive:
+            cause = self.records.why_stopped(record.listed)
+            # Keep the advice of a shared disk that turns out to lack the node's folder.
+            reason = f"{cause}; {reason}" if self.disk else cause
+        return NotFetched(reason, is_machine_gone=True)
 
     def _fetch_from_machine(
         self, record: R, machine: str, paths: Sequence[str], folder: str
@@ -649,6 +678,7 @@ class MachineLeases(Generic[R]):
         with record.lock:
             self._runner.fetches.give_up(identity)
             self._resumptions.forget(identity)
+            self.orders.blame.judge_removal(record)
             is_unreached = record.is_new and record.node is None
             # Ignore all errors, so that a failed cleanup cannot prevent destroying a paid machine.
             with suppress(Exception):

@@ -10,9 +10,9 @@ from msgspec import Struct
 from cluster_reconciler.executors.fleet import Avoided
 from cluster_reconciler.executors.machines import NoQuota, OfferGone, Order, Starter, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait, scheduler_wait
-from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
+from cluster_reconciler.executors.providers.remote.machines.blame import HostBlame, group_key
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import TIMEOUT_S
 from cluster_reconciler.executors.providers.remote.machines.market import (
     RETRY_S,
@@ -29,7 +29,6 @@ from cluster_reconciler.executors.providers.remote.machines.timers import (
     SelfDestructTimers,
     max_job_seconds,
 )
-from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import RecentlyFailedHosts
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, CallRateLimiter, NoTurn
 from cluster_reconciler.executors.renting import Offer, ShapeToRent, unlimited_cost_message
 from cluster_reconciler.messages import (
@@ -42,7 +41,6 @@ from cluster_reconciler.messages import (
     RunId,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 SEARCH_PAUSE = timedelta(seconds=0.25)
@@ -169,7 +167,7 @@ class RefusalBackoff:
                 }
                 if not known.asked_at:
                     del self._lines[key]
-            if (line := self._lines.get(_group_key(identity))) is None:
+            if (line := self._lines.get(group_key(identity))) is None:
                 return None
             line.asked_at[identity] = now
             is_busy = line.trying not in {None, identity} and now < line.tried_at + TRY_S
@@ -183,7 +181,7 @@ class RefusalBackoff:
         """Return why the scheduler refuses machines to this node's group, or None if it does
         not.
         """
-        line = self._lines.get(_group_key(identity))
+        line = self._lines.get(group_key(identity))
         return None if line is None else line.wait_status.what
 
     def begin_request(self, identity: AttemptIdentity) -> None:
@@ -191,7 +189,7 @@ class RefusalBackoff:
         the outcome.
         """
         with self._lock:
-            if line := self._lines.get(_group_key(identity)):
+            if line := self._lines.get(group_key(identity)):
                 line.trying, line.tried_at = identity, monotonic()
 
     def record_refusal(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
@@ -199,7 +197,7 @@ class RefusalBackoff:
         show while the node waits.
         """
         with self._lock:
-            line = self._lines.setdefault(_group_key(identity), _GroupBackoff())
+            line = self._lines.setdefault(group_key(identity), _GroupBackoff())
             now = monotonic()
             # Double the pause only if the last pause is over, so that a burst of refusals counts
             # once.
@@ -216,7 +214,7 @@ class RefusalBackoff:
         may try.
         """
         with self._lock:
-            line = self._lines.get(_group_key(identity))
+            line = self._lines.get(group_key(identity))
             if line is not None and line.trying == identity:
                 line.trying = None
                 if has_machine:
@@ -236,11 +234,6 @@ class RefusalBackoff:
                 line.vacancies, line.served_at = line.vacancies + 1, monotonic()
 
 
-def _group_key(identity: AttemptIdentity) -> tuple[RunId, str]:
-    """Return the node's run id and group name, which together identify its group."""
-    return identity.run_id, group_of(identity.node)
-
-
 class MachineRequester:
     """Gets machines for nodes: it picks a rental offer, then asks the provider to create the
     machine.
@@ -253,7 +246,8 @@ class MachineRequester:
         machines, links, self._held = records.machines, records.runner.links, records.active_records
         self.shape_to_rent: ShapeToRent = lambda shape, _: shape
         self.avoided: Avoided = lambda _node: frozenset()
-        self.unfit = RecentlyFailedHosts()
+        can_move = machines.traits.is_free and machines.can.create_avoiding
+        self.blame = HostBlame(self._held, can_move=can_move)
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
         """A callback that returns the script with which a queued job starts its command without a
         reconciler.
@@ -396,7 +390,7 @@ class MachineRequester:
         avoided host.
         """
         others = (
-            record for record in self._held() if _group_key(record.identity) == _group_key(identity)
+            record for record in self._held() if group_key(record.identity) == group_key(identity)
         )
         return any(record.host not in avoided for record in others)
 
@@ -445,8 +439,8 @@ class MachineRequester:
                 order = Order(name, tags, shape, offer, script, keeps)
             record.bill, record.settled_at = MachinePrice(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
-            unfit = self.unfit.hosts_to_avoid(identity.run_id)
-            arguments = name, tags, shape, self.avoided(identity.node) | unfit, starter
+            self.blame.choose_hosts_to_avoid(record, self.avoided(identity.node))
+            arguments = name, tags, shape, record.avoided, starter
             machine = machines.rent(order) if order else machines.create(*arguments)
             record.machine, record.is_unconfirmed = machine, False
             self.market.record_rental_result(shape, None)
@@ -473,17 +467,6 @@ class MachineRequester:
         finally:
             self.refusals.end_request(identity, has_machine=record.machine is not None)
             record.settled_at = monotonic() + machines.settle_time.total_seconds()
-
-    def avoid_host_if_faulty(self, record: LeaseRecord) -> bool:
-        """Return whether the provider blames this machine's host for ending it before any command
-        ran.
-
-        If so, the run's later machines avoid that host.
-        """
-        if host := record.listed and record.listed.unfit_host:
-            self.unfit.add(record.identity.run_id, host)
-            record.is_unfit = True
-        return bool(host)
 
     def raise_if_price_over_limit(self, record: LeaseRecord) -> None:
         """Raise ProviderError if a new machine's price has risen since its offer, and now exceeds
@@ -520,9 +503,6 @@ class MachineRequester:
         """Remember the host of a machine that is about to be destroyed, if that machine died or
         never became usable.  Offers on such hosts are ranked last.
         """
-        offer = record.bill.offer
-        options = record.spec.shape.options if record.spec else {}
-        is_spot = offer.is_spot if offer else RemoteOptions.of(options).spot
-        may_be_outbid = is_spot and record.has_had_login
+        may_be_outbid = record.is_spot and record.has_had_login
         if record.host and (record.is_unused or (record.has_died and not may_be_outbid)):
             self.market.failed_hosts.add(record.host)

@@ -11,6 +11,7 @@ from msgspec import Struct, field
 
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import RemoteRunner
@@ -117,6 +118,13 @@ class LeaseRecord(Struct):
     Until then, its absence proves nothing.
     """
 
+    avoided: frozenset[str] = frozenset()
+    """The hosts that the order for this machine has asked to avoid."""
+    last_resorts: frozenset[str] = frozenset()
+    """Those of `avoided` that are only suspected, and are better than waiting for another host."""
+    replace_at: float | None = None
+    """The monotonic time at which to replace the machine, if it cannot start on its host."""
+
     listed: Machine | None = None
     """The machine's latest entry in the provider's machine list, or None if it has never appeared
     there.
@@ -200,6 +208,12 @@ class LeaseRecord(Struct):
         """Return the id of the machine's physical host, or an empty string if it is unknown."""
         offer = self.bill.offer
         return str((self.listed and self.listed.host) or (offer and offer.host) or "")
+
+    @property
+    def is_spot(self) -> bool:
+        """Return whether the cloud may take the machine back at any time."""
+        offer, options = self.bill.offer, self.spec.shape.options if self.spec else {}
+        return offer.is_spot if offer else RemoteOptions.of(options).spot
 
     @property
     def is_unused(self) -> bool:

@@ -428,9 +428,13 @@ class SharedDisk:
             if record.is_connected and not remains.reads_disk:
                 answer = from_machine()
             if answer is None or isinstance(answer, NotFetched):
-                answer = self._fetch_via_login_host(
-                    identity, self._directory_name(identity, machine), paths, folder
-                )
+                name = self._directory_name(identity, machine)
+                is_silent = record.has_lost_connection and not record.has_died
+                answer = self._fetch_via_login_host(identity, name, paths, folder)
+                if is_silent and record.node and not remains.reads_disk:
+                    # The outputs are on the machine's own disk, and the machine may answer again.
+                    cause = record.node.link.failure_message()
+                    raise Unreachable(f"the outputs cannot be fetched now: {cause}")
         except ProviderError as error:
             # Allow a retry, because files on the shared disk outlast the machine.
             raise ProviderError(str(error), retry_after=0) from error

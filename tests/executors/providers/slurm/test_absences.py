@@ -24,12 +24,12 @@ def own_state(tmp_path, monkeypatch):
 
 def test_the_next_reconciler_of_the_run_avoids_an_unfit_host_for_a_while(monkeypatch):
     with closing(SlurmProvider()) as first:
-        first._leases.orders.avoid_host_if_faulty(
+        first._leases.orders.blame.judge(
             Mock(identity=Mock(run_id=1), listed=Mock(unfit_host="n.1"))
         )
 
     with closing(SlurmProvider()) as second:
-        unfit = second._leases.orders.unfit
+        unfit = second._leases.orders.blame.unfit
 
     assert (unfit.hosts_to_avoid(1), unfit.hosts_to_avoid(2)) == ({"n.1"}, set())
     monkeypatch.setattr(time, "time", Mock(return_value=time.time() + 2 * UNFIT_S))

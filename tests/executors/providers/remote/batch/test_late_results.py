@@ -28,4 +28,4 @@ def test_a_result_that_appears_during_the_wait_is_read_from_the_disk(monkeypatch
 
     # then
     assert [call.args[0].end for call in context.report.call_args_list] == [end]
-    leases.orders.avoid_host_if_faulty.assert_not_called()
+    leases.orders.blame.judge.assert_not_called()
