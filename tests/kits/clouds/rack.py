@@ -6,7 +6,7 @@
 
 A box has its own network, processes and mounts.  It reaches `rack.gateway` and the other boxes, and
 nothing else.  Its files are a copy-on-write view of this machine's, kept in memory, so nothing that
-it writes arrives here.  It ends with the process that made it.
+it writes arrives here, except in `rack.shared`.  It ends with the process that made it.
 """
 
 import os
@@ -75,6 +75,7 @@ mount -t sysfs -o ro sys sys
 echo "$2" >run/boot_id
 mount --bind run/boot_id proc/sys/kernel/random/boot_id
 case "$3" in ~root/*|/home/*|/tmp/*|/var/lib/*) mkdir -p ".$3"; mount -o bind,ro "$3" ".$3";; esac
+if shared=$(readlink ../shared); then mkdir -p ".$shared"; mount --bind "$shared" ".$shared"; fi
 pivot_root . run/old
 cd /
 umount -l /run/old
@@ -105,6 +106,8 @@ class Rack(ExitStack):
         """Whether the uptime of new boxes, which their timers read, moves only by `advance`."""
         self.programs = {}
         """The scripts that new boxes get in /usr/local/bin, by name."""
+        self.shared = None
+        """A folder of this machine that new boxes may write to, under the same path."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._free, self._lock, self._is_closed = deque(range(2, 255)), threading.Lock(), False
         with ExitStack() as stack:
@@ -176,6 +179,8 @@ class Box:
         subprocess.run(inside, input=lines.encode(), check=True, timeout=DEADLINE_S)
         self._disk = Path(f"/proc/{pid}/root{self._folder}")
         self._install(script, env, host_key)
+        if self._rack.shared:
+            (self._disk / "shared").symlink_to(self._rack.shared)
         if self._rack.pauses_uptime:
             (self._disk / "uptime").touch()
             self.paused_uptime = 0
@@ -303,6 +308,14 @@ class Box:
         with self.lock:
             if self._holder is not None:
                 run(IP, "link", "set", self._cable, "up" if is_in else "down")
+
+    def change_address(self):
+        """Give it another address in place of `ip`, and return that.  Open connections hang."""
+        number = self._rack._free.popleft()
+        self._parts.callback(self._rack._free.append, number)
+        old, self.ip = self.ip, f"{self._rack.network}.{number}"
+        self.run(f"ip address del {old}/24 dev eth0 && ip address add {self.ip}/24 dev eth0")
+        return self.ip
 
     def run(self, command, check=True):
         """What this shell command prints, run in the box as root.  It needs no network."""

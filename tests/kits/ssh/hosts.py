@@ -111,6 +111,15 @@ class Lab(ExitStack):
         own = "unshare", "--mount", "sh", "-c", mount, self.folder / f"h{len(self.hosts)}"
         return self._add("127.0.0.1", free_port(), own, "")
 
+    def rebooting_host(self):
+        """It has a new boot id after each `power_on`.  Needs root."""
+        if os.getuid() != 0:
+            lacks("root, for a mount namespace")
+        ids = "/proc/sys/kernel/random"
+        mount = f'cat {ids}/uuid >"$0" && mount --bind "$0" {ids}/boot_id && exec "$@"'
+        own = "unshare", "--mount", "sh", "-c", mount, self.folder / f"h{len(self.hosts)}.boot"
+        return self._add("127.0.0.1", free_port(), own, "")
+
     def isolated_host(self):
         if self._bridge is None:
             self._bridge, self.network = make_bridge(self)
@@ -196,6 +205,14 @@ class Host:
     def hang_up(self):
         """End the present logins, as a restart of a jump host does."""
         _kill([pid for pid in descendants(self.sshd.pid) if b"@notty" in read_proc(pid, "cmdline")])
+
+    def change_port(self):
+        """End the present logins, and listen on another port from now on.  The nodes go on."""
+        old, self.port = self.port, free_port()
+        self._config.write_text(self._config.read_text().replace(f":{old}\n", f":{self.port}\n"))
+        self.sshd.send_signal(signal.SIGHUP)
+        until(lambda: f"port {self.port}." in self.log.read_text(), "sshd listens again")
+        self.hang_up()
 
     def logins(self):
         return self.log.read_text().count("Accepted publickey")

@@ -1,0 +1,154 @@
+"""The part that the adapters of all kinds share: a project with one job, and its `up`."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from tests.kits.troubles.stage import DATA, Stage
+from tests.kits.waiting import until
+
+_SHAPE = """name = "troubles"
+retry = {{ initial_delay = "50ms", max_delay = "1s", endpoint_probe_interval = "200ms" }}
+[providers.place]
+{provider}
+[groups.job]
+provider = "place"
+copy = "code"
+restart = "on-failure"
+outputs = ["model"]
+stop_time = "1s"
+{group}
+"""
+
+
+@dataclass(frozen=True)
+class Impossible:
+    """Takes the place of a lever on a kind where its trouble cannot happen."""
+
+    reason: str
+
+
+RENTALS_ARE_RATIONED = Impossible("each rental costs money, so three unusable ones fail the job")
+
+
+class Site(ExitStack):
+    """A place of one kind, where a user runs one job.
+
+    A subclass adapts a kind: it fills in `provider`, counts `machines`, and has the levers that
+    `table.py` describes.
+    """
+
+    kind = ""
+    stage: Stage
+    taken_cause = ""
+    """A regular expression for what the user is told after `take`."""
+
+    death_cause = "memory"
+    """The same after its agents were killed.  `ssh` does not pass on which signal has ended one."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder, self.project, self.process = folder, folder / "project", None
+        self.provider, self.group = {"kind": self.kind, "lost_after": "5s"}, {}
+        self.variables = {"HOME": str(folder), "XDG_STATE_HOME": str(folder / "state")}
+        self.variables |= {"XDG_CONFIG_HOME": str(folder / "config"), "SSH_AUTH_SOCK": ""}
+        self._out, self._errors = folder / "stdout", folder / "stderr"
+        (self.project / "code").mkdir(parents=True)
+        (self.project / "code/data").write_bytes(DATA)
+
+    def __enter__(self):
+        with ExitStack() as undo:
+            undo.callback(self.close)
+            self.open()
+            self.callback(self.stage.close)
+            undo.pop_all()
+        return self
+
+    def open(self):
+        """Start the servers, and make the `stage`."""
+        raise NotImplementedError
+
+    def machines(self):
+        """Return how many machines were ordered."""
+        raise NotImplementedError
+
+    def tend(self):
+        """Play a part of the service.  This is called again and again while a test waits."""
+
+    def take_while_booting(self, count, start):
+        """Take machines whose agent is held before its greeting."""
+        self.stage.offer_ticket("login")
+        start()
+        for number in range(1, count + 1):
+            self.until_held("login")
+            if number < count:
+                self.stage.offer_ticket("login")
+            with self.take():
+                self.until_failures(number)
+
+    def up(self, **group):
+        """Start the job with these keys of its group."""
+        provider = {"python": self.stage.python, **self.provider}
+        group = {"command": self.stage.command, **self.group, **group}
+        shape = _SHAPE.format(provider=_toml(provider), group=_toml(group))
+        (self.project / "cluster.toml").write_text(shape)
+        with self._out.open("w") as out, self._errors.open("w") as errors:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "cluster_reconciler", "up", "--json", "--yes"],
+                cwd=self.project, env=os.environ | self.variables, stdin=subprocess.DEVNULL,
+                stdout=out, stderr=errors, start_new_session=True,
+            )  # fmt: skip
+        self.callback(lambda: print(self.said()))
+        self.callback(self.process.wait)
+        self.callback(self.process.kill)
+
+    def events(self):
+        lines = map(json.loads, self._out.read_text().split("\n")[:-1])
+        return [line["event"] for line in lines if line["type"] == "event"]
+
+    def failures(self):
+        return sum(event["kind"] == "failed" for event in self.events())
+
+    def warnings(self):
+        return "\n".join(event["text"] for event in self.events() if event["kind"] == "warning")
+
+    def said(self):
+        """Return what `up` has told the user, without the stages that every machine passes."""
+        events = (event for event in self.events() if event["kind"] != "stage")
+        lines = (f"{event['at'][11:21]} {event['kind']}: {event['text']}\n" for event in events)
+        return "".join(lines) + self._errors.read_text()
+
+    def has_ended(self):
+        return self.process.poll() is not None
+
+    def until(self, holds, what, takes_s=0):
+        """Wait until the condition holds.  Fail if `up` ends first."""
+
+        def is_over():
+            self.tend()
+            return self.has_ended() or holds()
+
+        until(is_over, what, takes_s=takes_s)
+        assert not self.has_ended() or holds(), f"`up` has ended before this: {what}"
+
+    def until_held(self, point):
+        self.until(lambda: self.stage.is_taken(point), f"a machine gets to its {point}")
+
+    def until_failures(self, count):
+        self.until(lambda: self.failures() >= count, f"the reconciler reports loss {count}")
+
+    def has_result(self):
+        model = self.project / "outputs/job-0/model"
+        return model.exists() and model.read_bytes() == DATA
+
+    def proxy_ssh_through(self, program):
+        """Give the provider an SSH configuration that reaches every host through `program`."""
+        (self.folder / "ssh_config").write_text(f"ProxyCommand {program}\n")
+        self.provider["ssh_config"] = str(self.folder / "ssh_config")
+
+
+def _toml(keys):
+    return "\n".join(f"{key} = {json.dumps(value)}" for key, value in keys.items())

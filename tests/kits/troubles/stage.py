@@ -1,0 +1,123 @@
+"""A folder that a test shares with all its machines, and through which it steers them.
+
+A test stops a machine at a chosen point with a *ticket*, a file named after that point.  The first
+machine to get there takes the ticket by renaming it, so no other machine is affected.
+
+    login      the agent does not start, so the reconciler has not logged in yet
+    upload     the agent stops partway through the upload, and still answers pings
+    command    the job's command waits
+    fetch      the agent stops partway through sending the output, and still answers pings
+    death      each agent of the machine is killed just after its greeting
+"""
+
+import random
+import shlex
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.kits.troubles import hooks
+
+DATA = random.Random(0).randbytes(3 * hooks.HELD_AT_BYTES)
+"""What the job gets in its upload, and returns as its output."""
+URL = "https://login.example.invalid/device"
+
+_JOB = """import fcntl, os, shutil, sys, time
+stage = sys.argv[1]
+runs = open(stage + "/runs", "a", buffering=1)
+try:
+    fcntl.flock(runs, fcntl.LOCK_EX | fcntl.LOCK_NB)
+except BlockingIOError:
+    runs.write("beside an earlier run: ")
+runs.write("try " + os.environ["CLUSTER_RECONCILER_TRY"] + "\\n")
+if os.path.exists(stage + "/command"):
+    os.rename(stage + "/command", stage + "/command.taken")
+    while os.path.exists(stage + "/command.taken"):
+        time.sleep(0.05)
+shutil.copy("data", "model")
+"""
+_PYTHON = """#!/bin/sh
+if [ -e "$0-crashes" ] && {is_machine}; then echo "Input/output error" >&2; exit 5; fi
+[ "$5" = keeper ] && {is_machine} || exec python3 "$@"
+code=$4; shift 4
+exec python3 -I -S -c {preamble}"$code" "$@"
+"""
+_FOREIGN_PYTHON = """#!/bin/sh
+{is_machine} || exec python3 "$@"
+exec {at}/foreign "$@"
+"""
+_BROWSER_LOGIN = f"""#!/bin/sh
+echo "To sign in, open {URL} in your browser, and enter the code ABCD-1234" >&2
+while [ -e "$0" ]; do sleep 0.2; done
+exit 1
+"""
+
+
+class Stage:
+    def __init__(self, folder, inside=None, is_machine="true"):
+        """`inside` is the folder's path on the machines.  `is_machine` is a shell command that
+        fails on other hosts which run the provider's `python`, such as a login node.
+        """
+        self.folder, self.inside = Path(folder), str(inside or folder)
+        self._is_machine = is_machine
+        self.folder.mkdir(exist_ok=True)
+        self.folder.chmod(0o777)
+        self._write("runs", "", 0o666)
+        self._write("job.py", _JOB)
+        shutil.copy(hooks.__file__, self.folder / "hooks.py")
+        install = f"open({self.inside + '/hooks.py'!r}).read() + {f'install({self.inside!r})'!r}"
+        preamble = shlex.quote(f"exec({install}, {{}});")
+        self.python = self._write(
+            "python", _PYTHON.format(is_machine=is_machine, preamble=preamble)
+        )
+        self.command = f"python3 -IS {self.inside}/job.py {self.inside}"
+
+    def _write(self, name, text, mode=0o755):
+        (self.folder / name).write_text(text)
+        (self.folder / name).chmod(mode)
+        return f"{self.inside}/{name}"
+
+    def runs(self):
+        """Return a line such as "try 1" for each time that the command has begun."""
+        return (self.folder / "runs").read_text().splitlines()
+
+    def offer_ticket(self, point):
+        (self.folder / point).touch()
+
+    def is_taken(self, point):
+        """Return whether a machine has taken the ticket that was offered last."""
+        return not (self.folder / point).exists()
+
+    def release(self, point):
+        for ticket in self.folder.glob(f"{point}.*"):
+            ticket.unlink()
+
+    def browser_login(self):
+        """Return the path of a program that prints `URL`, and waits until the test ends."""
+        self._write("browser-login", _BROWSER_LOGIN)
+        return self.folder / "browser-login"
+
+    def use_python_of_another_cpu(self):
+        (self.folder / "foreign").write_bytes(for_another_cpu())
+        (self.folder / "foreign").chmod(0o755)
+        self._write("python", _FOREIGN_PYTHON.format(is_machine=self._is_machine, at=self.inside))
+
+    @contextmanager
+    def python_crashes(self):
+        """End each start of Python on a machine, as a failing disk does.  Yield the cause."""
+        (marker := self.folder / "python-crashes").touch()
+        yield "Input/output error|code 5"
+        marker.unlink()
+
+    def close(self):
+        """Let everything go on that still waits."""
+        (self.folder / "browser-login").unlink(missing_ok=True)
+        for point in ("login", "upload", "command", "fetch"):
+            self.release(point)
+
+
+def for_another_cpu():
+    """Return a program whose ELF header names IA-64, for which no emulator can be installed."""
+    program = bytearray(Path("/bin/true").read_bytes())
+    program[18:20] = (50).to_bytes(2, "little")
+    return bytes(program)
