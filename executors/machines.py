@@ -163,7 +163,10 @@ class Machine(Struct, frozen=True):
     lacked_memory: bool = False
     """Whether the scheduler counts the ended machine as failed for lack of memory."""
     unfit_host: str = ""
-    """The host to blame if the ended machine never began its command, as one that lacks Python."""
+    """The host to blame if the ended machine never began its command, as one that lacks Python.
+
+    Together with `never_starts`, it says that a machine on another host might start.
+    """
     was_taken: bool = False
     """Whether the scheduler has preempted or requeued the machine, which may not have ended yet."""
     needs_user: bool = False

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.service.changes.live_settings import refuse_edits
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.agent.flapping import ShortConnections
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import OutageTimeout
 from cluster_reconciler.executors.providers.slurm import jobs
 from cluster_reconciler.executors.providers.slurm.chain import ReconcilerJobChain
@@ -104,6 +105,7 @@ def test_a_new_machine_is_not_unreachable_during_its_first_login(is_new, fault, 
     # given a link that has never been up
     link = SimpleNamespace(name="n1", machine={}, fault=fault, down_since=monotonic())
     link.is_relayed, link.settings = True, SimpleNamespace(orphan_after=600, lost_after=600)
+    link.unreachable_since, link.short_connections = link.down_since, ShortConnections()
     waits = []
     timeout = OutageTimeout(link, waits.append)
     timeout.is_new = is_new

@@ -106,7 +106,7 @@ class HostBlame:
         Return whether the provider blames the host, so that the machine counts as unusable.
         """
         listed = record.listed
-        if listed and listed.unfit_host:
+        if listed and listed.unfit_host and not listed.never_starts:
             self.unfit.add(record.identity.run_id, listed.unfit_host)
             record.is_unfit = True
             return True
@@ -142,11 +142,11 @@ class HostBlame:
     def should_replace(self, record: LeaseRecord) -> bool:
         """Return whether to replace a machine that is listed as unable to start.
 
-        That is worth it only if the listing names the host on which the machine has ended.  An
-        image for another CPU, for example, may work on another host or on one that joins later.
+        That is worth it only if the listing blames the machine's host.  An image for another CPU,
+        for example, may work on another host or on one that joins later.
         """
         listed = record.listed
-        if listed is None or listed.alive or not (self._can_move and listed.host):
+        if listed is None or listed.alive or not listed.unfit_host:
             return False
         if record.replace_at is None:
             record.replace_at = monotonic() + (0 if self.should_try_other_host(record) else HOLD_S)

@@ -256,3 +256,31 @@ def test_pod_status_is_translated_into_a_readable_failure_or_wait_reason(
 
     assert text in (found.waiting if found.alive else found.cause)
     assert found.never_starts == never_starts and found.address is None
+
+
+def disrupted(kind, reason):
+    return {"phase": "Failed", "conditions": [{"type": kind, "status": "True", "reason": reason}]}
+
+
+@pytest.mark.parametrize(
+    ("status", "was_taken", "unfit_host"),
+    [
+        ({"phase": "Failed", "reason": "UnexpectedAdmissionError"}, False, ""),
+        (disrupted("DisruptionTarget", "TerminationByKubelet") | {"reason": "Evicted"}, False, ""),
+        (disrupted("DisruptionTarget", "PreemptionByScheduler"), True, ""),
+        (disrupted("TerminationTarget", "WorkloadEvictedDueToPreempted"), True, ""),
+        (own(terminated={"exitCode": 255, "message": "exec /bin/sh: exec format error"}), False, "h"),
+        (own(terminated={"exitCode": 126, "message": "python3: Exec format error"}), False, "h"),
+        (own(terminated={"exitCode": 127, "message": "python3: not found"}), False, ""),
+    ],
+)  # fmt: skip
+def test_an_ended_pod_names_its_host_and_says_whether_that_may_be_to_blame(
+    status, was_taken, unfit_host
+):
+    spec = {"nodeName": "h", "containers": [{"name": "node", "image": "i"}]}
+    pod = {"metadata": {"name": "p", "uid": "1"}, "spec": spec, "status": status}
+
+    found = states.machine_status_from_pod(pod, (), "py")
+
+    assert (found.host, found.was_taken, found.unfit_host) == ("h", was_taken, unfit_host)
+    assert ("xec format error" in found.cause and found.never_starts) == bool(unfit_host)
