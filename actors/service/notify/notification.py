@@ -10,6 +10,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.api.reports import RunInfo, SpendView
 from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 from cluster_reconciler.actors.system.text import counted, one_line, printable
+from cluster_reconciler.executors.redaction.login_prompts import hide_prompts
 
 LISTED_MAX = 20
 TEXT_MAX = 1900
@@ -82,8 +83,11 @@ def notification_of(
     suppressed: SuppressedCounts | None = None,
     mask: Callable[[str], str] = str,
 ) -> Notification:
-    """Build the notification for an alert, using `mask` to hide secrets."""
-    lines = [one_line(mask(line), 700) for line in alert.lines if line]
+    """Build the notification for an alert, using `mask` to hide secrets.
+
+    Login prompts are always left out, because they may hold a one-time code.
+    """
+    lines = [one_line(mask(hide_prompts(line)), 700) for line in alert.lines if line]
     suppressed = suppressed or {}
     if suppressed:
         counts = ", ".join(
@@ -106,7 +110,7 @@ def notification_of(
         cancelled=run.cancelled,
         outputs=tuple(map(printable, alert.outputs[:LISTED_MAX])),
         spend=run.spend,
-        left=tuple(one_line(mask(machine)) for machine in alert.left[:LISTED_MAX]),
+        left=tuple(one_line(mask(hide_prompts(machine))) for machine in alert.left[:LISTED_MAX]),
         held_back=sum(suppressed.values()),
     )
 

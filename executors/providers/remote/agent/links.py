@@ -17,7 +17,12 @@ from cluster_reconciler.executors.providers.remote.agent.upload import SharedCod
 from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop, wait_with
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
 from cluster_reconciler.executors.providers.remote.transport.channel import ReachPhase
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
+    LoginBackoff,
+    LoginNeeded,
+)
 from cluster_reconciler.executors.support.background import BackgroundRunner
+from cluster_reconciler.executors.support.causes import CauseTracker
 from cluster_reconciler.messages import AttemptIdentity, Disposition
 
 T = TypeVar("T")
@@ -62,7 +67,8 @@ class LinkPool:
         self.settings = settings
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
-        self._warned: dict[Link, ReachPhase] = {}
+        self._warned: dict[Link, CauseTracker] = {}
+        self._relayed_prompts = LoginBackoff()
         self._awaited: dict[Link, ReachPhase] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -171,7 +177,8 @@ class LinkPool:
         Call `release` when the connection is no longer needed.
         """
         if address not in self._links:
-            self._links[address] = link = Link(address, self.settings, self._handle_link_change)
+            link = Link(address, self.settings, self._handle_link_change, self._relayed_prompts)
+            self._links[address] = link
             # An SSH host outlasts its nodes.  Save the names of the node folders that still have to
             # be deleted there, so that a later reconciler can delete them.
             if self.settings.shares_hosts:
@@ -250,9 +257,9 @@ class LinkPool:
     def _report_link_change(self, link: Link) -> None:
         """Notify the user and the provider that a connection has failed or recovered.
 
-        Failed reconnects do not repeat the warning, even if the error text varies.  The user is
-        warned again only if a different step fails, such as the login.
+        Failed reconnects change the warning only if their cause differs, and not for details.
         """
+        is_booting = not (self.settings.shares_hosts or link.machine or link in self._warned)
         # Do not warn if the machine is shutting down.  The provider's next poll of its machines
         # will report why the machine has ended.
         if link.is_ending:
@@ -265,16 +272,16 @@ class LinkPool:
             if is_back and self._warned.pop(link, None) and self.warns:
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")
-        elif not (self.settings.shares_hosts or link.machine):
+        elif is_booting and not isinstance(link.fault, LoginNeeded):
             is_late = monotonic() >= link.down_since + BOOT_S
             if is_late and self.warns and self._awaited.get(link) != link.fault.phase:
                 self._awaited[link] = link.fault.phase
                 self.notices.progress(f"no login yet to {link.failure_message()}")
-        elif self._warned.get(link) != link.fault.phase:
+        else:
             if link not in self._warned:
                 self.broke()
-            self._warned[link] = link.fault.phase
-            if self.warns:
+                self._warned[link] = CauseTracker()
+            if self._warned[link].is_news(str(link.fault), monotonic()) and self.warns:
                 self.notices.warn(f"link {id(link)}", link.failure_message())
 
     def _run_event_loop(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -1,5 +1,6 @@
 """Shares one listing among all nodes of a run, so that more nodes need no more `list` calls."""
 
+import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -24,6 +25,7 @@ from cluster_reconciler.executors.providers.remote.pacing import (
     BurstRateLimit,
     run_in_background,
 )
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import ON_PROMPT
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 CACHE_S = 2.0
@@ -93,8 +95,10 @@ class ListingRequestState(Struct):
     newest: MachineListing | None = None
     error: str = ""
     """The error of the latest finished request for the machine list.  Empty if that request
-    succeeded.
+    succeeded.  A request that hangs or waits for a login also sets it.
     """
+    failed_at: float = -math.inf
+    """When a request last failed, or was last seen to wait for a login."""
 
     @property
     def is_running(self) -> bool:
@@ -112,6 +116,11 @@ class ListingRequestState(Struct):
         `timeout`.
         """
         return self.is_running and monotonic() > self.began + self.timeout
+
+    @property
+    def has_recent_error(self) -> bool:
+        """Return whether `error` is recent enough to explain why a request hangs."""
+        return bool(self.error) and monotonic() < self.failed_at + 2 * self.timeout
 
 
 class MachineLister:
@@ -202,7 +211,14 @@ class MachineLister:
         while (left := max(asked_at, self._pacer.free_at) + timeout - monotonic()) > 0:
             if wait_for_future(answer, left):
                 return answer.result()
-        raise ProviderError(
+        raise self._timeout_error(run_id, timeout)
+
+    def _timeout_error(self, run_id: RunId, timeout: float) -> ProviderError:
+        """Build the error for a request that has not ended in `timeout` seconds."""
+        calls = self.request_state(run_id)
+        if calls.has_recent_error:
+            return ProviderError(calls.error)
+        return ProviderError(
             f"the provider's machines cannot be listed: the call {self._machines.name}.list has "
             f"not returned for {timeout:.0f} s"
         )
@@ -275,11 +291,21 @@ class MachineLister:
             self._allowance.use()
         is_closed = wait_for_event(self._machines.closed, pause)
         with self._lock:
-            if calls.is_running:
+            if calls.is_running and not calls.has_recent_error:
                 calls.error = f"{self._machines.name}.list does not return"
             calls.last, calls.next = calls.next, None
             calls.began = began = monotonic()
-        error = ""
+
+        def note_error(text: str) -> None:
+            """Store why this request fails or waits for a login, unless a newer one has ended.
+
+            An overtaken request counts too, because every request may be that slow to fail.
+            """
+            with self._lock:
+                if calls.ended <= began:
+                    calls.error, calls.failed_at = text, monotonic()
+
+        error, listening = "", ON_PROMPT.set(note_error)
         try:
             if is_closed:
                 raise ProviderError(CLOSED)
@@ -289,9 +315,10 @@ class MachineLister:
                     calls.newest, calls.took = listed, monotonic() - began
                     self._on_listing(listed)
         except ProviderError as raised:
-            error = str(raised)
+            note_error(error := str(raised))
             raise
         finally:
+            ON_PROMPT.reset(listening)
             with self._lock:
                 if calls.began == began:
                     calls.ended, calls.error = monotonic(), error
@@ -344,7 +371,7 @@ class SchedulerMachineLister(MachineLister):
         """Return why the latest request for the machine list failed, or "" if it did not fail."""
         with self._lock:
             calls = self.request_state(run_id)
-            if not calls.error and calls.hangs:
+            if calls.hangs and not calls.has_recent_error:
                 return f"{self._machines.name}.list does not return"
             return calls.error
 
@@ -357,10 +384,7 @@ class SchedulerMachineLister(MachineLister):
         answer = self._request_or_reuse_listing(run_id)
         timeout = self.request_state(run_id).timeout + NEAR_S
         if not wait_for_future(answer, timeout):
-            raise ProviderError(
-                f"the provider's machines cannot be listed: the call {self._machines.name}.list "
-                f"has not returned for {timeout:.0f} s"
-            )
+            raise self._timeout_error(run_id, timeout)
         listed = answer.result()
         return self.cached_listing(run_id) or listed
 

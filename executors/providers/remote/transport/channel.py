@@ -5,8 +5,9 @@ import errno
 import os
 import re
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import StrEnum
 from typing import IO, Protocol, cast
 
@@ -15,6 +16,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES
 from cluster_reconciler.executors.node.trees.stream import enlarge_pipe
 from cluster_reconciler.executors.picklable import PicklableError
+from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
 from cluster_reconciler.executors.redaction.secret_references import mask
 
 ERRORS_BYTES_MAX = 64 * 1024
@@ -101,8 +103,12 @@ def environment_without(unset: str) -> dict[str, str]:
 
 
 def masked_last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
-    """Return the last line of a program's output, shortened and with secrets masked."""
-    return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
+    """Return the last line of a program's output, shortened and with secrets masked.
+
+    If that line belongs to a login prompt, return the quoted prompt.
+    """
+    text = mask(output.decode("utf-8", "replace"), secrets)
+    return quote_prompt(text, has_ended=True) or text.strip().rpartition("\n")[2][:300]
 
 
 def program_start_fault(program: str, number: int, host: str = "") -> Fault:
@@ -291,3 +297,22 @@ async def start_program(
         yield program
     finally:
         await program.end()
+
+
+@contextmanager
+def start_watchdog() -> Iterator[int]:
+    """Start a watchdog process, and yield a pipe to which the caller writes a process group id.
+
+    The watchdog kills that group when the block exits or this process dies, unless the caller has
+    written a second line.  Otherwise a program that waits for a host or a login would linger.
+    """
+    script = 'read -r group || exit; read -r _ || kill -s KILL -- "-$group"'
+    with subprocess.Popen(
+        ["/bin/sh", "-c", script],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    ) as shell:
+        assert shell.stdin, "the shell was started without a pipe for stdin"
+        yield shell.stdin.fileno()

@@ -45,6 +45,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     shell_exit_code,
 )
 from cluster_reconciler.executors.providers.remote.transport.host_names import format_ssh_address
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginBackoff
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 from cluster_reconciler.messages.uncoded import split_at_first_semicolon
 
@@ -377,6 +378,7 @@ class LoginHost:
         """
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause = FIRST_PAUSE_S
+        self._prompts = LoginBackoff()
         self._loop = asyncio.new_event_loop()
         self._lock = threading.Lock()
         self._is_closed = False
@@ -473,14 +475,32 @@ class LoginHost:
 
         `is_bulk` selects the separate connection for file transfers.
         """
-        line = python_stdin_command(self._login.python)
         began = monotonic()
+        fault: Fault | None = self._prompts.claim_try()
+        if fault is None:
+            fault = await self._serve_one_connection(is_bulk=is_bulk)
+            self._prompts.record(fault)
+        self._record_connection_fault(fault, is_bulk=is_bulk)
+        if monotonic() > began + LASTING_PAUSE_MAX_S:
+            self._pause = FIRST_PAUSE_S
+        pause = max(self._pause, 2.0 * fault.lasts)
+        # Allow longer pauses if the error is likely to persist (`fault.lasts`).  Keep them short
+        # for a failed DNS lookup, which might only mean that the VPN is down.
+        can_wait = fault.lasts and fault.phase is not ReachPhase.NAME
+        self._pause = min(2 * pause, LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S)
+        await self._dialer.pause(pause)
+        del self._connections[is_bulk]
+
+    async def _serve_one_connection(self, *, is_bulk: bool) -> Fault:
+        """Log in, and serve the connection.  Return why it has failed or ended."""
+        line = python_stdin_command(self._login.python)
         fault = Fault(
             ReachPhase.CONNECTION, "the connection was closed; check that host and your network"
         )
         try:
             async with self._dialer.run(line, is_bulk=is_bulk) as channel:
                 connection = await self._start_relay(channel)
+                self._prompts.record(None)
                 self._connections[is_bulk].set_result(connection)
                 await connection.serve()
                 # Report the failure now, because leaving the block waits for `ssh` to exit.
@@ -492,16 +512,7 @@ class LoginHost:
                 ReachPhase.CONNECTION,
                 f"the connection broke ({error!r}); check that host and your network",
             )
-        self._record_connection_fault(fault, is_bulk=is_bulk)
-        if monotonic() > began + LASTING_PAUSE_MAX_S:
-            self._pause = FIRST_PAUSE_S
-        pause = max(self._pause, 2.0 * fault.lasts)
-        # Allow longer pauses if the error is likely to persist (`fault.lasts`).  Keep them short
-        # for a failed DNS lookup, which might only mean that the VPN is down.
-        can_wait = fault.lasts and fault.phase is not ReachPhase.NAME
-        self._pause = min(2 * pause, LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S)
-        await self._dialer.pause(pause)
-        del self._connections[is_bulk]
+        return fault
 
     def _record_connection_fault(self, fault: Fault, *, is_bulk: bool) -> None:
         """Make requests to start a program fail with the error `fault` until the next login.

@@ -6,7 +6,7 @@ import random
 import signal
 import subprocess
 import threading
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     ExitStack,
@@ -26,6 +26,12 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     environment_without,
     program_start_fault,
     start_program,
+    start_watchdog,
+)
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
+    ON_PROMPT,
+    LoginBackoff,
+    LoginNeeded,
 )
 from cluster_reconciler.executors.providers.remote.transport.login_host import (
     LoginHost,
@@ -33,6 +39,7 @@ from cluster_reconciler.executors.providers.remote.transport.login_host import (
     MayHaveStarted,
     RemoteProgram,
 )
+from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
 from cluster_reconciler.messages import Disposition
 
 Running = LocalProgram | RemoteProgram
@@ -40,6 +47,8 @@ Running = LocalProgram | RemoteProgram
 AT_ONCE = 4
 ERRORS_S = 2.0
 """The seconds to wait for the rest of stderr after a program exits.  A child may hold it open."""
+PROMPT_S = 3.0
+"""The seconds between checks whether a running program waits for a login."""
 _ON_DEATH_SCRIPT = """
 read -r _
 printf '\\n%s' "$1"; exec >&-
@@ -83,13 +92,16 @@ class ProgramRunner:
         python: str = "python3",
         ssh_config: str | None = None,
         unset: str = "",
+        login_command: str = "that program",
     ) -> None:
         """Prepare to run programs locally, or over SSH on the host `login`.
 
         `unset` is a regex for environment variables to remove.  The SSH connection is opened on
         first use, and is shared with all users of the same host, `python` and `ssh_config`.
+        `login_command` is what the user should run if a program asks for a login.
         """
-        self._unset = unset
+        self._unset, self._login_command = unset, login_command
+        self._prompts = LoginBackoff()
         self._running = threading.Semaphore(AT_ONCE)
         self._login = LoginHostSettings(login, python, ssh_config) if login else None
         self._host: LoginHost | None = None
@@ -108,12 +120,17 @@ class ProgramRunner:
         NoProgramAnswer.
 
         `name` names the program in errors, which helps if the first word is only a wrapper.
+
+        A program that asks for a login gets all its `seconds`, so that the user can answer.  No
+        other program starts meanwhile, nor during a pause afterwards.
         """
         name = name or words[0]
         data = input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
             raise NotRun(f"an argument of `{name}` has a NUL byte; remove it", needs_user=True)
         with self._running, ExitStack() as opened:
+            if fault := self._prompts.claim_try():
+                raise NotRun(fault.text)
             try:
                 runner = opened.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
             except OSError as error:
@@ -151,22 +168,62 @@ class ProgramRunner:
 
         `seconds` is the timeout, and `name` identifies the program in errors and for `kill`.
         """
+        needed: LoginNeeded | None = None
+        guard = ExitStack()
+
+        def check_for_prompt(stderr: str) -> None:
+            """Hold back other programs if this one, which still runs, has asked for a login."""
+            nonlocal needed
+            if prompt := quote_prompt(stderr):
+                if needed is None and isinstance(program, LocalProgram):
+                    _kill_if_this_process_dies(program, guard)
+                needed = LoginNeeded(f"`{name}`", prompt, self._login_command)
+                self._prompts.record(needed)
+                ON_PROMPT.get()(needed.text)
+
         try:
             async with self._start_local_or_remote(words) as program:
                 self._names[program] = name
                 try:
-                    return await _communicate(program, name, data, seconds)
+                    done = await _communicate(program, name, data, seconds, check_for_prompt)
                 finally:
                     del self._names[program]
+            # A program that fails after a prompt has probably given up waiting.
+            needed = needed if done.code else None
+        except NoProgramAnswer:
+            if needed is None:
+                raise
+            raise NoProgramAnswer(needed.text, Disposition.AMBIGUOUS) from None
         except MayHaveStarted as fault:
             raise _no_answer_error(name, fault) from fault
         except Fault as fault:
             reason = str(fault) if self._login else fault.text
             raise NotRun(reason, needs_user=fault.lasts) from fault
+        finally:
+            guard.close()
+            self._prompts.record(needed)
+        return done
 
 
-async def _communicate(program: Running, name: str, data: bytes, seconds: float) -> ProgramResult:
-    """Send `data` to the program, and return its output and exit code within `seconds`."""
+def _kill_if_this_process_dies(program: LocalProgram, guard: ExitStack) -> None:
+    """Have the program killed if this process ends before `guard` is closed.
+
+    A login program that is left behind may hold a port or a lock that the next login needs.
+    """
+    with suppress(OSError):
+        watchdog = guard.enter_context(start_watchdog())
+        os.write(watchdog, b"%d\n" % program.process.get_pid())
+        guard.enter_context(suppress(OSError))
+        guard.callback(os.write, watchdog, b"\n")
+
+
+async def _communicate(
+    program: Running, name: str, data: bytes, seconds: float, on_slow: Callable[[str], None]
+) -> ProgramResult:
+    """Send `data` to the program, and return its output and exit code within `seconds`.
+
+    `on_slow` gets the program's stderr every `PROMPT_S` seconds.
+    """
     channel = program.channel()
     outputs = (bytearray(), bytearray())
 
@@ -174,7 +231,13 @@ async def _communicate(program: Running, name: str, data: bytes, seconds: float)
         while piece := await (channel.stdout, channel.stderr)[number].read(1 << 20):
             outputs[number].extend(piece)
 
+    async def watch_stderr() -> None:
+        while True:
+            await asyncio.sleep(PROMPT_S)
+            on_slow(outputs[1].decode("utf-8", "replace"))
+
     readers = [asyncio.create_task(read_stream_to_end(number)) for number in (0, 1)]
+    watcher = asyncio.create_task(watch_stderr())
     channel.write(data)
     program.close_input()
     try:
@@ -190,8 +253,8 @@ async def _communicate(program: Running, name: str, data: bytes, seconds: float)
     except Fault as fault:
         raise _no_answer_error(name, fault) from fault
     finally:
-        for reader in readers:
-            reader.cancel()
+        for task in (*readers, watcher):
+            task.cancel()
     return ProgramResult(code, *(output.decode("utf-8", "replace") for output in outputs))
 
 

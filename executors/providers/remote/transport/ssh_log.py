@@ -14,12 +14,15 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     Fault,
     ReachPhase,
     Readable,
+    masked_last_line,
 )
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginNeeded
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import Hop
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
     NEW_KEY,
     refused_host_key_fault,
 )
+from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
 
 DIALS = re.compile(rb"debug1: (Connecting to|Executing proxy)")
 KNOWS_HOST = re.compile(rb"debug1: SSH2_MSG_NEWKEYS sent")
@@ -84,6 +87,12 @@ def diagnose_login(hops: Sequence[Hop], output: bytes, *, waited: float | None) 
     `waited` is the timeout in seconds that expired, or None if `ssh` exited by itself.
     """
     log = _SshLog(output, waited)
+    # Look for a prompt only while no host has answered, so that a banner is not taken for one.
+    has_answer = log.find("^debug1: Remote protocol version|open failed: |Permission denied")
+    is_proxy_stuck = not has_answer and any(hop.get("proxycommand") for hop in hops)
+    if is_proxy_stuck and (prompt := quote_prompt(log.without_debug().text)):
+        command = f"`{hops[-1].target.manual_command()} true`"
+        return LoginNeeded("the host's ProxyCommand", prompt, command)
     # Count how many hosts lie behind the one that failed.  Each host on the route has its own `ssh`
     # process, and each one behind the failure logs that its proxy has ended.
     behind = min(len(_PROXY_ENDED.findall(log.text)), len(hops) - 1)
@@ -138,8 +147,8 @@ class _SshLog:
     @property
     def last_message(self) -> str:
         """Return the last line of the `ssh` log that is not debug or routine output, or ""."""
-        lines = (line for line in reversed(self.text.splitlines()) if not _NOISE_LINES.match(line))
-        return next((line.strip()[:300].rstrip(".") for line in lines if line.strip()), "")
+        lines = (line for line in self.text.splitlines() if not _NOISE_LINES.match(line))
+        return masked_last_line("\n".join(lines).encode()).strip().rstrip(".")
 
     @property
     def failure_cause(self) -> str:

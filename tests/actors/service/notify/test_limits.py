@@ -14,6 +14,8 @@ from cluster_reconciler.actors.service.notify.notification import (
     escape_for_chat,
     notification_of,
 )
+from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
+from tests.kits.login_program import CODE, PROMPT, URL
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 RUN = RunInfo("job", "", "", "running", 1)
@@ -35,9 +37,9 @@ class Night:
     def hear(self, kind, node="w-0"):
         self.alerts.record_event(ClusterEvent(self.now, kind, node, 1, "exited with code 1"))
 
-    def check_alerts(self, *nodes, blocked=None, silent=()):
+    def check_alerts(self, *nodes, blocked=None, silent=(), warnings=()):
         """And then a minute passes."""
-        status = RunStatus(RUN, self.now, nodes=nodes, silent_hosts=silent)
+        status = RunStatus(RUN, self.now, nodes=nodes, silent_hosts=silent, warnings=warnings)
         found = self.alerts.current_alerts(status, (), blocked)
         passed = self.deduplicator.filter_alerts(found, self.now)
         self.told += [(self.minute, alert.event, sum(held.values())) for alert, held in passed]
@@ -161,6 +163,23 @@ def test_a_long_host_outage_causes_one_notification_and_a_short_outage_causes_no
         is_silent = minute < 8 or minute >= 20
         night.check_alerts(node(), silent=("gpu1 does not answer",) if is_silent else ())
     assert night.told == [(30, "stalled", 0)]
+
+
+def test_a_login_that_stays_needed_gives_one_notification_although_its_code_changes():
+    night = Night()
+    for minute in range(60):
+        warning = f"it waits for a login: {quote_prompt(f'{PROMPT}code: {minute}')}"
+        night.check_alerts(node(), warnings=(warning,) if minute == 0 or minute >= 5 else ())
+    assert night.told == [(6, "stalled", 0)]
+
+
+def test_a_notification_says_that_a_login_is_needed_but_has_no_part_of_the_prompt():
+    cause = f"it waits for a login: {quote_prompt(PROMPT)}; log in"
+
+    sent = notification_of(Alert("machines_left", (cause,), left=(cause,)), RUN, START)
+
+    assert sent.message == "job: it waits for a login: (its prompt is not sent); log in"
+    assert not any(part.encode() in msgspec.json.encode(sent) for part in (CODE, URL))
 
 
 def test_a_notification_is_sent_mid_run_when_a_paid_machine_cannot_be_destroyed():
