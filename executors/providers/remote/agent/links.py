@@ -269,7 +269,7 @@ class LinkPool:
                 link.abandoned.reload(link.machine)
             # A machine that keeps dropping its connections is not back until one has lasted.
             is_back = not link.short_connections.flapping_since
-            if is_back and self._warned.pop(link, None) and self.warns:
+            if is_back and self._warned.pop(link, None) is not None and self.warns:
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")
         elif is_booting and not isinstance(link.fault, LoginNeeded):

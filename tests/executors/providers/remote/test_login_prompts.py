@@ -16,6 +16,7 @@ from cluster_reconciler.executors.providers.remote.agent import link as link_mod
 from cluster_reconciler.executors.providers.remote.agent.link import LinkSettings
 from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.executors.providers.remote.transport import programs, ssh, ssh_target
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
     FIRST_PAUSE_S,
     PAUSE_MAX_S,
@@ -273,6 +274,26 @@ def test_a_proxy_command_that_prompts_for_an_ssh_host_is_quoted_and_backs_off(
     proxy.log_in()
     clock.advance(FIRST_PAUSE_S)
     until(link.up.is_set, "the login is noticed")
+
+
+@pytest.mark.server
+def test_transfers_back_off_from_a_proxy_command_that_prompts_while_the_link_is_up(
+    lab, proxy, dial
+):
+    async def transfer():
+        with pytest.raises(Fault) as raised:
+            async with link.open_extra_channel():
+                pass
+        return str(raised.value)
+
+    proxy.log_in()
+    link = dial(SshAddress("h1"), str(lab.config))
+    until(link.up.is_set, "it connects")
+    proxy.expire()
+
+    errors = [asyncio.run(transfer()) for _ in range(3)]
+
+    assert all(map(asks_for_login, errors)) and len(proxy.prompts()) == 1
 
 
 @pytest.mark.server
