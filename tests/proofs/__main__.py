@@ -183,6 +183,17 @@ PROOFS = {
         tests.proofs.slurm_jobs
         tests.proofs.scheduler_costs kubernetes""",
     ),
+    "outages": Proof(
+        "a sweep without retries meets outages and kills, on SSH hosts and Kubernetes",
+        """tests.proofs.outage_sweep ssh --seed SEED
+        tests.proofs.outage_sweep ssh --never --seed SEED
+        tests.proofs.outage_sweep kubernetes --seed SEED
+        tests.proofs.outage_sweep kubernetes --never --seed SEED
+        tests.proofs.outage_sweep kubernetes --reuse --seed SEED""",
+    ),
+    "provider-calls": Proof(
+        "a healthy run calls its provider no more often than 0.10.0", "tests.proofs.provider_calls"
+    ),
     "slurm-nights": Proof(
         "Slurm runs the reconciler while nobody is logged in",
         """tests.proofs.slurm_nights sweep
