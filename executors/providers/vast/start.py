@@ -6,7 +6,9 @@ ONSTART_MAX = 4048
 _FOLDER = "~root/.cluster-reconciler"
 _WAIT_S = 20
 
-_ONSTART = """{script}
+_ONSTART = """if [ "$CONTAINER_API_KEY" ]; then :
+{script}
+fi
 mkdir -p {folder} ~root/.ssh
 touch ~root/.no_auto_tmux
 (umask 077; sh -c 'unset CONTAINER_API_KEY JUPYTER_TOKEN HOME PWD OLDPWD SHLVL _; export -p' \
@@ -41,6 +43,9 @@ _REQUEST = (
 def boot_script(script: str, public_key: str) -> str:
     """Build the container's boot script.  It begins with `script`, which starts the self-destruct
     timer, so that the timer runs even if later steps fail on a full disk.
+
+    A container without its own API key cannot end itself, so it starts no timer.  The reconciler
+    then warns that the timer is missing.
     """
     return _ONSTART.format(folder=_FOLDER, script=script, key=shlex.quote(public_key))
 
