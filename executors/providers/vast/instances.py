@@ -1,6 +1,5 @@
 """Converts the rows of a Vast.ai listing into machines."""
 
-import math
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -24,6 +23,10 @@ LOAD_TIMEOUTS_MAX = 6
 even if the pull keeps making progress.
 """
 _DAY_S = 86400
+OVERDUE_S, FAR_S = 3600.0, 365.0 * _DAY_S
+"""A live instance's end date counts as a wall time only if it is less than OVERDUE_S seconds ago,
+and less than FAR_S seconds ahead.  Any other date is a placeholder, or is not enforced.
+"""
 _LOADING = {"", "loading", "created", "scheduling"}
 _NO_IMAGE = re.compile(
     "pull access denied|manifest unknown|manifest for .* not found|invalid reference format"
@@ -78,6 +81,8 @@ class InstanceConverter:
         """The ids of machines whose image does not exist or is not accessible, so that trying
         another host would not help.  Any thread may read this.
         """
+        self.expired: set[str] = set()
+        """The ids of machines whose end date has passed.  Any thread may read this."""
         self.labels: dict[str, tuple[str, Mapping[str, str]]] = {}
         """A copy of each machine's name and tags, by id.  It identifies the machine if someone
         edits the Vast.ai label that normally stores them.  Any thread may use it.
@@ -99,6 +104,7 @@ class InstanceConverter:
         self.wrong_images = {
             text_field(row, "id") for row in rows if self._is_image_unavailable(row)
         }
+        self.expired = {text_field(row, "id") for row in rows if _has_expired(row)}
         return [self._machine_from_row(row) for row in rows]
 
     def _name_and_tags_from_label(self, row: Row) -> tuple[str, Mapping[str, str]]:
@@ -150,6 +156,7 @@ class InstanceConverter:
         is_idle = status in {*_LOADING, "exited", "stopped"}
         disk_price = 0.0 if status == "offline" else price_field(row, "storage_total_cost")
         began = number_field(row, "start_date") or 0
+        time_left, wall_time = (None, None) if cause else _time_left_and_wall_time(row)
         return Machine(
             text_field(row, "id"),
             *self._name_and_tags_from_label(row),
@@ -166,6 +173,8 @@ class InstanceConverter:
             can_resume=bool(cause) and is_idle and _can_resume(row),
             is_offline=status == "offline",
             price_stopped=price_field(row, "storage_total_cost"),
+            time_left=time_left,
+            wall_time=wall_time,
         )
 
     def _why_it_never_starts(self, row: Row, message: str) -> str:
@@ -226,16 +235,29 @@ def _has_container_start_failed(row: Row) -> bool:
 
 
 def _has_expired(row: Row) -> bool:
-    return (number_field(row, "end_date") or math.inf) <= time()
+    """Return whether the end date of the instance's rental has passed."""
+    return (number_field(row, "start_date") or 0) < (number_field(row, "end_date") or 0) <= time()
+
+
+def _time_left_and_wall_time(row: Row) -> tuple[float | None, float | None]:
+    """Return the seconds until the rental's end date, and the seconds from its start to that date.
+    Each is None if it is unknown.
+    """
+    began, ends = (number_field(row, name) or 0 for name in ("start_date", "end_date"))
+    left = ends - time()
+    if ends <= began or not -OVERDUE_S < left < FAR_S:
+        return None, None
+    return max(left, 0.0), ends - began if began > 0 else None
 
 
 def _can_resume(row: Row) -> bool:
-    """Return whether a stopped Vast.ai instance can be started again.
+    """Return whether a stopped Vast.ai instance may start again, so that its disk is worth keeping.
 
-    It cannot if its rental has expired or its container fails to start.  Nor can an instance that
-    was rented by bidding, because a higher bidder has taken its GPUs.
+    It will not if its container fails to start, or if it was rented by bidding, because a higher
+    bidder has taken its GPUs.  An expired instance starts if its host extends the rental, and the
+    user can copy its files meanwhile.
     """
-    return not (row.get("is_bid") or _has_expired(row) or _has_container_start_failed(row))
+    return not (row.get("is_bid") or _has_container_start_failed(row))
 
 
 def _why_stopped(row: Row) -> str:

@@ -365,8 +365,20 @@ class VastMachines:
         return False
 
     def resume(self, machine: str) -> None:
-        """Start a stopped instance."""
-        self._start_or_stop_instance(machine, "running")
+        """Start a stopped instance.  Raises ProviderError, which for an expired instance says how
+        else to get its files.
+        """
+        if machine not in self.instances.expired:
+            self._start_or_stop_instance(machine, "running")
+            return
+        # Ask all the same, because this computer's clock may be ahead.  Ignore the answer, because
+        # Vast.ai does not document how it refuses.
+        with suppress(ProviderError):
+            self._start_or_stop_instance(machine, "running")
+        raise ProviderError(
+            "its rental has reached its end date, and Vast.ai may delete its disk 48 hours later",
+            advice="download its files with `vastai copy`, and raise min_duration",
+        )
 
     def stop(self, machine: str) -> None:
         """Stop the instance and keep its disk."""

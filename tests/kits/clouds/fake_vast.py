@@ -7,6 +7,7 @@ to the printed address steers it:
 
     /fake/ledger              all rentals with their costs, and all refused requests
     /fake/outbid/ID           also: wake, stop, offline, reboot, rewrite_keys
+    /fake/end_in/ID?seconds=60   move a rental's end date
     /fake/set?outage="503"    any attribute of `FakeVast`, as JSON
 
 Without a rack it listens on loopback.  With one it listens on the rack's own bridge, which the
@@ -83,6 +84,7 @@ class MachineRecord:
         self.gpu_price = request.get("price") or offered["dph_base"]
         self.disk_price = offered["storage_cost"] * request["disk"] / 720
         self.began, self.ended, self.destroyed_by = time.time(), None, None
+        self.end_date = offered.get("end_date") or self.began + offered["duration"]
         self.status, self.message, self.intended = None, None, "running"
         self.box, self.ports, self.keys = None, {}, []
         self.lock, self.is_gone = threading.RLock(), threading.Event()
@@ -110,7 +112,7 @@ class MachineRecord:
                 f"{inner}/tcp": [{"HostIp": "0.0.0.0", "HostPort": str(port.number)}]
                 for inner, port in mapped
             } or None,
-            "start_date": self.began, "end_date": self.began + self.offer["duration"],
+            "start_date": self.began, "end_date": self.end_date,
             "is_bid": "price" in self.request, "dph_base": self.gpu_price,
             "dph_total": self.gpu_price + self.disk_price, "storage_total_cost": self.disk_price,
             "image_uuid": self.request["image"], "onstart": self.request.get("onstart", ""),
@@ -209,6 +211,23 @@ class FakeVast(ExitStack):
     def stop(self, number):
         self.rentals[number].intended = "stopped"
         self._halt(self.rentals[number], "exited")
+
+    def end_in(self, number, seconds):
+        """Move the end date of a rental and of its offer, as the passing of time or an extension by
+        the host does.  At that date the instance is stopped.  It keeps its disk, and cannot start
+        unless the date is moved again.
+        """
+        rental = self.rentals[number]
+        rental.end_date = rental.offer["end_date"] = date = time.time() + seconds
+
+        def expire():
+            if not rental.is_gone.wait(seconds) and rental.end_date == date:
+                self.stop(number)
+
+        if seconds > 0:
+            self._work(expire)
+        else:
+            expire()
 
     def free_gpus(self, number):
         """A start that has waited for them happens now."""
@@ -341,6 +360,8 @@ class FakeVast(ExitStack):
             for name, value in query.items():
                 setattr(self, name, json.loads(value))
             self.broken_hosts = {int(host): text for host, text in self.broken_hosts.items()}
+        elif words[0] == "end_in":
+            self.end_in(int(words[1]), float(query["seconds"]))
         elif words[0] in {"outbid", "stop", "offline", "wake", "reboot", "rewrite_keys"}:
             getattr(self, words[0])(int(words[1]))
         return self.ledger()
@@ -385,7 +406,11 @@ class FakeVast(ExitStack):
 
     def _free_offers(self):
         rented = {rental.offer["id"] for rental in self.existing()}
-        return [one for one in self.offers if one["id"] not in rented]
+        free = [one for one in self.offers if one["id"] not in rented]
+        for one in free:
+            if one.get("end_date"):
+                one["duration"] = one["end_date"] - time.time()
+        return [one for one in free if one["duration"] > 0]
 
     def _search(self, body, **_):
         if self.outage == "no list":
@@ -483,6 +508,8 @@ class FakeVast(ExitStack):
             self._work(self._halt, rental, "exited")
         elif self.credit <= 0:
             return refusal(400, "insufficient_credit", "Your account lacks credit")
+        elif rental.end_date <= time.time():  # The documentation does not give this answer's text.
+            return refusal(400, "invalid_args", "The instance has expired")
         elif number in self.gpus_taken:
             rental.intended = "running"
             rental.becomes("scheduling")

@@ -371,7 +371,7 @@ def test_a_booting_vast_machine_counts_as_dead_only_if_its_status_message_report
         ("exited", {"intended_status": "stopped"}, True),
         ("exited", {"intended_status": "running"}, True),
         ("exited", {"is_bid": True}, False),
-        ("exited", {"end_date": 1}, False),
+        ("exited", {"end_date": 1}, True),
         ("exited", {"status_msg": "Error: GPU error"}, False),
         ("offline", {}, False),
     ],
