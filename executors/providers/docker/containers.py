@@ -22,7 +22,7 @@ from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER
 from cluster_reconciler.executors.providers.docker.settings import DockerOptions
-from cluster_reconciler.messages import LogicalNodeSpec
+from cluster_reconciler.messages import Disposition, LogicalNodeSpec
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
 """The container labels that store, in seconds, how long the command must run to count as up, and
@@ -42,7 +42,11 @@ uploaded code or is kept between commands.
 ENDED = frozenset({"exited", "dead", "stopped", "removing"})
 NOT_STARTED = frozenset({"created", "configured", "initialized"})
 
+WRONG_CPU = "exec format error"
+"""The kernel's refusal of a program for another CPU.  Some runtimes capitalize it."""
+
 _ADVICE = {
+    WRONG_CPU: "the image is built for another CPU, so use one for the engine's machine",
     "/bin/sh": "use an image that has /bin/sh",
     'device driver "cdi"': "CDI names need Docker 28.2 or later; or name the device by its path",
     "device driver": "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus",
@@ -207,8 +211,15 @@ def explain_start_error(message: str) -> str:
     cause is known.
     """
     cause = message.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
+    cause = cause.replace(WRONG_CPU.capitalize(), WRONG_CPU)
     advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in cause), "")
     return f"the container cannot start: {cause}{advice}"
+
+
+def start_error(message: str, disposition: Disposition) -> ProviderError:
+    """Convert Docker's or Podman's error about a container that cannot start into our own."""
+    reason = explain_start_error(message)
+    return ProviderError(reason, disposition, needs_user=WRONG_CPU in reason)
 
 
 def is_running(container: Json | None) -> bool:

@@ -82,6 +82,25 @@ def root_files(shell="busybox", note="", programs=()):
     return data.getvalue()
 
 
+OTHER_CPU = "s390x"
+
+
+@cache
+def foreign_files():
+    """`root_files`, with programs that are marked for a CPU that no kernel runs or emulates."""
+    data = io.BytesIO()
+    with (
+        tarfile.open(fileobj=io.BytesIO(root_files())) as native,
+        tarfile.open(fileobj=data, mode="w") as tar,
+    ):
+        for member in native:
+            content = native.extractfile(member).read() if member.isfile() else b""
+            if content.startswith(b"\x7fELF"):
+                content = content[:18] + b"\xff\x7f" + content[20:]  # The field e_machine.
+            tar.addfile(member, io.BytesIO(content))
+    return data.getvalue()
+
+
 class OwnEngine:
     def __init__(self, folder):
         self.socket = folder / "sock"

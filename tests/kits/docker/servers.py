@@ -70,14 +70,14 @@ class Registry(ThreadingHTTPServer):
     status = None
     """If set, it answers every question about its image with this error."""
 
-    def __init__(self):
+    def __init__(self, files=None, **config):
         super().__init__(("127.0.0.1", 0), _Answer)
         self.host = f"127.0.0.1:{self.server_port}"
         self.image, self.go = f"{self.host}/app", threading.Event()
-        files = root_files(note=self.host)  # No engine has this layer yet.
+        files = files or root_files(note=self.host)  # No engine has this layer yet.
         self.layer = gzip.compress(files, 1)
         root = {"type": "layers", "diff_ids": [_digest(files)]}
-        config = json.dumps({"os": "linux", "config": {}, "rootfs": root}).encode()
+        config = json.dumps({"os": "linux", "config": {}, "rootfs": root, **config}).encode()
         self.files = {}
         manifest = {
             "schemaVersion": 2,

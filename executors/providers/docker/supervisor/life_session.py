@@ -12,6 +12,7 @@ from cluster_reconciler.executors.providers.docker.containers import is_running
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
+from cluster_reconciler.executors.providers.docker.supervisor.output import last_error_line
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES, ContainerLife
 from cluster_reconciler.executors.providers.docker.supervisor.session import ContainerSession
 from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
@@ -127,9 +128,7 @@ class LifeSession:
         is_dead = is_idle or not is_running(container)
         if not self._is_already_started(latest):
             if not is_running(container):
-                code = container["State"]["ExitCode"]
-                why = f"its container has stopped with code {code}; see `docker logs`"
-                why = _START_FAILURES.get(code, why)
+                why = self._why_container_stopped(container, is_unused=latest is None)
                 self.session.report_command_end(LifeEnd(self._number, EndCause.START, why))
         elif latest is None:
             why = "no command has been started in its container"
@@ -144,6 +143,19 @@ class LifeSession:
             self.session.report_command_end(
                 self.describe_end(latest, container, late=monotonic() - began)
             )
+
+    def _why_container_stopped(self, container: Json, *, is_unused: bool) -> str:
+        """Explain why the container stopped before it took the command.
+
+        The log is quoted, because it is removed with the container.  That is done only if the
+        container `is_unused`, since the log would otherwise end with an earlier command's output.
+        """
+        code = container["State"]["ExitCode"]
+        if code in _START_FAILURES:
+            return _START_FAILURES[code]
+        why = f"its container has stopped with code {code}"
+        line = last_error_line(self._disk.engine, container["Id"]) if is_unused else ""
+        return f"{why}: {line}" if line else why
 
     def _read_last_lines(self, *, is_complete: bool) -> None:
         """Read the last log lines of a command that has ended.
