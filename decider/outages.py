@@ -66,8 +66,8 @@ def keeps_losing_machines(node: ManagedNode) -> bool:
 
     On a free provider that may go on for ever, because the provider may still recover.
     """
-    life = node.life
-    if life is None or node.retry.consecutive_failures - life.tries < FAILURES_IN_A_LOOP:
+    life, failures = node.life, node.retry.consecutive_failures
+    if life is None or failures - life.tries - life.returned < FAILURES_IN_A_LOOP:
         return False
     has_failed = has_failed_attempt(node) or life.had_unfit_machine
     return has_failed and lifecycle_of(node).is_job and not (life.result or life.has_succeeded)

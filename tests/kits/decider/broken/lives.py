@@ -26,12 +26,20 @@ from cluster_reconciler.decider.invariants.lives import (
 from cluster_reconciler.decider.invariants.plan import check_actions
 from cluster_reconciler.decider.invariants.pools import check_assignments
 from cluster_reconciler.decider.steps import destroy, dispatch, start_command
-from cluster_reconciler.messages import CreateLease, EndCause, Fetched, NodeIntent, PlannedEffect
+from cluster_reconciler.messages import (
+    CreateLease,
+    EndCause,
+    Fetched,
+    NodeIntent,
+    NotFetched,
+    PlannedEffect,
+)
 from cluster_reconciler.messages.pools import Place
 from tests.kits.decider.lives_kit import World, gang, job, service
 
 JOB = job(outputs=("a",))
 SUCCESS = Ending(EndCause.EXIT, T0, exit_code=0, result=JobResult.SUCCEEDED)
+GONE = NotFetched("it was evicted", is_machine_gone=True)
 STOPPED = {"may_run": False, "end": Ending(EndCause.STOPPED, T0)}
 
 
@@ -158,6 +166,7 @@ BROKEN_LIVES = [
     ("its result changed", step(lambda: node(result=JobResult.FAILED), node)),
     ("although it must not run again", step(node, lambda: node(returned=1))),
     ("back without end", step(lambda: node(**STOPPED), lambda: node(**STOPPED, returned=9))),
+    ("without a try for that", step(lambda: node(end=SUCCESS), lambda: node(fetch=GONE))),
     ("forgot that its command has run", step(node, lambda: node(has_run=False))),
     ("deleting was undone", step(lambda: replace(node(), intent=NodeIntent.DELETING), node)),
     ("its spec changed", step(node, lambda: respecified(job(command="new")))),
