@@ -5,14 +5,19 @@ import pytest
 from tests.kits.troubles import table
 from tests.kits.troubles.plug_in import PlugIn
 
-QUICK = (table.two_machines_taken_during_the_upload_use_no_try,)
+SLOW = (
+    table.an_outage_during_the_upload_uses_no_try,
+    table.a_job_whose_spot_machines_are_always_taken_rents_six_and_fails,
+    table.a_machine_whose_agent_dies_after_each_greeting_is_left,
+    table.a_login_that_waits_for_a_browser_is_quoted,
+)
 WITH_SSHD = (table.a_result_is_fetched_from_the_new_address_of_its_machine,)
 
 
 def marker_of(trouble):
     if trouble in WITH_SSHD:
         return pytest.mark.server
-    return pytest.mark.smoke if trouble in QUICK else pytest.mark.process
+    return pytest.mark.process if trouble in SLOW else pytest.mark.smoke
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from tests.kits.troubles.clouds import Ec2, Vast
 from tests.kits.troubles.kubernetes import Kubernetes
 from tests.kits.troubles.plug_in import PlugIn
 from tests.kits.troubles.site import Impossible
-from tests.kits.troubles.slurm import Slurm
+from tests.kits.troubles.slurm import Slurm, SlurmWithSharedDisk
 from tests.kits.troubles.ssh import Ssh
 from tests.kits.troubles.table import TROUBLES
 
@@ -33,7 +33,7 @@ def test_every_built_in_kind_has_a_column_or_a_reason_why_not():
     assert sorted([*COLUMNS, *EXEMPT]) == sorted(BUILT_IN)
 
 
-@pytest.mark.parametrize("column", [*COLUMNS.values(), PlugIn])
+@pytest.mark.parametrize("column", [*COLUMNS.values(), SlurmWithSharedDisk, PlugIn])
 def test_a_column_has_a_lever_or_a_reason_for_every_trouble(column):
     assert empty_cells(column) == []
 

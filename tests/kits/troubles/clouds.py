@@ -79,6 +79,8 @@ class Vast(_Cloud):
                 self._fake.load = quick
             self._fake.outbid(self._latest.id)
 
+    take_spot_while_booting = take_while_booting
+
     @contextmanager
     def stop(self):
         """The reconciler starts the machine again."""
@@ -146,6 +148,8 @@ class Ec2(_Cloud):
             "Server.SpotInstanceTermination" * (self.machines() <= count)
         )
         start()
+
+    take_spot_while_booting = take_while_booting
 
     @contextmanager
     def stop(self):

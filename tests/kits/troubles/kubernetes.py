@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.kits.schedulers.box import INSIDE
 from tests.kits.schedulers.kubernetes_cluster import IMAGE, NAMESPACE, python_files
-from tests.kits.troubles.site import Impossible, Site
+from tests.kits.troubles.site import NOT_RENTED, Impossible, Site
 from tests.kits.troubles.stage import Stage, for_another_cpu
 
 _BAD_HOST = "broken"
@@ -27,6 +27,7 @@ class Kubernetes(Site):
     kind = "kubernetes"
     taken_cause = "evicted"
     death_cause = "137.*memory"
+    take_spot_while_booting = NOT_RENTED
     stop = Impossible("a pod that has ended never starts again, and its files are gone")
     move = Impossible("`kubectl exec` reaches a pod by its name, through the API server")
 

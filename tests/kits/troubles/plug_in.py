@@ -79,6 +79,8 @@ class PlugIn(Site):
             self.until(lambda number=number: self.machines() == number, "a machine is ordered")
             self._end_latest("stopped")
 
+    take_spot_while_booting = take_while_booting
+
     def use_sshd(self):
         """Let the first machine be a real SSH host, whose key the plug-in knows."""
         self._lab = self.enter_context(Lab(self.folder / "lab", QUICK))

@@ -7,6 +7,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from tests.kits.cli.in_process import printed_by
 from tests.kits.troubles.stage import DATA, Stage
 from tests.kits.waiting import until
 
@@ -32,6 +33,7 @@ class Impossible:
 
 
 RENTALS_ARE_RATIONED = Impossible("each rental costs money, so three unusable ones fail the job")
+NOT_RENTED = Impossible("its machines cost nothing, so there is no limit on their number")
 
 
 class Site(ExitStack):
@@ -113,7 +115,9 @@ class Site(ExitStack):
         return sum(event["kind"] == "failed" for event in self.events())
 
     def warnings(self):
-        return "\n".join(event["text"] for event in self.events() if event["kind"] == "warning")
+        """Return the lasting warnings, which `status` shows."""
+        status, _ = printed_by("status", "--json", folder=self.project, **self.variables)
+        return "\n".join(json.loads(status or "{}").get("warnings", ()))
 
     def said(self):
         """Return what `up` has told the user, without the stages that every machine passes."""

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_kit import cut_off
-from tests.kits.troubles.site import Impossible, Site
+from tests.kits.troubles.site import NOT_RENTED, Impossible, Site
 from tests.kits.troubles.stage import Stage
 from tests.kits.troubles.table import NO_ANSWER
 
@@ -16,6 +16,7 @@ class Ssh(Site):
     taken_cause = NO_ANSWER
     take_while_booting = Impossible("a node gets its slot only after a login to the host")
     break_machines_for_a_while = take_while_booting
+    take_spot_while_booting = NOT_RENTED
     take_for_good = Impossible("a host keeps its disk, so the outputs stay there")
 
     def open(self):

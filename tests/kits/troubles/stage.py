@@ -92,6 +92,11 @@ class Stage:
         for ticket in self.folder.glob(f"{point}.*"):
             ticket.unlink()
 
+    def withdraw(self, point):
+        """Take back the ticket that is on offer, and release the others."""
+        (self.folder / point).unlink(missing_ok=True)
+        self.release(point)
+
     def browser_login(self):
         """Return the path of a program that prints `URL`, and waits until the test ends."""
         self._write("browser-login", _BROWSER_LOGIN)
@@ -106,14 +111,14 @@ class Stage:
     def python_crashes(self):
         """End each start of Python on a machine, as a failing disk does.  Yield the cause."""
         (marker := self.folder / "python-crashes").touch()
-        yield "Input/output error|code 5"
+        yield "Input/output error"
         marker.unlink()
 
     def close(self):
         """Let everything go on that still waits."""
         (self.folder / "browser-login").unlink(missing_ok=True)
         for point in ("login", "upload", "command", "fetch"):
-            self.release(point)
+            self.withdraw(point)
 
 
 def for_another_cpu():

@@ -7,6 +7,8 @@ Each row needs one *lever* of a site.  A site without that lever has an `Impossi
     take_for_good()       takes the job's machine together with its disk; returns the cause
     take_while_booting(count, start)
                           calls `start`, and takes that many machines before their first login
+    take_spot_while_booting(count, start)
+                          the same, if the machines are rented
     stop()                a context in which the job's machine is off, but keeps its disk;
                           yields the cause
     move()                gives the job's machine another address, and ends the old one
@@ -103,6 +105,13 @@ def three_machines_taken_while_they_boot_do_not_fail_the_job(site):
     expect(site, succeeds=True, runs=[1], machines={4}, cause=site.taken_cause)
 
 
+@needs("take_spot_while_booting")
+def a_job_whose_spot_machines_are_always_taken_rents_six_and_fails(site):
+    site.take_spot_while_booting(6, site.up)
+
+    expect(site, succeeds=False, runs=[], machines={6}, cause=site.taken_cause)
+
+
 @needs("take")
 def a_job_without_retries_does_not_run_again_after_its_machine_is_taken(site):
     start_and_hold(site, "command", retries=0, fetch_timeout="3s")
@@ -167,6 +176,8 @@ def a_bad_host_is_left_for_a_healthy_one_without_using_a_try(site):
 
 @needs("break_all_machines")
 def up_ends_with_the_cause_if_no_machine_can_start(site):
+    # A spot machine that ends while it boots counts as taken back, whatever the cause.
+    site.group.pop("spot", None)
     cause = site.break_all_machines()
 
     site.up(retries=10)
@@ -178,11 +189,12 @@ def up_ends_with_the_cause_if_no_machine_can_start(site):
 def free_machines_that_keep_ending_cause_a_warning_and_the_job_runs_once_they_work(site):
     with site.break_machines_for_a_while() as cause:
         site.up(retries=0)
-        site.until(lambda: re.search(cause, site.warnings()), "a warning names the cause")
         site.until_failures(5)
+        site.until(lambda: re.search(cause, site.warnings()), "a warning names the cause")
 
-    broken = site.failures()
-    expect(site, succeeds=True, runs=[1], machines=range(6, broken + 4), cause=cause)
+    # One more machine may be failing just now.
+    lost = site.failures()
+    expect(site, succeeds=True, runs=[1], machines={lost + 1, lost + 2}, cause=cause)
 
 
 @needs("ask_for_browser")
