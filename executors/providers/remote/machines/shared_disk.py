@@ -40,6 +40,7 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
+from cluster_reconciler.executors.redaction.login_prompts import quotes_prompt
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -547,13 +548,17 @@ class SharedDisk:
 
     def list_directories_once(self, run_id: RunId) -> dict[str, Message]:
         """List the node directories on the shared disk, once per run.  Return an empty dict on
-        later calls, or if the disk cannot be read.
+        later calls, or if the disk cannot be read.  Raises ProviderError if a login is needed.
         """
         directories = {}
         if run_id not in self._surveyed:
-            # Go on if the disk cannot be read, since the state file normally lists these nodes too.
-            with suppress(ProviderError):
+            try:
                 directories = self.directories()
+            except ProviderError as error:
+                # Go on, since the state file normally lists these nodes too.  But the scheduler
+                # needs the same login, and a second wait for that would time out without a cause.
+                if quotes_prompt(str(error)):
+                    raise
             self._surveyed.add(run_id)
         return directories
 
