@@ -22,7 +22,6 @@ from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.folding.failures import (
     failures_in_a_row,
     is_rental,
-    mark_preempted,
     retry_at,
     with_failure_count,
 )
@@ -52,8 +51,16 @@ def apply_report_with_try_refund(
     situation: Situation, node: ManagedNode, news: NodeObservation
 ) -> ManagedNode:
     """Return the node updated with `news`, and charged only for what is its own failure."""
+    folded = _fold_with_excuses(situation, node, news)
+    return _count_unused_machines(node, folded) if situation.state.rules.excuses_losses else folded
+
+
+def _fold_with_excuses(
+    situation: Situation, node: ManagedNode, news: NodeObservation
+) -> ManagedNode:
+    """Apply `news`, and then the rule that concerns it, if any."""
     rules = situation.state.rules
-    if rules.excuses_spot_machines and _may_excuse_spot_machine(node, news):
+    if rules.excuses_losses and _may_excuse_spot_machine(node, news):
         return _excuse_spot_machine(situation, node, news)
     folded = fold(node, news, situation.now, situation.retry)
     if rules.excuses_rentals:
@@ -63,16 +70,26 @@ def apply_report_with_try_refund(
         return _excuse_unsent_start(folded)
     if type(outcome) is NotFetched and outcome.is_machine_gone:
         return _rerun_after_lost_outputs(situation, node, folded, outcome.reason)
-    return _renew_ration(folded)
+    return folded
 
 
-def _renew_ration(node: ManagedNode) -> ManagedNode:
-    """Give the node all its excuses again if its command has begun."""
-    life = node.life
-    if life is None or not (life.excused_losses or life.taken_spot_machines):
+def _count_unused_machines(old: ManagedNode, node: ManagedNode) -> ManagedNode:
+    """Count a machine that has just failed unused, or reset all counts if the command has begun."""
+    life = life_of(node)
+    if _has_failed_unused(node) and not _has_failed_unused(old):
+        return replace(node, life=replace(life, unused_machines=life.unused_machines + 1))
+    if not (life.unused_machines or life.excused_losses or life.taken_spot_machines):
         return node
     has_begun = node.record.ready or (life.command_end and life.command_end.ran is not None)
     return replace(node, life=tries.renew_excuses(life)) if has_begun else node
+
+
+def _has_failed_unused(node: ManagedNode) -> bool:
+    """Return whether the node's present machine has failed before anything began on it."""
+    life = life_of(node)
+    if life.end is not None:
+        return life.had_unfit_machine and not life.is_withdrawn
+    return node.record.failed_at is not None and not life.has_run
 
 
 # -- before the command ---------------------------------------------------------------------------
@@ -185,7 +202,7 @@ def _rerun_after_lost_outputs(
     name = node.record.logical_node_id
     was_awaited = life.has_succeeded and not life_of(old).has_lost_outputs
     is_wanted = name in desired.nodes and are_results_still_valid(node, desired)
-    may_run_again = life.tries + 1 < job.tries and not job.together
+    may_run_again = life.tries + 1 < job.tries and not (job.together or life.was_cancelled_late)
     is_funded = not desired.is_unfunded(node.record.desired)
     if not (was_awaited and is_wanted and is_funded and may_run_again):
         return node
@@ -195,4 +212,4 @@ def _rerun_after_lost_outputs(
     life = replace(life, result=None, next_at=retry_at(node, failures, now, retry, None))
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=True)
     node = replace(node, life=tries.record_end_and_count_try(life, end))
-    return mark_preempted(with_failure_count(node, failures, reason))
+    return with_failure_count(node, failures, reason)

@@ -62,15 +62,14 @@ def keeps_failing(
 
 
 def keeps_losing_machines(node: ManagedNode) -> bool:
-    """Return whether a job's machines fail again and again at no cost in tries.
+    """Return whether a job's machines fail again and again before its command begins.
 
     On a free provider that may go on for ever, because the provider may still recover.
     """
-    life, failures = node.life, node.retry.consecutive_failures
-    if life is None or failures - life.tries - life.returned < FAILURES_IN_A_LOOP:
+    life = node.life
+    if life is None or life.unused_machines < FAILURES_IN_A_LOOP:
         return False
-    has_failed = has_failed_attempt(node) or life.had_unfit_machine
-    return has_failed and lifecycle_of(node).is_job and not (life.result or life.has_succeeded)
+    return lifecycle_of(node).is_job and life.result is None
 
 
 def has_failed_attempt(node: ManagedNode) -> bool:

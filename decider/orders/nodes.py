@@ -31,6 +31,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     awaits_replacement,
+    has_unfetched_outputs,
     is_asked_to_move,
     is_live,
     life_of,
@@ -72,6 +73,8 @@ def apply_node_request(situation: Situation, order: OrderNodes) -> Revision:
             after = expand_shape(without_nodes(desired.shape, order.names), desired)
         case "cancel":
             after = _with_cancelled_jobs(order, state, desired, situation.now)
+            revision = revision_with_shape(after, Ordered(order))
+            return revision._replace(nodes=_mark_cancelled_successes(order, state, desired))
         case _:
             return _stop_start_or_restart(order, state, desired, situation.now)
     return revision_with_shape(after, Ordered(order))
@@ -213,6 +216,20 @@ def _with_cancelled_jobs(
         }
         shape = replace(shape, pruned=pruned)
     return expand_shape(shape, desired)
+
+
+def _mark_cancelled_successes(
+    order: OrderNodes, state: ClusterState, desired: ExpandedShape
+) -> list[NodeRevision]:
+    """Keep the chosen jobs that still download their outputs from running again if that fails."""
+    if order.pruned or not state.rules.excuses_losses:
+        return []
+    nodes = filter(None, map(state.nodes.get, sorted(_jobs_named_by_request(order, desired))))
+    return [
+        NodeRevision(replace(node, life=replace(life_of(node), was_cancelled_late=True)))
+        for node in nodes
+        if life_of(node).has_succeeded and has_unfetched_outputs(node)
+    ]
 
 
 def find_task(name: str, desired: ExpandedShape) -> LogicalNodeSpec:

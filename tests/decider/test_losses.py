@@ -17,6 +17,7 @@ from cluster_reconciler.messages import (
     NodeLost,
     NodeObserved,
     NotFetched,
+    Saved,
 )
 from tests.kits.decider.broken.budget import Rented
 from tests.kits.decider.lives_kit import World, gang, job, service
@@ -222,7 +223,7 @@ def test_a_trace_with_taken_spot_machines_replays_by_the_rule_of_its_version(tmp
         return [RentingProvider(now=now)]
 
     world = SteppingWorld(shape(on_spot(job())), retry=NO_JITTER, providers=providers)
-    follow_rules(world, excuses_spot_machines=is_new)
+    follow_rules(world, excuses_losses=is_new)
     world.provider.script.lookup().play(vanished, None)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
 
@@ -230,7 +231,7 @@ def test_a_trace_with_taken_spot_machines_replays_by_the_rule_of_its_version(tmp
     writer.close()
 
     assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, excuses_spot_machines=False)[0].difference is None) != is_new
+    assert (replayed(path, excuses_losses=False)[0].difference is None) != is_new
 
 
 # -- free machines that keep ending ---------------------------------------------------------------
@@ -249,6 +250,15 @@ def test_a_job_whose_free_machines_keep_ending_warns_with_the_latest_cause_and_s
 
     assert "g keeps losing machines on g-0: its pod has crashed" in warning
     assert ([*world.running], world.status().warnings) == (["g-0"], ())
+
+
+def test_a_download_that_keeps_failing_gives_no_warning_about_lost_machines():
+    world = World(job(outputs=("model",)))
+    world.provider.script.fetch().refuse("no answer", times=None)
+
+    lose(world)
+
+    assert world.node("g-0").retry.consecutive_failures > 4 and world.status().warnings == ()
 
 
 def test_a_job_that_fails_by_itself_gets_no_warning_about_its_machines():
@@ -284,6 +294,28 @@ def test_a_job_whose_machine_is_taken_before_the_download_runs_again_before_late
     world.exit("g-0")
     world.run(1)
     assert (world.states["g-0"], [*world.running]) == ("succeeded", ["next-0"])
+
+
+def test_a_job_that_is_cancelled_during_its_download_does_not_run_again():
+    world = World(job(outputs=("model",)))
+    world.provider.script.fetch().refuse("no answer")
+    world.provider.script.fetch().answer(GONE)
+    world.exit("g-0")
+
+    world.order("cancel", "g-0")
+    world.run(90)
+
+    assert (world.states, len(world.commands())) == ({"g-0": "failed"}, 1)
+
+
+def test_a_copied_checkpoint_does_not_make_a_lost_download_free():
+    world = World(job(retries=1, outputs=("model",), checkpoints=("model",)))
+    node = world.node("g-0")
+    world.cluster.observe("g-0", node.attempt, Saved(node.life.number, "/copies/1"))
+
+    succeed_and_lose_outputs(world)
+
+    assert (world.node("g-0").life.tries, world.running["g-0"].life.resumes) == (1, "/copies/1")
 
 
 def test_outputs_that_are_lost_every_time_fail_the_job_after_its_tries():

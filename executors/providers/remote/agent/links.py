@@ -65,8 +65,11 @@ class LinkPool:
         self.shared_code: SharedCodeUploads | None = None
         """The code cache on the machines' shared disk, or None if they share no disk."""
         self.settings = settings
-        self._links: dict[Address, Link] = {}
-        self._users: Counter[Address] = Counter()
+        self._links: dict[Address | Link, Link] = {}
+        """The connections by address.  One that has moved is its own key, so that it is not shared:
+        its present address may still be listed for another machine.
+        """
+        self._users: Counter[Link] = Counter()
         self._warned: dict[Link, CauseTracker] = {}
         self._relayed_prompts = LoginBackoff()
         self._awaited: dict[Link, ReachPhase] = {}
@@ -183,22 +186,22 @@ class LinkPool:
             # be deleted there, so that a later reconciler can delete them.
             if self.settings.shares_hosts:
                 link.abandoned = AbandonedDirectoryNames(self.login_of(link.name))
-        self._users[address] += 1
+        self._users[self._links[address]] += 1
         return self._links[address]
 
     async def move(self, link: Link, address: SshAddress) -> bool:
         """Make a broken connection dial `address` from now on, and return whether it does.
 
-        A connection that has recovered or was closed stays as it is.  So does one whose new address
-        belongs to another connection.
+        Nothing changes if the connection has recovered, is closed or shared, or has that address.
         """
-        is_broken = self._links.get(link.address) is link and not link.up.is_set()
-        if not is_broken or address in self._links:
+        if self._users[link] != 1 or link.up.is_set() or address == link.address:
             return False
-        self._links[address] = self._links.pop(link.address)
-        self._users[address] = self._users.pop(link.address)
+        self._links[link] = self._links.pop(self._key_of(link))
         link.move_to(address)
         return True
+
+    def _key_of(self, link: Link) -> Address | Link:
+        return link if link in self._links else link.address
 
     def change_settings(self, settings: LinkSettings) -> None:
         """Apply new settings, such as timeouts, to all current and future connections to
@@ -234,9 +237,9 @@ class LinkPool:
 
     async def release(self, link: Link) -> None:
         """Release a shared connection to a machine, and close it if nobody else is using it."""
-        self._users[link.address] -= 1
-        if not self._users[link.address]:
-            del self._users[link.address], self._links[link.address]
+        self._users[link] -= 1
+        if not self._users[link]:
+            del self._users[link], self._links[self._key_of(link)]
             if self._warned.pop(link, None):
                 self.notices.warn(f"link {id(link)}", None)
             self._awaited.pop(link, None)

@@ -8,7 +8,7 @@ from typing import Generic
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.machines import Address, Machine
+from cluster_reconciler.executors.machines import Address, Machine, SshAddress
 from cluster_reconciler.executors.node.written import HYDRA_FOLDER
 from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
@@ -377,12 +377,25 @@ class MachineLeases(Generic[R]):
         if record.is_new:
             node.timeout.is_new = True
             node.link.lasting_pause_max = LOGIN_PAUSE_MAX_S
+        elif key := self._earlier_host_key(record, machine, node.link.address):
+            node.link.require_host_key(key)
         node.excuse = partial(self.excuse, record)
         node.note_unfit = partial(self.orders.blame.should_try_other_host, record)
         node.on_attach.append(self.expiry.wall_times.schedule_stops)
         if self.disk is not None:
             self.disk.configure_node(record, machine, node)
         self.configure(record, machine, node)
+
+    def _earlier_host_key(self, record: R, machine: str, address: Address) -> str | None:
+        """Return the host key that an earlier reconciler trusted at its first login to the machine.
+
+        Return None if `address` needs no such trust.  A stopped machine that we have started again
+        may have made a new key, so that key is trusted like a first one.
+        """
+        if not isinstance(address, SshAddress) or address.host_key or record.was_resumed:
+            return None
+        saved = self._last_addresses.load(record.identity, machine)
+        return saved.host_key if saved and address.trust_first_key else None
 
     def _saved_address_if_offline(self, record: R, machine: str) -> Address | None:
         """Return the address that an earlier reconciler saved for this machine, if the provider now

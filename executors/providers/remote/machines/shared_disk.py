@@ -51,7 +51,8 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 
-LOGIN_S, ANSWER_S = 15.0, 90.0
+LOGIN_S, ANSWER_S = 20.0, 90.0
+"""The seconds to wait for a login and for an answer.  `ssh` normally times out sooner."""
 KEPT_ANSWER_S = 3.0
 LINK_IDLE_S = 30.0
 """The seconds after which an idle connection to the cluster's login host is closed, to reduce the
