@@ -140,12 +140,11 @@ def _excuse_unsent_start(node: ManagedNode) -> ManagedNode:
     life = replace(life, end=end, was_preempted=life.was_preempted and life.is_setup)
     if end.result is not JobResult.FAILED:
         return replace(node, life=life)
+    ration, used = EXCUSES_MAX, life.excused_losses
     if _may_cost_money(node):
-        ration = RENTALS_MAX - 1
-        if node.failed_rentals < ration:
-            refunded = tries.uncount_failed_try(replace(life, end=replace(end, result=None)), end)
-            return replace(node, life=refunded, failed_rentals=node.failed_rentals + 1)
-    elif life.excused_losses < (ration := EXCUSES_MAX):
+        # Rentals that were unusable, or lost during `setup`, have used the ration too.
+        ration, used = RENTALS_MAX - 1, used + node.failed_rentals
+    if used < ration:
         return replace(node, life=tries.excuse_loss(life, end))
     losses = f"more than {ration} machines in a row were lost before its command began"
     return replace(node, life=replace(life, end=replace(end, reason=f"{losses}: {end.reason}")))

@@ -79,6 +79,16 @@ def test_machines_lost_before_any_start_use_no_try_within_the_ration(is_rented, 
     assert f"more than {ration} machines in a row were lost" in world.status().failure
 
 
+def test_excused_rentals_do_not_count_as_unusable():
+    world = uploading(job(retries=0), is_rented=True)
+    lose(world)
+    world.provider.script.lookup().play(refused_login, 2)
+
+    lose(world)
+
+    assert (len(world.provider.ledger), world.node("g-0").life.runs) == (5, True)
+
+
 def test_an_excused_job_without_retries_succeeds_and_waits_for_no_outputs_of_the_lost_machine():
     world = uploading(job(restart="never", outputs=("model",), checkpoints=("model",)))
     world.provider.script.fetch("g-0").refuse("no answer", times=None)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.kits.troubles.ssh import Ssh
-from tests.kits.troubles.table import cells
+from tests.kits.troubles.table import cells, expect, start_and_hold
 
 pytestmark = pytest.mark.server
 
@@ -12,3 +12,15 @@ pytestmark = pytest.mark.server
 def test_on_ssh_hosts(trouble, tmp_path):
     with Ssh(tmp_path) as site:
         trouble(site)
+
+
+def test_a_host_that_recovers_while_it_is_left_undialled_is_asked_for_the_result(tmp_path):
+    with Ssh(tmp_path) as site:
+        start_and_hold(site, "command", retries=1)
+        site.stage.offer_ticket("death")
+        site.until(lambda: "until its nodes have stopped" in site.said(), "it is left", takes_s=40)
+
+        site.stage.withdraw("death")
+        site.stage.release("command")
+
+        expect(site, succeeds=True, runs=[1], machines={1}, takes_s=40)

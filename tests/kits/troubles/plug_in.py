@@ -88,8 +88,11 @@ class PlugIn(Site):
         self._publish_address()
 
     def _publish_address(self):
-        address = {"host": self._host.address, "port": self._host.port}
-        address |= {"key_file": str(self._lab.key), "host_key": self._lab.host_key}
+        self.publish_address(self._host, key_file=str(self._lab.key), host_key=self._lab.host_key)
+
+    def publish_address(self, host, **login):
+        """Give every machine the address of this SSH host."""
+        address = {"host": host.address, "port": host.port, **login}
         (self._cloud / "new-ssh").write_text(json.dumps(address))
         (self._cloud / "new-ssh").rename(self._cloud / "ssh")
 

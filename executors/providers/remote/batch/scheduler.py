@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS, Throttled
+from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS, Machine, Throttled
 from cluster_reconciler.executors.operations.overtaking import raise_if_overtaken
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -36,6 +36,7 @@ from cluster_reconciler.executors.providers.remote.machines.expiry import end_fr
 from cluster_reconciler.executors.providers.remote.machines.leases import MachineLeases
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.executors.providers.remote.transport.channel import PYTHON_START_S
+from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -307,7 +308,7 @@ class SchedulerMachineSource:
             boots.refused_since.pop(identity, None)
             self._show_wait(identity, SERVER_WAIT)
         elif entry is not None and entry.is_queued:
-            self._show_wait(identity, queue_wait_status(entry))
+            self._show_wait(identity, self._queue_wait_of(record, entry))
         elif entry is None or (record.node is None and self._listing.is_slow):
             self._show_wait(identity, NEXT_LISTING if self._listing.is_slow else UNLISTED)
         else:
@@ -318,6 +319,17 @@ class SchedulerMachineSource:
             return EndpointLookup()
         is_placed = entry is not None and (entry.is_placed or not entry.is_queued)
         return EndpointLookup(is_queued=True, is_placed=is_placed)
+
+    def _queue_wait_of(self, record: BatchMachineRecord, entry: Machine) -> Wait:
+        """Return why a machine is queued.  Raise ProviderError if it avoids hosts for too long."""
+        wait = queue_wait_status(entry)
+        if not record.suspects or entry.is_placed:
+            return wait
+        hosts = join_first_few(sorted(record.suspects))
+        if self.leases.orders.blame.should_order_again(record):
+            reason = f"no host other than {hosts} took it, so it is requested again for any host"
+            raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
+        return replace(wait, what=f"{wait.what} (it avoids {hosts}, where machines failed)")
 
     # -- commands ---------------------------------------------------------------------------------
 

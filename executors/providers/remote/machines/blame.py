@@ -54,6 +54,8 @@ class HostBlame:
         """
         self.unfit = RecentlyFailedHosts()
         """The hosts that the provider itself has blamed."""
+        self.has_no_host: Callable[[str], bool] = lambda _machine: False
+        """A callback that returns whether no host that fits a queued machine is in service."""
         self._held, self._can_move, self._lock = held, can_move, threading.Lock()
         self._strikes: defaultdict[tuple[_Group, str], set[int]] = defaultdict(set)
         """For each group and host, the attempts that have failed there since the latest login."""
@@ -66,13 +68,9 @@ class HostBlame:
         """Store in `record` which hosts its new machine should avoid, besides the `excluded`."""
         group, job = group_key(record.identity), record.lifecycle
         excluded |= self.unfit.hosts_to_avoid(record.identity.run_id)
-        with self._lock:
-            suspects = {
-                host
-                for (suspecting, host), at in self._suspected_at.items()
-                if suspecting == group and monotonic() < at + UNFIT_S
-            }
-        record.avoided = excluded | suspects
+        # Nobody would order a job that starts by itself again, if it found no other host.
+        suspects = frozenset() if record.starter_tag else self._suspects_of(group) - excluded
+        record.avoided, record.suspects = excluded | suspects, suspects
         # A job can wait for a host on which another job of its group works, because that one ends.
         can_wait = bool(suspects) and job.is_job and not job.together
         can_wait = can_wait and any(
@@ -80,7 +78,30 @@ class HostBlame:
             for other in self._held()
             if group_key(other.identity) == group
         )
-        record.last_resorts = frozenset() if can_wait else frozenset(suspects - excluded)
+        record.last_resorts = frozenset() if can_wait else suspects
+
+    def _suspects_of(self, group: _Group) -> frozenset[str]:
+        """Return the hosts that the group has come to suspect within the last hour."""
+        with self._lock:
+            return frozenset(
+                host
+                for (suspecting, host), at in self._suspected_at.items()
+                if suspecting == group and monotonic() < at + UNFIT_S
+            )
+
+    def should_order_again(self, record: LeaseRecord) -> bool:
+        """Return whether to replace a queued machine, so that the next may use the suspected hosts.
+
+        That is due once their hour has passed, or if the scheduler has no other host in service.
+        """
+        group = group_key(record.identity)
+        if not (record.is_unused and record.machine):
+            return False
+        if self.has_no_host(record.machine):
+            with self._lock:
+                for host in record.suspects:
+                    self._suspected_at.pop((group, host), None)
+        return record.suspects.isdisjoint(self._suspects_of(group))
 
     def record_login(self, record: LeaseRecord) -> None:
         """End the host's row of failed machines, because a machine there has answered."""

@@ -549,7 +549,8 @@ class MachineLeases(Generic[R]):
         """Add to a download's final failure whether the machine was taken away, and how."""
         explained = self.timers.explain_loss(record, answer.reason)
         has_destroyed_itself = explained != answer.reason
-        if has_destroyed_itself or (record.is_connected and not record.has_died):
+        is_on_disk = self.disk is not None and self.disk.holds_folder(record.identity)
+        if has_destroyed_itself or is_on_disk or (record.is_connected and not record.has_died):
             return NotFetched(explained)
         reason = answer.reason
         if record.listed is not None and not record.listed.alive:

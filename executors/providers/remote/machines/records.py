@@ -120,8 +120,10 @@ class LeaseRecord(Struct):
 
     avoided: frozenset[str] = frozenset()
     """The hosts that the order for this machine has asked to avoid."""
+    suspects: frozenset[str] = frozenset()
+    """Those of `avoided` that are only suspected."""
     last_resorts: frozenset[str] = frozenset()
-    """Those of `avoided` that are only suspected, and are better than waiting for another host."""
+    """Those of `suspects` that are better than waiting for another host."""
     replace_at: float | None = None
     """The monotonic time at which to replace the machine, if it cannot start on its host."""
 

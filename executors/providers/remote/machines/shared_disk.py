@@ -444,6 +444,10 @@ class SharedDisk:
             remains.fetched = paths
         return answer
 
+    def holds_folder(self, identity: AttemptIdentity) -> bool:
+        """Return whether a download has found the node's folder on the shared disk."""
+        return self._remains[identity].reads_disk
+
     def _fetch_via_login_host(
         self, identity: AttemptIdentity, name: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:

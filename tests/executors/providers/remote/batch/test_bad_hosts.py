@@ -37,7 +37,7 @@ class Hosts(Scheduler):
                 )
                 unfit = host if self._end.get("never_starts") else ""
                 self.jobs[key] = replace(ended, unfit_host=unfit, **self._end)
-            else:
+            elif host != "full":
                 self.start(key)
             return key
 
@@ -84,6 +84,18 @@ def test_a_suspected_host_is_used_again_after_an_hour(tmp_path, monkeypatch):
         cluster.wait_converged(DEADLINE_S)
 
     assert site.placed[2:] == ["good", "bad"]
+
+
+def test_a_machine_that_finds_no_other_host_for_an_hour_is_requested_again(tmp_path, monkeypatch):
+    site = Hosts(tmp_path, ["bad", "full"], {"bad"})
+    with running(site, workers(1, "true", lifecycle=JOB)) as cluster:
+        until(lambda: "avoids bad" in (cluster.status().nodes[0].waits_for or ""), "it is queued")
+        site.broken, now = set(), blame.monotonic
+
+        monkeypatch.setattr(blame, "monotonic", lambda: now() + UNFIT_S)
+        cluster.wait_finished(DEADLINE_S)
+
+    assert site.placed == ["bad", "bad", "full", "bad"]
 
 
 def test_a_machine_that_cannot_start_on_its_host_moves_to_another_at_once(tmp_path):
