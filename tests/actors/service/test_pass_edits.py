@@ -105,6 +105,7 @@ def test_a_new_machine_is_not_unreachable_during_its_first_login(is_new, fault, 
     # given a link that has never been up
     link = SimpleNamespace(name="n1", machine={}, fault=fault, down_since=monotonic())
     link.is_relayed, link.settings = True, SimpleNamespace(orphan_after=600, lost_after=600)
+    link.settings.shares_hosts = False
     link.unreachable_since, link.short_connections = link.down_since, ShortConnections()
     waits = []
     timeout = OutageTimeout(link, waits.append)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kits.cli.in_process import printed_by
 from tests.kits.troubles.ssh import Ssh
 from tests.kits.troubles.table import cells, expect, start_and_hold
 
@@ -24,3 +25,16 @@ def test_a_host_that_recovers_while_it_is_left_undialled_is_asked_for_the_result
         site.stage.release("command")
 
         expect(site, succeeds=True, runs=[1], machines={1}, takes_s=40)
+
+
+def test_a_job_runs_again_if_its_host_is_declared_gone_during_the_download(tmp_path):
+    with Ssh(tmp_path) as site:
+        site.provider["lost_after"] = "10m"
+        site.add_spare_machine()
+        start_and_hold(site, "fetch", retries=1)
+
+        with site.stop() as shown:
+            site.until(lambda: shown in site.said(), "the download fails")
+            printed_by("hosts", "gone", "h0", folder=site.project, **site.variables)
+
+            expect(site, succeeds=True, runs=[1, 2], machines={2})

@@ -73,6 +73,15 @@ def test_an_ssh_host_is_left_undialled_until_its_keeper_has_stopped_the_command(
     assert all(hold.is_set() for hold in machine.link.holds)
 
 
+@pytest.mark.parametrize(("shares_hosts", "seconds"), [(True, 10), (False, 120)])
+def test_before_the_start_only_a_machine_of_its_own_gets_lost_after(
+    monkeypatch, shares_hosts, seconds
+):
+    machine = Machine(monkeypatch, shares_hosts=shares_hosts)
+
+    assert machine.timeout.report_outage(None, may_run=False) == seconds
+
+
 def test_an_upload_that_advances_is_not_given_up(monkeypatch):
     stuck = Machine(monkeypatch, shares_hosts=True)
     stuck.flap_until_given_up(may_run=False)
