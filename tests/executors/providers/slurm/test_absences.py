@@ -25,7 +25,7 @@ def own_state(tmp_path, monkeypatch):
 def test_the_next_reconciler_of_the_run_avoids_an_unfit_host_for_a_while(monkeypatch):
     with closing(SlurmProvider()) as first:
         first._leases.orders.blame.judge(
-            Mock(identity=Mock(run_id=1), listed=Mock(unfit_host="n.1"))
+            Mock(identity=Mock(run_id=1), listed=Mock(unfit_host="n.1", never_starts=False))
         )
 
     with closing(SlurmProvider()) as second:
