@@ -206,6 +206,14 @@ def test_a_job_runs_after_three_spot_machines_were_taken_with_a_growing_backoff(
     assert ([*world.running], life.tries, life.taken_spot_machines) == (["g-0"], 0, 0)
 
 
+def test_a_spot_machine_that_is_only_not_listed_yet_uses_no_excuse():
+    world = booting(on_spot(job()), lambda *_: LeaseAbsent(conclusive=False))
+
+    world.run(30)
+
+    assert (len(world.provider.ledger), world.node("g-0").life.taken_spot_machines) == (1, 0)
+
+
 def test_the_count_of_taken_spot_machines_is_stored():
     world = booting(on_spot(job()), stopped)
 
