@@ -71,6 +71,7 @@ def test_every_exception_of_the_package_survives_pickling():
         "DriverDied": ["why", LEFT],
         "Fault": ["login", "why"],
         "_OffersDialog": ["login", "why"],
+        "LoginNeeded": ["kubectl", "a prompt"],
         "MayHaveStarted": ["connection", "why"],
         "NotReady": ["why", status],
         "RunFailed": ["why", status],
