@@ -346,6 +346,10 @@ class MachineLeases(Generic[R]):
             identity, node = record.identity, record.node
             if node and (node.session is not None or node.link.up.is_set()):
                 return node
+            # Open no connection to a machine that is being destroyed, because a pod waits for its
+            # connections to close.  A stop that runs beside the destroy can get here.
+            if record.is_ending:
+                return node
             try:
                 if self._machines.traits.lists_addresses:
                     address = self.listing.listed_address(identity, machine, is_urgent=is_urgent)

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from unittest.mock import Mock
@@ -550,3 +551,21 @@ def test_reconnection_is_immediate_when_a_scheduler_outage_or_suspension_ends(
         scheduler.is_away = False
 
         until(lambda: waits(cluster) == {None}, "it answers")
+
+
+@pytest.mark.process
+def test_a_stop_beside_a_destroy_opens_no_connection_that_would_keep_the_machine_up(tmp_path):
+    # given a machine that its scheduler is slow to end
+    scheduler = Scheduler(tmp_path)
+    scheduler.destroy = lambda _machine: False
+    with providing(scheduler) as provider:
+        lease = provider.create_lease(attempt(0), spec()).lease
+        until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
+        assert not provider.destroy_lease(attempt(0), lease.handle)
+
+        # when
+        with suppress(ProviderError):
+            provider.stop_command(attempt(0), lease, 1)
+
+        # then
+        assert not provider._links.connected_links()
