@@ -58,7 +58,7 @@ class HostBlame:
         """A callback that returns whether no host that fits a queued machine is in service."""
         self._held, self._can_move, self._lock = held, can_move, threading.Lock()
         self._strikes: defaultdict[tuple[_Group, str], set[int]] = defaultdict(set)
-        """For each group and host, the attempts that have failed there since the latest login."""
+        """The attempts that have failed since their host's latest login, by group and host."""
         self._suspected_at: dict[tuple[_Group, str], float] = {}
         self._moves: Counter[tuple[RunId, LogicalNodeId]] = Counter()
 
@@ -68,7 +68,8 @@ class HostBlame:
         """Store in `record` which hosts its new machine should avoid, besides the `excluded`."""
         group, job = group_key(record.identity), record.lifecycle
         excluded |= self.unfit.hosts_to_avoid(record.identity.run_id)
-        # Nobody would order a job that starts by itself again, if it found no other host.
+        # Exclude no suspected host for a job that starts by itself.  Such a job is never ordered
+        # again, so it would stay queued if no other host were in service.
         suspects = frozenset() if record.starter_tag else self._suspects_of(group) - excluded
         record.avoided, record.suspects = excluded | suspects, suspects
         # A job can wait for a host on which another job of its group works, because that one ends.
@@ -104,7 +105,7 @@ class HostBlame:
         return record.suspects.isdisjoint(self._suspects_of(group))
 
     def record_login(self, record: LeaseRecord) -> None:
-        """End the host's row of failed machines, because a machine there has answered."""
+        """Reset the host's count of failed machines, because a machine there has answered."""
         with self._lock:
             self._strikes.pop((group_key(record.identity), record.host), None)
 

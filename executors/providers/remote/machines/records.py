@@ -121,9 +121,9 @@ class LeaseRecord(Struct):
     avoided: frozenset[str] = frozenset()
     """The hosts that the order for this machine has asked to avoid."""
     suspects: frozenset[str] = frozenset()
-    """Those of `avoided` that are only suspected."""
+    """The avoided hosts that are only suspected of a fault, and so are avoided for a time."""
     last_resorts: frozenset[str] = frozenset()
-    """Those of `suspects` that are better than waiting for another host."""
+    """The suspected hosts that this machine may still use if no other host has capacity."""
     replace_at: float | None = None
     """The monotonic time at which to replace the machine, if it cannot start on its host."""
 
