@@ -124,6 +124,13 @@ class NodeObserved(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
+class GetStatus(Struct, frozen=True, gc=False, tag=True):
+    """Asks a `ClusterActor` for the `ClusterStatus`.  With `details`, providers are asked too."""
+
+    details: bool = False
+
+
+@final
 class Trigger(Struct, frozen=True, gc=False, tag=True):
     """Asks the actor that manages the cluster to plan its next steps after a possible change."""
 
