@@ -57,6 +57,8 @@ class WaitKind(StrEnum):
     """The node's job is not submitted until the login node has built an environment."""
     PROVIDER = auto()
     """The node waits until a provider in its group's list may be used and has capacity."""
+    EARLIER_CALL = auto()
+    """After a takeover, the node waits for a provider call that the closed cluster still makes."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
@@ -179,6 +181,7 @@ class WaitCause(StrEnum):
     POOL = auto()
     REPORT_READY = auto()
     STOPPED = auto()
+    EARLIER_CALL = auto()
 
     # What only a provider knows.
     QUEUE = auto()

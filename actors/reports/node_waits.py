@@ -40,6 +40,7 @@ _PHRASES = _STEPS | {
     WaitCause.POOL: "a machine of its pool (`reuse`)",
     WaitCause.REPORT_READY: "the host program to call report_ready",
     WaitCause.STOPPED: "a request to start it, because it was stopped",
+    WaitCause.EARLIER_CALL: "a call that an earlier cluster began before it was closed",
     WaitCause.QUEUE: "its turn in a queue, or a quota",
     WaitCause.SCHEDULER: "the scheduler to answer, or to prepare its machine",
     WaitCause.SLOT: "a free slot on a host",
@@ -59,6 +60,7 @@ _CAUSE_OF_KIND = {
     WaitKind.CORDONED_SLOT: WaitCause.CORDONED,
     WaitKind.CORDONED_GPUS: WaitCause.CORDONED,
     WaitKind.NEVER_STARTS: WaitCause.NEVER_STARTS,
+    WaitKind.EARLIER_CALL: WaitCause.EARLIER_CALL,
 }
 
 
@@ -89,7 +91,8 @@ class NodeWait(Struct, frozen=True, gc=False):
     @property
     def text(self) -> str:
         """Describe the wait without naming the node, such as "waits for a free slot on a host"."""
-        source = "its provider reports that it " if self.by_provider else ""
+        is_quoted = self.by_provider and self.cause is not WaitCause.EARLIER_CALL
+        source = "its provider reports that it " if is_quoted else ""
         if self.cause is None:
             return f"{source}waits no longer"
         time = format_duration(self.until - self.at) if self.until else ""

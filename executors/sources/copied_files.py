@@ -183,7 +183,7 @@ def _state_file_names(names: Collection[str]) -> set[str]:
         store + suffix
         for store in stores
         if f"{store}.code" in names or f"{store}.logs" in names
-        for suffix in ("", ".changes", ".new", ".code", ".logs")
+        for suffix in ("", ".changes", ".new", ".code", ".logs", ".calls")
     }
 
 

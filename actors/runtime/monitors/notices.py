@@ -146,6 +146,9 @@ class ProviderNotices:
 
         def machine_key_of(node: LogicalNodeId) -> tuple[LogicalNodeId, int | None]:
             """Return the name and attempt under which the provider knows this node's machine."""
+            own = node, attempts.get(node)
+            if own in waits and waits[own][0].kind is WaitKind.EARLIER_CALL:
+                return own
             # For a task in a pool, use the pool's node on which the task runs, because the provider
             # reports wait reasons under that node's name.
             owner = LogicalNodeId(owners.get(node, node))

@@ -1,0 +1,136 @@
+"""Keeps a cluster from repeating a provider call that a closed cluster is still making.
+
+Closing cannot stop a call.  So for each call that outlasts the close and may acquire something,
+the process keeps a file `STORE.calls/ATTEMPT.RANDOM` locked until the call returns.  The lock also
+ends with the process, so a takeover after a kill or an exit waits for nothing.
+
+The files are made before the store is unlocked, so the next cluster needs to list them only once.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cluster_reconciler.actors.runtime.errors import LeftLease, StartFailed
+from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
+from cluster_reconciler.actors.runtime.takeover.leases import (
+    ResumedRun,
+    possible_lease_of,
+    start_call_in_thread,
+)
+from cluster_reconciler.actors.store.file_lock import is_locked, locked_file
+from cluster_reconciler.executors.operations.checked_provider import CallFailed
+from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.messages import AttemptIdentity, EffectError, NodeAttemptId, WaitKind
+
+CALL = "a provider call of the cluster that was closed before this one"
+
+
+class RunningCalls:
+    """Tracks this cluster's acquiring calls, and those of closed clusters.  It is thread-safe."""
+
+    def __init__(self, resumed: ResumedRun, notices: ProviderNotices) -> None:
+        """Find the calls of closed clusters.  The store must be locked."""
+        self._folder, self._notices = Path(f"{resumed.store.path}.calls"), notices
+        self._lock = threading.Lock()
+        self._own: dict[ExitStack, NodeAttemptId] = {}
+        self._is_closed = False
+        self._markers = self._sweep_markers()
+        self._inherited = [a for a in resumed.first.attempts if self._markers_of(a.identity)]
+        self._awaited = {earlier.identity for earlier in self._inherited}
+        self._since = time.monotonic()
+        self._may_appear: list[LeftLease] = []
+
+    def must_wait(self, identity: AttemptIdentity, limit: timedelta) -> bool:
+        """Return whether the attempt still waits for a closed cluster's call, and show that."""
+        if identity not in self._awaited:
+            return False
+        left_s = limit.total_seconds() - (time.monotonic() - self._since)
+        is_running = self._is_running(identity)
+        if is_running and left_s > 0:
+            self._notices.waits(identity, Wait(CALL, left_s, kind=WaitKind.EARLIER_CALL))
+            return True
+        self._awaited.discard(identity)
+        self._notices.waits(identity, None)
+        if is_running:
+            logger.warning(
+                "{}: {} has not returned within operation_timeout, and is awaited no longer; end "
+                "the program that makes the call, and check the provider for a second machine",
+                identity,
+                CALL,
+            )
+        return False
+
+    def note_running_creates(self) -> None:
+        """Note which machines a closed cluster is still creating.
+
+        Call this before a drain's last listing, which would miss a machine that appears after it.
+        """
+        self._may_appear = [
+            possible_lease_of(earlier, f"{CALL} has not returned")
+            for earlier in self._inherited
+            if earlier.lease is None and self._is_running(earlier.identity)
+        ]
+
+    def with_noted_creates(self, left: tuple[LeftLease, ...]) -> tuple[LeftLease, ...]:
+        """Return `left` together with the machines that `note_running_creates` has found."""
+        known = {lease.identity for lease in left}
+        return (*left, *(lease for lease in self._may_appear if lease.identity not in known))
+
+    @contextmanager
+    def track(self, attempt: NodeAttemptId) -> Iterator[None]:
+        """Surround a call that may acquire something.  Raises CallFailed after `hand_over`."""
+        cleanup = ExitStack()
+        with self._lock:
+            if self._is_closed:
+                raise CallFailed(EffectError("the cluster is closed", not_run=True))
+            self._own[cleanup] = attempt
+        try:
+            yield
+        finally:
+            with self._lock, suppress(OSError), cleanup:
+                del self._own[cleanup]
+
+    def hand_over(self, timeout: timedelta) -> None:
+        """Mark the calls that still run.  Call this before the store is unlocked."""
+        with self._lock:
+            self._is_closed = True
+            if not (self._own or self._markers):
+                return
+        try:
+            start_call_in_thread(timeout, "the close", f"write {self._folder}", self._mark_calls)()
+        except StartFailed as failed:
+            logger.warning("the next cluster may repeat an unfinished provider call: {}", failed)
+
+    def _mark_calls(self) -> None:
+        self._sweep_markers()
+        with self._lock:
+            for cleanup, attempt in self._own.items():
+                self._folder.mkdir(0o700, exist_ok=True)
+                marker = self._folder / f"{attempt}.{os.urandom(6).hex()}"
+                cleanup.callback(marker.unlink)
+                cleanup.enter_context(locked_file(marker))
+
+    def _sweep_markers(self) -> list[Path]:
+        """Delete the markers of ended processes, and their folder if empty.  Return the others."""
+        running = []
+        with suppress(OSError):
+            for marker in self._folder.glob("[0-9]*.*"):
+                if is_locked(marker):
+                    running.append(marker)
+                else:
+                    with suppress(OSError):
+                        marker.unlink()
+            self._folder.rmdir()
+        return running
+
+    def _markers_of(self, identity: AttemptIdentity) -> list[Path]:
+        return [marker for marker in self._markers if marker.stem == str(identity.attempt)]
+
+    def _is_running(self, identity: AttemptIdentity) -> bool:
+        return any(map(is_locked, self._markers_of(identity)))
