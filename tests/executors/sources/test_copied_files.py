@@ -97,6 +97,7 @@ def test_copying_code_ignores_the_git_fsmonitor_hook_and_the_git_index_file_vari
 
 def test_the_store_of_a_program_is_not_copied_but_other_locks_and_logs_are(tmp_path):
     ours = ["s.json", "s.json.changes", "s.json.code/trees/a", "s.json.logs/runs/run/status.json"]
+    ours += ["s.json.calls/3.0a1b"]
     theirs = ["s.json.lock", "train", "train.logs/a", "uv", "uv.lock"]
     write(tmp_path, dict.fromkeys([*ours, *theirs], ""))
 
