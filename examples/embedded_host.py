@@ -19,6 +19,7 @@ import pykka
 
 from cluster_reconciler import (
     Cluster,
+    ClusterActor,
     ClusterEvent,
     ClusterLike,
     ClusterShape,
@@ -26,6 +27,7 @@ from cluster_reconciler import (
     Group,
     ProcessProvider,
 )
+from cluster_reconciler.messages import GetStatus, OrderNodes, UpdateDesired
 
 SILENT_TICKS_MAX = 30
 """A member is lost after this many ticks without a heartbeat.  The host ticks once a second."""
@@ -52,25 +54,39 @@ class Tick:
 
 
 class Host(pykka.ThreadingActor):
-    """Keeps the list of members, and leaves machines, retries and cleanup to the cluster."""
+    """Keeps the list of members, and leaves machines, retries and cleanup to the reconciler."""
 
-    def __init__(self, start_cluster: Callable[..., ClusterLike]) -> None:
+    def __init__(
+        self,
+        start_cluster: Callable[..., ClusterLike],
+        shape_for: Callable[[int], ClusterShape],
+        *,
+        drain: bool = True,
+    ) -> None:
+        """`shape_for` takes the number of workers.  With `drain`, the machines go with the host."""
         super().__init__()
         self.members: dict[tuple[str, int], int] = {}
         """The ticks since the last heartbeat, by node and attempt."""
         self.results: dict[str, str] = {}
-        self.cluster = start_cluster(on_event=self.actor_ref, membership="host")
+        self._shape_for = shape_for
+        self.cluster = start_cluster(shape_for(2), on_event=self.actor_ref, membership="host")
+        self.reconciler = ClusterActor.start(self.cluster, drain=drain)
+
+    def on_stop(self) -> None:
+        """Stop the reconciler, which closes its cluster."""
+        self.reconciler.stop()
 
     def on_receive(self, message: object) -> None:
         """Handle one of the host's own messages, or an event of the cluster."""
         match message:
             case Heartbeat(node, attempt):
-                if (node, attempt) in self.members or self.cluster.report_ready(node, attempt):
+                ready = OrderNodes("ready", (node,), attempt=attempt)
+                if (node, attempt) in self.members or self.reconciler.ask(ready):
                     self.members[node, attempt] = 0
             case Tick():
                 self._drop_silent_members()
             case Rescale(count):
-                self.cluster.scale(worker=count)
+                self.reconciler.tell(UpdateDesired(self._shape_for(count)))
             case ClusterEvent(
                 kind=EventKind.FAILED | EventKind.DELETING | EventKind.RESTARTED,
                 node=str(node),
@@ -85,7 +101,8 @@ class Host(pykka.ThreadingActor):
             self.members[node, attempt] += 1
             if self.members[node, attempt] >= SILENT_TICKS_MAX:
                 del self.members[node, attempt]
-                self.cluster.report_lost(node, attempt, "its heartbeats have stopped")
+                reason = "its heartbeats have stopped"
+                self.reconciler.tell(OrderNodes("lost", (node,), attempt=attempt, reason=reason))
 
 
 WORKER = """
@@ -99,12 +116,12 @@ while True:
 """
 
 
-def first_shape(address: str, provider: str = "process") -> ClusterShape:
-    """Return a shape with one job, and two workers that send heartbeats to `address`."""
+def shape(workers: int, *, address: str, provider: str = "process") -> ClusterShape:
+    """Return a shape with one job, and workers that send heartbeats to `address`."""
     worker = shlex.join([sys.executable, "-c", WORKER, address])
     return ClusterShape(
         groups=[
-            Group("worker", count=2, command=worker, provider=provider),
+            Group("worker", count=workers, command=worker, provider=provider),
             Group("index", command="echo done", restart="on-failure", retries=1, provider=provider),
         ]
     )
@@ -131,23 +148,25 @@ def run_host(folder: Path, *, rescale: int | None = None, drain: bool = True) ->
     address = folder / "host.sock"
     start_cluster = partial(
         Cluster.start,
-        first_shape(str(address)),
         providers=[ProcessProvider(unattended=120)],  # Workers outlive the host by two minutes.
         store=folder / "store.json",
         resume=True,
     )
-    host = Host.start(start_cluster)
+    host = Host.start(start_cluster, partial(shape, address=str(address)), drain=drain)
     view = host.proxy()
-    cluster = view.cluster.get()
+    cluster, reconciler = view.cluster.get(), view.reconciler.get()
+
+    def is_done() -> bool:
+        return bool(view.results.get()) and reconciler.ask(GetStatus()).converged
+
     try:
         if rescale is not None:
             host.ask(Rescale(rescale))
-        serve(host, address, lambda: bool(view.results.get()) and cluster.status().converged)
+        serve(host, address, is_done)
         members = ", ".join(f"{node}#{attempt}" for node, attempt in sorted(view.members.get()))
         print(f"members: {members}; results: {view.results.get()}")
     finally:
-        cluster.close(drain=drain)
-        host.stop()
+        pykka.ActorRegistry.stop_all()
     print(f"the host program has stopped; {len(cluster.possibly_left())} machines are left")
 
 

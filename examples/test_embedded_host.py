@@ -1,7 +1,9 @@
 """Tests of `embedded_host.py` by injected messages, without processes, sockets or real time."""
 
+from functools import partial
+
 import pytest
-from embedded_host import SILENT_TICKS_MAX, Heartbeat, Host, Rescale, Tick, first_shape
+from embedded_host import SILENT_TICKS_MAX, Heartbeat, Host, Rescale, Tick, shape
 
 from cluster_reconciler import JobsFailed, NotConverged
 from cluster_reconciler.actors.testing.world import SteppingWorld
@@ -11,11 +13,11 @@ class Bench:
     """A real host actor on a simulated cluster."""
 
     def __init__(self):
-        self.host = Host.start(self._start_cluster)
+        self.host = Host.start(self._start_cluster, partial(shape, address="", provider="memory"))
         self.view = self.host.proxy()
 
-    def _start_cluster(self, **options):
-        self.world = SteppingWorld(first_shape("unused", provider="memory"), **options)
+    def _start_cluster(self, first_shape, **options):
+        self.world = SteppingWorld(first_shape, **options)
         return self.world.cluster
 
     def send(self, *messages):
@@ -34,12 +36,12 @@ class Bench:
 def bench():
     bench = Bench()
     try:
-        with bench.world.cluster:  # Its end drains, and fails if a machine is left.
-            bench.world.settle()
-            bench.send(bench.heartbeat("worker-0"), bench.heartbeat("worker-1"))
-            yield bench
+        bench.world.settle()
+        bench.send(bench.heartbeat("worker-0"), bench.heartbeat("worker-1"))
+        yield bench
     finally:
         bench.host.stop()
+    assert not bench.world.live, "stopping the host must remove every machine"
 
 
 def test_a_new_worker_is_ready_only_after_its_heartbeat(bench):

@@ -9,7 +9,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost, StatusQuery
 from cluster_reconciler.actors.driver.logged_actions import completed_record, failed_record
-from cluster_reconciler.actors.driver.outputs import Output, Reply
+from cluster_reconciler.actors.driver.outputs import Answered, Expire, Output, Reply, Withdraw
 from cluster_reconciler.actors.driver.story import History, summarize_message
 from cluster_reconciler.actors.driver.waits import WaitWatcher
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -89,8 +89,11 @@ class DriverActor(ContainedActor):
             if self.changed is not None:
                 self.changed(driver.touched)
             if type(message) is Asked:
+                if message.on_refusal is not None and driver.refusal is not None:
+                    message.on_refusal(driver.refusal)
                 outputs = self._finish_request(message, delivery, outputs)
-            execute_driver_outputs(outputs, driver, delivery.at, self._host)
+            on_answer = None if record is None else self._log_unsent_call
+            execute_driver_outputs(outputs, driver, delivery.at, self._host, on_answer)
         except BaseException as error:
             self.raised = f"{type(error).__name__}: {error}"
             if self._record is not None:
@@ -119,6 +122,12 @@ class DriverActor(ContainedActor):
             self._history.add(summarize_message(delivery, is_refused=not is_answered))
         wall = self.wall
         return [_with_wall_clock_times(output, wall) for output in outputs] if wall else outputs
+
+    def _log_unsent_call(self, answer: Answered) -> None:
+        """Say in the mailbox log if an operation was cancelled while it still waited its turn."""
+        if answer.never_runs and isinstance(output := answer.output, Expire | Withdraw):
+            subject = f"{self.system.run.prefix}{output.node} attempt {output.operation.attempt}"
+            logger.trace("{}: {} is cancelled, provider not called", subject, output.operation)
 
     def log_record(self, record: MailboxRecord) -> None:
         """Keep the record until the driver has handled its message, and the result is known."""

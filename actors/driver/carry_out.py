@@ -4,7 +4,7 @@ The runtime, the stepped clusters of tests, the bench and the replay of a trace 
 each with a `DriverHost` of its own.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import InvalidStateError
 from contextlib import suppress
 from datetime import datetime
@@ -28,12 +28,17 @@ from cluster_reconciler.actors.reports.events import ClusterEvent
 
 
 def execute_driver_outputs(
-    outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost
+    outputs: Sequence[Output],
+    driver: Driver,
+    now: datetime,
+    host: DriverHost,
+    on_answer: Callable[[Answered], None] | None = None,
 ) -> None:
     """Have `host` execute `outputs`, the instructions that the driver has returned, in order.
 
     Some instructions get an immediate answer, such as whether a cancellation worked.  The driver
-    handles that answer at once, so that a trace records it together with its cause.
+    handles that answer at once, so that a trace records it together with its cause.  `on_answer`
+    gets the answer first.
 
     If an instruction raises an exception, the rest are still executed, because the driver already
     assumes that they were.  The first exception is then re-raised.
@@ -54,7 +59,9 @@ def execute_driver_outputs(
             elif type(output) is Defect:
                 raise output.error
             elif (answer := _dispatch_to_executors(output, host)) is not None:
-                execute_driver_outputs(driver.handle(answer, now), driver, now, host)
+                if on_answer is not None:
+                    on_answer(answer)
+                execute_driver_outputs(driver.handle(answer, now), driver, now, host, on_answer)
         except Exception as error:  # noqa: BLE001 - raised below
             failed = failed or error
     if failed is not None:

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from cluster_reconciler.actors.driver.outputs import Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.system.orders import RequestName, current_order
+from cluster_reconciler.actors.system.orders import RequestName, current_order, refusal_listener
 from cluster_reconciler.decider import ExpandedShape, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.orders.shapes import EarlierSuccess
 from cluster_reconciler.messages import (
@@ -20,6 +20,7 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     OperationId,
     PlannedEffect,
+    Refusal,
 )
 from cluster_reconciler.messages.matrix import Rows
 
@@ -107,6 +108,8 @@ class Asked(Struct, frozen=True):
     reply: "Future[object]"
     given_as: RequestName | None = field(default_factory=current_order.get)
     """The name of the sender's command, if `message` alone does not identify it."""
+    on_refusal: Callable[[Refusal], None] | None = field(default_factory=refusal_listener.get)
+    """A function that gets the code of a refusal, before the reply is sent."""
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
         """Handle the request by calling `by(message)`, and return a list with the one reply to

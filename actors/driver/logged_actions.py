@@ -16,10 +16,7 @@ def completed_record(
 ) -> MailboxRecord:
     """Return `record` with the result of `driver.handle(message)`, which returned `outputs`."""
     if driver.refusal is not None:
-        if driver.refusal is Refusal.MALFORMED:
-            # Any field of such a message may hold any text, which could be secret.
-            record = replace(record, attempt=None, operation=None, outcome="")
-        return replace(record, accepted=False, refusal=driver.refusal)
+        return refused_record(record, driver.refusal)
     for output in outputs:
         if isinstance(output, Defect | Reply) and output.error is not None:
             return failed_record(record, output.error)
@@ -29,6 +26,14 @@ def completed_record(
     elif type(message) is DeadlineDue:
         actions = tuple(_missed_deadlines(outputs, driver))
     return replace(record, accepted=True, actions=actions)
+
+
+def refused_record(record: MailboxRecord, refusal: Refusal) -> MailboxRecord:
+    """Return the record of a message that was refused."""
+    if refusal is Refusal.MALFORMED:
+        # Any field of such a message may hold any text, which could be secret.
+        record = replace(record, attempt=None, operation=None, outcome="")
+    return replace(record, accepted=False, refusal=refusal)
 
 
 def failed_record(record: MailboxRecord, error: BaseException) -> MailboxRecord:

@@ -2,9 +2,9 @@
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import cast
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -14,6 +14,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
 from cluster_reconciler.actors.runtime.shape_edits import scaled_shape
+from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.orders import RequestName, label_requests
 from cluster_reconciler.decider import ClusterState, RetryPolicy
 from cluster_reconciler.decider.state import has_unfetched_outputs, has_unread_result
@@ -32,6 +33,23 @@ from cluster_reconciler.messages.shape import to_builtin_timedelta
 
 LOST = "the program has reported it as lost"
 NO_JOB = 'there is no job to wait for; a job has restart = "on-failure"'
+
+
+class OwnerHandle(NamedTuple):
+    """What a `ClusterActor` needs of its cluster, besides the public methods."""
+
+    system: ActorSystem
+    is_test: bool
+    ask: Callable[[object], object]
+    """Sends the driver a request, and returns the answer."""
+    begin_drain: Callable[[], object]
+    """Begins to delete all nodes, without waiting for them to go."""
+    call_at_end: Callable[[Callable[[], None]], None]
+    """Registers a function to call when the cluster has closed or crashed."""
+    close: Callable[[bool, threading.Thread], None]
+    """Calls `close(drain)` for another thread, which may be waiting.  If that thread is the
+    receiver of the events, the cluster therefore does not wait for the receiver.
+    """
 
 
 class ClusterRequests(ABC):
@@ -58,6 +76,14 @@ class ClusterRequests(ABC):
     @abstractmethod
     def update_desired(self, shape: ClusterShape, *, restart: bool = True) -> None:
         """Ask the driver to make the cluster's nodes match `shape` from now on."""
+
+    @abstractmethod
+    def status(self, *, details: bool = True) -> ClusterStatus:
+        """Return the status of the cluster and its nodes."""
+
+    @abstractmethod
+    def _owner_handle(self) -> OwnerHandle:
+        """Return what only a `ClusterActor` may use.  Raises ClusterClosed or DriverDied."""
 
     def _node_statuses(self) -> tuple[NodeStatus, ...]:
         """Return each node's status, once the driver has handled all earlier messages."""
@@ -88,7 +114,7 @@ class ClusterRequests(ABC):
         wanted = {**(counts or {}), **more}
         with self._scaling:
             shape = scaled_shape(self.shape, wanted)
-            with label_requests(RequestName("scale", _checked_node_or_group_names(wanted))):
+            with label_requests(RequestName("scale", checked_node_or_group_names(wanted))):
                 self.update_desired(shape)
 
     def remove_nodes(self, nodes: str | Iterable[str]) -> None:
@@ -101,7 +127,7 @@ class ClusterRequests(ABC):
         # `scale` reads the whole shape and writes it back.  Hold its lock, so that it cannot
         # overwrite the count that this removal lowers.
         with self._scaling:
-            self._ask(OrderNodes("remove", _checked_node_or_group_names(nodes)))
+            self._ask(OrderNodes("remove", checked_node_or_group_names(nodes)))
 
     def restart(
         self, nodes: str | Iterable[str], *, attempt: int | None = None, restarts: int | None = None
@@ -124,9 +150,9 @@ class ClusterRequests(ABC):
         """
         if attempt is not None or restarts is not None:
             return self._request_for_attempt(
-                attempt, OrderNodes("restart", _checked_node_or_group_names(nodes)), restarts
+                attempt, OrderNodes("restart", checked_node_or_group_names(nodes)), restarts
             )
-        names, present = _checked_node_or_group_names(nodes), self._node_statuses()
+        names, present = checked_node_or_group_names(nodes), self._node_statuses()
         # Replace only the machines that a scheduler can never start (`unfit`).  Other waiting nodes
         # keep their place in the scheduler's queue.
         unfit = tuple(node.node for node in present if node.wait_kind is WaitKind.NEVER_STARTS)
@@ -139,7 +165,7 @@ class ClusterRequests(ABC):
         They stay stopped until `start_nodes` is called, even if the shape changes.  This returns
         once the request is accepted.  `attempt`, the result and the errors are as for `restart`.
         """
-        return self._send_request(OrderNodes("stop", _checked_node_or_group_names(nodes)), attempt)
+        return self._send_request(OrderNodes("stop", checked_node_or_group_names(nodes)), attempt)
 
     def cancel(self, jobs: str | Iterable[str], *, attempt: int | None = None) -> bool:
         """Give up the jobs with these names, groups or settings, such as "lr=1e-6".
@@ -148,7 +174,7 @@ class ClusterRequests(ABC):
         A job that has succeeded keeps its result.  `start_nodes` undoes this.  It returns once the
         request is accepted.  `attempt`, the result and the errors are as for `restart`.
         """
-        return self._send_request(OrderNodes("cancel", _checked_node_or_group_names(jobs)), attempt)
+        return self._send_request(OrderNodes("cancel", checked_node_or_group_names(jobs)), attempt)
 
     def report_ready(self, node: str, attempt: int, *, restarts: int | None = None) -> bool:
         """Declare a node ready.  Return False if the attempt is over.
@@ -158,7 +184,7 @@ class ClusterRequests(ABC):
         often.
         """
         return self._request_for_attempt(
-            attempt, OrderNodes("ready", _checked_node_or_group_names(node)), restarts
+            attempt, OrderNodes("ready", checked_node_or_group_names(node)), restarts
         )
 
     def report_lost(
@@ -171,7 +197,7 @@ class ClusterRequests(ABC):
         # Escape characters that UTF-8 cannot encode, so that the reason can be stored.
         text = str(reason).encode(errors="backslashreplace").decode()
         return self._request_for_attempt(
-            attempt, OrderNodes("lost", _checked_node_or_group_names(node), reason=text), restarts
+            attempt, OrderNodes("lost", checked_node_or_group_names(node), reason=text), restarts
         )
 
     def _send_request(self, order: OrderNodes, attempt: int | None) -> bool:
@@ -201,21 +227,21 @@ class ClusterRequests(ABC):
 
     def close_matrix(self, group: str) -> None:
         """Stop waiting for more rows in this group, so that the run finishes with its jobs."""
-        self._ask(OrderNodes("close", _checked_node_or_group_names(group)))
+        self._ask(OrderNodes("close", checked_node_or_group_names(group)))
 
     def cancel_waiting(self, nodes: str | Iterable[str]) -> list[str]:
         """Cancel each named task whose setup or command has not begun, and return their names."""
         return cast(
-            "list[str]", self._ask(OrderNodes("withdraw", _checked_node_or_group_names(nodes)))
+            "list[str]", self._ask(OrderNodes("withdraw", checked_node_or_group_names(nodes)))
         )
 
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
         """Start these stopped or cancelled nodes or groups.  Errors are those of `restart`."""
-        self._ask(OrderNodes("start", _checked_node_or_group_names(nodes)))
+        self._ask(OrderNodes("start", checked_node_or_group_names(nodes)))
 
     def resume_hosts(self, hosts: str | Iterable[str]) -> None:
         """Allow jobs again on these hosts, which were avoided after failures."""
-        self._ask(OrderNodes("resume", _checked_node_or_group_names(hosts)))
+        self._ask(OrderNodes("resume", checked_node_or_group_names(hosts)))
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the failed jobs again with the latest code.  `nodes` limits which jobs are chosen."""
@@ -227,14 +253,17 @@ class ClusterRequests(ABC):
         }
         if nodes is not None or failed:
             self._request_with_latest_code(
-                OrderNodes(
-                    "rerun", _checked_node_or_group_names(failed if nodes is None else nodes)
-                )
+                OrderNodes("rerun", checked_node_or_group_names(failed if nodes is None else nodes))
             )
 
     def _has_jobs(self) -> bool:
         """Return whether the cluster has jobs, or an open matrix that may get some."""
         return expects_jobs(self._view)
+
+
+def owner_handle_of(cluster: ClusterRequests) -> OwnerHandle:
+    """Return what only a `ClusterActor` may use.  Raises ClusterClosed or DriverDied."""
+    return cluster._owner_handle()
 
 
 def expects_jobs(view: DriverView) -> bool:
@@ -285,7 +314,7 @@ def _checked_int(name: str, value: object) -> int:
     return value
 
 
-def _checked_node_or_group_names(nodes: object) -> tuple[str, ...]:
+def checked_node_or_group_names(nodes: object) -> tuple[str, ...]:
     """Return one or several node or group names as a tuple.  Raise ShapeError for a non-string."""
     names = tuple(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str) else (nodes,)
     if not all(isinstance(name, str) for name in names):

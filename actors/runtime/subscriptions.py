@@ -288,11 +288,13 @@ class UnreadEvents:
             numbered = [entry for lane in self._lanes for entry in lane.take_all()]
         return [event for _, event in sorted(numbered, key=itemgetter(0))]
 
-    def get(self) -> tuple[ClusterEvent, ...]:
-        """Wait for the next events and return them.  The result is empty if no more will come."""
+    def get(self, is_wanted: Callable[[], bool] = lambda: True) -> tuple[ClusterEvent, ...]:
+        """Wait for the next events and return them.  The result is empty if no more will come, or
+        if `is_wanted`, which is checked every second, becomes false.
+        """
         with self._changed:
             while not (filled := [lane for lane in self._lanes if lane.events]):
-                if self._closed:
+                if self._closed or not is_wanted():
                     return ()
                 # Wait in short steps, so that signal handlers can run in between.
                 self._changed.wait(timeout=1.0)

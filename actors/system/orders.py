@@ -1,11 +1,11 @@
 """Names the request that a message carries, for the mailbox log and the nodes' histories."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
-from cluster_reconciler.messages import NodeObserved, OrderNodes, OutputsAbandoned
+from cluster_reconciler.messages import NodeObserved, OrderNodes, OutputsAbandoned, Refusal
 
 _METHOD_OF_VERB = {
     "stop": "stop_nodes",
@@ -27,6 +27,7 @@ _METHOD_OF_TYPE = {
     "UpdateRetry": "update_retry",
     "AddRows": "add_rows",
     "Drain": "drain",
+    "GetStatus": "status",
 }
 """The method that sends each other type of request.  The keys are type names, because some of the
 types belong to the driver, which imports this package.
@@ -43,6 +44,11 @@ class RequestName(NamedTuple):
 
 current_order: ContextVar[RequestName | None] = ContextVar("current_order", default=None)
 """The request that the caller is making through another method, as `scale` does."""
+
+refusal_listener: ContextVar[Callable[[Refusal], None] | None] = ContextVar(
+    "refusal_listener", default=None
+)
+"""A function that gets the code if the driver refuses one of the caller's requests."""
 
 
 @contextmanager

@@ -1,12 +1,14 @@
 """Gives a test cluster's events to the code under test, without a thread of its own."""
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pykka
 
 from cluster_reconciler.actors.reports.events import ClusterEvent
-from cluster_reconciler.actors.runtime.receiver import Receiver, checked_receiver, is_calling_actor
+from cluster_reconciler.actors.runtime.receiver import Receiver, checked_receiver, runs_in
 
 HANDLING_MAX_S = 120
 """The real seconds that an actor may take for one event, before the test fails."""
@@ -46,13 +48,30 @@ class SteppedEventDelivery:
         if self._receiver is not None:
             self._waiting.append(event)
 
+    @contextmanager
+    def postponed(self, caller: threading.Thread) -> Iterator[None]:
+        """Deliver the events only after the block, which works for the waiting thread `caller`.
+
+        An error of the receiver then cannot interrupt the block.
+        """
+        receiver, was_delivering, self._is_delivering = self._receiver, self._is_delivering, True
+        try:
+            yield
+        finally:
+            self._is_delivering = was_delivering
+            if isinstance(receiver, pykka.ActorRef) and runs_in(receiver, caller):
+                # The receiver waits for this block, so only put the events into its mailbox.
+                while self._waiting:
+                    receiver.ask(self._waiting.popleft(), block=False)
+            self.deliver()
+
     def deliver(self) -> None:
         """Pass the queued events to the receiver, and re-raise any error from its handler.
 
         Do nothing if the receiver itself is calling.
         """
         receiver = self._receiver
-        if receiver is None or self._is_delivering or is_calling_actor(receiver):
+        if receiver is None or self._is_delivering or runs_in(receiver, threading.current_thread()):
             return
         self._is_delivering = True
         try:

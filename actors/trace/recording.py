@@ -35,6 +35,7 @@ from cluster_reconciler.messages import (
     Drain,
     ExecutorResult,
     LogicalNodeId,
+    NodeObserved,
     OperationId,
     OrderNodes,
     PlannedEffect,
@@ -253,7 +254,8 @@ def _unwrap_request(asked: Asked) -> object:
     read-only request, since that changes nothing.
     """
     if asked.reply.cancelled() or not isinstance(
-        asked.message, UpdateDesired | UpdateRetry | KeepResults | AddRows | Drain | OrderNodes
+        asked.message,
+        UpdateDesired | UpdateRetry | KeepResults | AddRows | Drain | OrderNodes | NodeObserved,
     ):
         return None
     return asked.message

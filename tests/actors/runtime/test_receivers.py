@@ -6,7 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pykka
 import pytest
 
-from cluster_reconciler.actors.runtime.receiver import FINISH_S, EventDelivery, is_calling_actor
+from cluster_reconciler.actors.runtime.receiver import FINISH_S, EventDelivery, runs_in
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.support.background import Loop
 from tests.kits.runtime.cluster_kit import nodes, start, started
@@ -138,6 +138,9 @@ def test_a_test_cluster_delivers_events_while_another_actor_of_the_receivers_cla
 
 
 def test_an_actor_is_recognised_by_its_instance_whatever_the_threads_name():
+    def is_calling_actor(actor):
+        return runs_in(actor, threading.current_thread())
+
     def rename_and_compare(actor):
         threading.current_thread().name = "renamed"
         return is_calling_actor(actor)

@@ -1,0 +1,169 @@
+"""`ClusterActor`: an ordinary pykka actor that owns a cluster, for host programs that use pykka.
+
+It stands in front of the cluster's methods, and is not the driver.  So a request returns only once
+it is stored, and nothing that a host program does to pykka's registry can stop the driver before
+its machines are gone.
+"""
+
+import threading
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+import pykka
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.logged_actions import failed_record, refused_record
+from cluster_reconciler.actors.embedding.host_messages import MessageRefused, handle_host_message
+from cluster_reconciler.actors.embedding.inbox import Inbox, Letter
+from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError, DriverDied
+from cluster_reconciler.actors.runtime.orders import ClusterRequests, owner_handle_of
+from cluster_reconciler.actors.system.actor import name_sender
+from cluster_reconciler.actors.system.log import DeduplicatingLog, log_mailbox_record
+from cluster_reconciler.actors.system.mailbox import Delivery, MailboxRecord, ProviderCallInfo
+from cluster_reconciler.actors.system.orders import refusal_listener
+from cluster_reconciler.executors.operations.checked_provider import describe_error
+from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.messages import Refusal, ShapeRefused
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
+
+NAME = "cluster"
+"""The actor's name in the mailbox log."""
+
+
+class ClusterActor(pykka.ThreadingActor):
+    """Owns a real cluster or a test cluster.  `ClusterActor.start(cluster)` returns its `ActorRef`.
+
+    It takes the messages `UpdateDesired`, `OrderNodes`, `NodeObserved`, `GetStatus` and `Drain`.
+    `ask` raises a refusal.  After `tell`, a refusal is logged and the actor goes on.
+
+    Stopping the actor calls `cluster.close(drain)`, and the actor stops when its cluster closes or
+    crashes.  On a test cluster, `tell` returns only when the message has been handled.
+    """
+
+    use_daemon_thread = True
+
+    def __init__(self, cluster: "ClusterLike", *, drain: bool = True) -> None:
+        """Raises ValueError for anything but a started cluster, ClusterClosed or DriverDied."""
+        if not isinstance(cluster, ClusterRequests):
+            raise ValueError(
+                "cluster: expected a Cluster, a test cluster or the attribute `sync` of an "
+                f"AsyncCluster, found {type(cluster).__name__}"
+            )
+        self._cluster: ClusterRequests = cluster
+        self._drain, self._handle = drain, owner_handle_of(cluster)
+        self._system = self._handle.system
+        self._log = DeduplicatingLog(self._system.clock)
+        self._refusal: Refusal | None = None
+        """Why the driver has refused the present message, if it has."""
+        self._inbox = Inbox(self._system.ticks, self._reject, is_synchronous=self._handle.is_test)
+        super().__init__()
+        self._handle.call_at_end(self._stop_soon)
+
+    def _create_actor_inbox(self) -> Inbox:  # type: ignore[override]  # pykka's is static
+        return self._inbox
+
+    def on_start(self) -> None:
+        """Let the mailbox log connect this thread's requests to the driver with this actor."""
+        name_sender(NAME)
+        refusal_listener.set(self._note_refusal)
+
+    def on_receive(self, message: object) -> object:
+        """Pass a message to the cluster, and return the answer."""
+        letter = self._inbox.current
+        assert letter is not None, "a message that did not come from the inbox"
+        record, self._refusal = self._begin_record(letter), None
+        try:
+            answer = handle_host_message(self._cluster, self._handle, message)
+        except BaseException as error:
+            self._write_record(record, error)
+            if letter.reply is None:
+                self._report_failed_tell(message, error)
+                return None
+            if isinstance(error, ClusterClosed | DriverDied):
+                raise pykka.ActorDeadError(str(error)) from error
+            if isinstance(error, Exception):
+                raise
+            # pykka would answer SystemExit by stopping every actor of the process.
+            raise ClusterError(f"the request has raised {describe_error(error)}") from error
+        self._write_record(record, None)
+        return answer
+
+    def on_stop(self) -> None:
+        """Close the cluster, and log what remains."""
+        # Answer the waiting senders first, because closing may wait for one of them.
+        self._inbox.close()
+        letter = self._inbox.current
+        try:
+            self._handle.close(self._drain, letter.sender if letter else threading.current_thread())
+        except BaseException as error:  # noqa: BLE001 - pykka would hide it
+            logger.error("the cluster's actor has stopped, but closing failed: {}", _text_of(error))
+        finally:
+            self._inbox.finish_current()
+
+    def on_failure(
+        self,
+        exception_type: type[BaseException] | None,  # noqa: ARG002
+        exception_value: BaseException | None,
+        traceback: TracebackType | None,  # noqa: ARG002
+    ) -> None:
+        """Close the cluster too if pykka ends the actor, as after a failed call through a proxy."""
+        logger.error("the cluster's actor has failed, and stops: {!r}", exception_value)
+        self.on_stop()
+
+    def _stop_soon(self) -> None:
+        self.actor_ref.stop(block=False)
+
+    def _reject(self, letter: Letter) -> None:
+        """Answer or log a message that has arrived too late, because the actor is stopping."""
+        error = pykka.ActorDeadError("the cluster's actor has stopped")
+        if record := self._begin_record(letter):
+            log_mailbox_record(refused_record(record, Refusal.STOPPING))
+        if letter.reply is None:
+            self._report_failed_tell(letter.envelope.message, error)
+        else:
+            letter.reply.set_exception((type(error), error, None))
+
+    def _report_failed_tell(self, message: object, error: BaseException) -> None:
+        is_refusal = isinstance(error, ShapeRefused | ClusterClosed | pykka.ActorDeadError)
+        verb, level = ("was refused", "WARNING") if is_refusal else ("has failed", "ERROR")
+        text = f"the message {type(message).__name__} {verb}: {_text_of(error)}"
+        self._log.write(level, text, self._system.run.prefix + text)
+
+    # -- the mailbox log --------------------------------------------------------------------------
+
+    def _begin_record(self, letter: Letter) -> MailboxRecord | None:
+        """Number the message, and return its record so far, or None if the log is off."""
+        system = self._system
+        # Take a number in any case, so that the log changes no number in a trace.
+        sequence = system.next_sequence()
+        if not logger.is_enabled("TRACE"):
+            return None
+        depth, latency = self._inbox.depth, system.ticks() - letter.sent_at
+        message, now = letter.envelope.message, system.clock.now()
+        delivery = Delivery(message, sequence, now, NAME, "", depth, latency)
+        return delivery.full_record(system.run, lambda _about: ProviderCallInfo())
+
+    def _note_refusal(self, refusal: Refusal) -> None:
+        self._refusal = refusal
+
+    def _write_record(self, record: MailboxRecord | None, error: BaseException | None) -> None:
+        """Complete the record with what has become of its message, and log it."""
+        if record is None:
+            return
+        if isinstance(error, MessageRefused):
+            record = refused_record(record, error.code)
+        elif isinstance(error, ClusterClosed):
+            record = refused_record(record, Refusal.STOPPING)
+        elif self._refusal or isinstance(error, ShapeRefused):
+            record = refused_record(record, self._refusal or Refusal.INVALID_REQUEST)
+        else:
+            record = failed_record(record, error) if error else replace(record, accepted=True)
+        log_mailbox_record(record)
+
+
+def _text_of(error: BaseException) -> str:
+    """Return the message of one of our own errors, and also the class of any other."""
+    is_expected = isinstance(error, ShapeRefused | ClusterError | pykka.ActorDeadError)
+    return str(error) if is_expected else describe_error(error)

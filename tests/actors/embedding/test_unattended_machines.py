@@ -1,0 +1,90 @@
+"""The warnings about machines that a program no longer attends to."""
+
+import os
+import subprocess
+import sys
+
+import pykka
+import pytest
+
+from cluster_reconciler.actors.runtime import receiver
+from tests.kits.log_kit import logged
+from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
+
+PROGRAM = """
+import atexit, os, pykka
+from cluster_reconciler import Cluster, ClusterActor, ClusterShape, Group
+from cluster_reconciler.executors import MemoryProvider
+
+provider = MemoryProvider()
+provider.script.destroy("w-0").play(lambda _call, destroy: print("destroyed") or destroy(), 1)
+shape = ClusterShape(groups=[Group("w", command="serve", provider="memory")])
+cluster = Cluster.start(shape, providers=[provider])
+cluster.wait_converged(100)
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("end", "warns", "destroys"),
+    [
+        ("", True, False),
+        ("raise KeyError", True, False),
+        ("ClusterActor.start(cluster)", True, False),
+        ("ClusterActor.start(cluster); pykka.ActorRegistry.stop_all()", False, True),
+        ("cluster.close(drain=False)", False, False),
+        ("atexit.register(cluster.close, drain=False)", False, False),
+        ("cluster.drain()", False, True),
+    ],
+)
+def test_a_program_that_ends_with_an_open_cluster_names_its_machines(
+    tmp_path, end, warns, destroys
+):
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM + end],
+        env=os.environ | {"XDG_STATE_HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+
+    assert ("may keep running: w-0 at provider memory" in done.stderr) is warns, done.stderr
+    assert done.stdout == ("destroyed\n" if destroys else "")
+
+
+class Fragile(pykka.ThreadingActor):
+    use_daemon_thread = True
+
+    def on_receive(self, message):
+        if message == "crash":
+            raise KeyError(message)
+
+
+def test_a_quiet_cluster_warns_when_the_actor_that_gets_its_events_has_died(monkeypatch):
+    monkeypatch.setattr(receiver, "ORDERLY_STOP_S", 0)
+    host = Fragile.start()
+    with started(on_event=host) as cluster, logged("WARNING") as lines:
+        host.tell("crash")
+
+        [warning] = until(lambda: cluster.status().warnings)
+
+        assert "the actor Fragile has stopped" in warning
+        until(lambda: any(warning in line for line in lines))
+        assert cluster.status().counts.ready == 1
+
+
+@pytest.mark.parametrize("drain", [True, False])
+def test_stopping_the_receiver_just_before_the_cluster_causes_no_warning(monkeypatch, drain):
+    monkeypatch.setattr(receiver, "ORDERLY_STOP_S", NEVER_S)
+    host = Fragile.start()
+    cluster = started(on_event=host)
+
+    with logged("INFO") as lines:
+        host.stop()
+        cluster.scale(g=2)
+        cluster.close(drain)
+        until(lambda: any("Fragile has stopped" in line for line in lines))
+
+    assert not [line for line in lines if line.startswith("WARNING")]
