@@ -277,8 +277,8 @@ def _hash_node(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
 
     Fields that older releases lacked are hashed only if set, so that old traces stay valid.
 
-    `under_repair` and `exited` are skipped, because they follow from the messages already recorded.
-    Field names are skipped too, which halves the work.
+    `under_repair`, `exited` and `is_loss_confirmed` are skipped, because they follow from the
+    messages already recorded.  Field names are skipped too, which halves the work.
     """
     if node is None:
         return _checksum((node_id, None))

@@ -282,9 +282,13 @@ def _check_ready(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _check_under_repair_flag(node_id: LogicalNodeId, node: ManagedNode) -> None:
-    """Assert that a node marked as being replaced after a loss is not ready or newly failed."""
+    """Assert that a node marked as being replaced after a loss is not ready or newly failed, and
+    that only a real loss is marked as confirmed.
+    """
     over = node.record.ready or (node.record.failed_at is not None and not _is_deleting(node))
     assert not (node.under_repair and over), f"{node_id}: under repair, but ready or failed"
+    was_lost = node.ready_at is not None and node.record.failed_at is not None
+    assert was_lost or not node.is_loss_confirmed, f"{node_id}: a confirmed loss, but never lost"
 
 
 def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:

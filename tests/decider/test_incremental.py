@@ -11,8 +11,10 @@ from hypothesis import strategies as st
 from cluster_reconciler.decider import incremental
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from tests.kits.decider.incremental_worlds import (
+    GROUPS,
     NAMES,
     Judge,
+    Lose,
     MadeStates,
     Plan,
     Put,
@@ -55,12 +57,14 @@ MOMENTS = (0, 1, 50, 51, 1_000)
 NODES = st.sampled_from(NAMES)
 COUNTS = st.sampled_from(((2, 2), (2, 2), (3, 1), (1, 3), (0, 0)))
 LIMITS = st.tuples(st.integers(1, 3), st.integers(1, 2))
+SHARES = st.sampled_from((1 / 3, 1 / 3, 0.5))
 ACTS = st.one_of(
     st.builds(Put, NODES, st.integers(0, len(cases()) - 1), st.integers(0, 2)),
     st.builds(Put, NODES, st.integers(0, len(cases()) - 1), st.integers(0, 2)),
     st.builds(Take, NODES),
     st.builds(Wait, st.sampled_from(MOMENTS)),
-    st.builds(Want, COUNTS, st.sampled_from(("", "another command")), LIMITS),
+    st.builds(Want, COUNTS, st.sampled_from(("", "another command")), LIMITS, SHARES),
+    st.builds(Lose, st.sampled_from([*GROUPS]), st.frozensets(st.integers(0, 2))),
     st.builds(Reload),
     st.builds(Judge),
     st.builds(Plan),

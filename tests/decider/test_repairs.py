@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as m
 from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.folding.observe import why_ignore_report
 from cluster_reconciler.decider.invariants.limits import check_limits
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from tests.kits.decider import decider_words as w
@@ -183,3 +184,58 @@ def test_no_group_waits_to_replace_lost_nodes_once_the_limit_on_concurrent_repai
     life.plan()
 
     assert life.incremental.groups_awaiting_repair() == set()
+
+
+# -- confirmed losses -----------------------------------------------------------------------------
+
+CONFIRMED = w.fold(LOST, m.MachineGone())
+
+
+@pytest.mark.parametrize(("share", "at_once"), [(1 / 3, 6), (0.333, 1), (0.5, 3), (0, 1)])
+def test_only_the_default_repair_share_lets_confirmed_losses_pass(share, at_once):
+    life = Life(*many(CONFIRMED, 6), next_attempt=7)
+    life.desired = wanted(life, 6, share)
+
+    plan = life.plan(1)
+
+    assert len(begun(plan)) == at_once
+    check_limits(life.state, life.desired, plan)
+
+
+def test_a_waiting_node_is_replaced_when_its_own_loss_is_confirmed():
+    life = of_three(REPAIRED)
+    assert life.plan().held_back == ("g-1", "g-2")
+
+    life.put(named(CONFIRMED, 2))
+
+    plan = life.plan()
+    assert (begun(plan), plan.held_back) == (["g-2"], ("g-1",))
+
+
+def test_an_unconfirmed_loss_waits_for_the_repair_of_a_confirmed_one():
+    assert begun(of_three(deleting(CONFIRMED)).plan()) == []
+
+
+def test_confirmed_losses_stop_waiting_when_the_repair_share_returns_to_its_default():
+    life = Life(*many(CONFIRMED, 3), next_attempt=4)
+    life.desired = wanted(life, 3, 0)
+    life.dispatch(life.plan())
+    assert begun(life.plan()) == []
+
+    life.desired = wanted(life, 3, 1 / 3, generation=3)
+
+    assert begun(life.plan()) == ["g-1", "g-2"]
+
+
+@pytest.mark.parametrize(
+    ("node", "code"),
+    [
+        (w.ready(), m.Refusal.NOT_APPLICABLE),
+        (lost(w.joined()), m.Refusal.NOT_APPLICABLE),
+        (REPAIRED, m.Refusal.NOT_APPLICABLE),
+        (CONFIRMED, m.Refusal.NOTHING_NEW),
+    ],
+    ids=["running", "never ready", "being deleted", "confirmed"],
+)
+def test_a_confirmation_is_ignored_unless_it_is_news_about_a_waiting_node(node, code):
+    assert why_ignore_report(node, m.MachineGone()).code is code

@@ -154,6 +154,7 @@ CHECKING = m.BootstrapObserved(SESSION, m.BootstrapStage.BOOT_CHECKING, 7, None,
         (seen(m.BootstrapClosed(SESSION)), "its start has ended"),
         (seen(m.NodeLost("exit 1")), "lost: exit 1"),
         (seen(m.NodeMissing("not listed")), "missing: not listed"),
+        (seen(m.MachineGone()), "its provider confirms that its machine is gone"),
         (m.DeadlineDue(judged=True), "behind the results that had come"),
         (m.DeadlineDue(), ""),
         (m.UpdateDesired(SHAPE), "generation 4, 1 group, 2 nodes"),  # Nothing of the environment.

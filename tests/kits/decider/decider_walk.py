@@ -187,6 +187,7 @@ def deadlines(node):
 def _observations(node):
     yield m.NodeLost("gone")
     yield m.NodeMissing("not listed")
+    yield m.MachineGone()
     pending = node.pending
     if pending is not None:
         yield from (m.OperationFailed(pending.id, error) for error in ERRORS)

@@ -206,6 +206,8 @@ class World:
             self.sessions.pop(key, None)
             if self.state.nodes[key[0]].attempt == key[1]:
                 self.fold(key[0], m.NodeLost("vanished"))
+                if number // 4:
+                    self.fold(key[0], m.MachineGone())
         elif (session := self.sessions.get(key)) is not None:
             news = {
                 Step.JOIN: m.SwactorJoined(session, key[0]),

@@ -11,8 +11,9 @@ from cluster_reconciler.decider import (
     is_overdue,
     reconcile,
 )
-from cluster_reconciler.messages import LeaseCreated, LogicalNodeId
-from tests.kits.decider.decider_words import at, but, group, shape
+from cluster_reconciler.messages import LeaseCreated, LogicalNodeId, MachineGone
+from cluster_reconciler.messages.group import REPAIR_SHARE
+from tests.kits.decider.decider_words import at, but, fold, group, lost, ready, shape
 from tests.kits.decider.decider_world import Step, World
 from tests.kits.decider.kept_decisions import kept_by
 from tests.kits.decider.product import cases
@@ -133,6 +134,14 @@ class Want(Struct, frozen=True):
     counts: tuple[int, int]
     command: str
     in_flight: tuple[int, int]
+    repair_share: float = REPAIR_SHARE
+
+
+class Lose(Struct, frozen=True):
+    """All nodes of a group were ready and are lost, and some of the losses are confirmed."""
+
+    group: str
+    confirmed: frozenset[int]
 
 
 class Reload(Struct, frozen=True):
@@ -159,6 +168,12 @@ class MadeStates:
     def take(self, act, next_attempt):
         if isinstance(act, Put):
             self.watched.put(act.node, made(act))
+        elif isinstance(act, Lose):
+            for number in range(3):
+                name = f"{act.group}-{number}"
+                node = placed(lost(ready()), name, 1)
+                is_confirmed = number in act.confirmed
+                self.watched.put(name, fold(node, MachineGone()) if is_confirmed else node)
         elif isinstance(act, Take):
             self.watched.put(act.node, None)
         elif isinstance(act, Wait):
@@ -178,6 +193,7 @@ class MadeStates:
             group(name, count, provider=provider, command=act.command)
             for (name, provider), count in zip(GROUPS.items(), act.counts, strict=True)
         )
+        groups = (replace(one, repair_share=act.repair_share) for one in groups)
         limits = dict(zip(GROUPS.values(), act.in_flight, strict=True))
         wanted = shape(*groups, generation=self.generation, limits=limits)
         self.desired = expand_shape(wanted, self.desired)
@@ -188,11 +204,15 @@ MADE = tuple(cases().values())
 
 def made(act):
     """The node of that case, in that slot and with its provider."""
-    node, group_id = MADE[act.case], act.node[0]
-    join = replace(node.record.desired.swarm_join, expected_logical_node_id=act.node)
-    names = {"logical_node_id": act.node, "group_id": group_id}
+    return placed(MADE[act.case], act.node, act.failures)
+
+
+def placed(node, name, failures):
+    group_id = name[0]
+    join = replace(node.record.desired.swarm_join, expected_logical_node_id=name)
+    names = {"logical_node_id": name, "group_id": group_id}
     provider = GROUPS[group_id]
     desired = replace(node.record.desired, provider=provider, swarm_join=join, **names)
     lease = node.record.lease and replace(node.record.lease, provider=provider)
-    facts = {"attempt": 1, "consecutive_failures": act.failures, "lease": lease}
+    facts = {"attempt": 1, "consecutive_failures": failures, "lease": lease}
     return but(node, desired=desired, **names, **facts)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.messages import MachineGone
 
 TICKS = (1, 10, 61, 130, 1200)
 """Seconds.  The last one is longer than every deadline and every slow call."""
@@ -127,6 +128,8 @@ class Life:
                 if event == "removed":
                     self.provider.remove(identity)
                 self.world.lose(node)
+                if event == "removed":
+                    self.world.cluster.observe(node, identity.attempt, MachineGone())
         self.world.settle()
         return node, event
 

@@ -203,8 +203,12 @@ class MachineLeases(Generic[R]):
         """Ask the provider for the node's machine, and return its details, or None if there is
         none.
         """
-        listed = self.listing.fresh_listing(identity.run_id)
         record = self.records.get_or_blank(identity)
+        # Let machines in use share a list, because a cloud may take back hundreds of them at once.
+        if record.has_had_login and not record.is_ending:
+            listed = self.listing.listing_after_lease_check(identity.run_id)
+        else:
+            listed = self.listing.fresh_listing(identity.run_id)
         entry = listed.find(identity, record.machine)
         if entry is not None and entry.is_over:
             return None

@@ -30,7 +30,7 @@ from cluster_reconciler.messages import AttemptIdentity, RunId
 
 CACHE_S = 2.0
 """The seconds for which the provider's machine list is cached.  Checks that a machine is gone
-bypass the cache.
+bypass the cache, except for `listing_after_lease_check`.
 """
 BRIEF_WAIT_S = 3.0
 """The seconds to wait for a new machine list before using the cached one.  The wait is short
@@ -99,6 +99,8 @@ class ListingRequestState(Struct):
     """
     failed_at: float = -math.inf
     """When a request last failed, or was last seen to wait for a login."""
+    checked: float = -math.inf
+    """When the list that the latest lease check got was requested."""
 
     @property
     def is_running(self) -> bool:
@@ -228,7 +230,22 @@ class MachineLister:
 
         This waits for the answer with no timeout, so code that destroys machines must not call it.
         """
-        return self.request_listing(run_id).result()
+        listed = self.request_listing(run_id).result()
+        self.request_state(run_id).checked = listed.began
+        return listed
+
+    def listing_after_lease_check(self, run_id: RunId) -> MachineListing:
+        """Return a recent list that can confirm the latest lease check's, because it is newer.
+
+        An empty list is never reused, because it may be the provider's mistake.
+        """
+        with self._lock:
+            calls = self.request_state(run_id)
+            is_recent = not calls.error and monotonic() < calls.ended + CACHE_S
+            listed = calls.newest if is_recent else None
+            if listed is not None and listed.machines and listed.began > calls.checked:
+                return listed
+        return self.fresh_listing(run_id)
 
     def listed_address(
         self, identity: AttemptIdentity, machine: str, *, is_urgent: bool

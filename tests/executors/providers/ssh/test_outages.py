@@ -2,7 +2,8 @@
 
 import pytest
 
-from cluster_reconciler import DrainIncomplete, EventKind, ReadyCheck
+from cluster_reconciler import DrainIncomplete, EventKind, ReadyCheck, SshProvider
+from cluster_reconciler.decider.state import needs_repair
 from tests.kits.process.process_kit import SLEEP
 from tests.kits.ssh.pings import LOST_AFTER_S, SILENCE_S, STEPPED_PYTHON, host_clock
 from tests.kits.ssh.ssh_kit import (
@@ -76,6 +77,35 @@ def test_a_node_on_an_unreachable_host_is_replaced_only_after_its_command_has_st
     assert not (tmp_path / "doubled").exists()
     hosts[0].plug(True)
     until(lambda: not hosts[0].places(), "its old place is removed")
+
+
+def test_a_lost_node_on_an_unreachable_host_is_never_confirmed_gone(lab, start, pings):
+    # given two lost nodes on an unreachable host, beside a node that is listed
+    hosts = [lab.isolated_host(), lab.isolated_host()]
+    provider = SshProvider(["h0", "h1"], ssh_config=lab.config, slots=2, lost_after=LOST_AFTER_S)
+    cluster = start(workers(3), provider=provider, membership="host")
+    until(lambda: sum(len(host.processes("sleep")) for host in hosts) == 3, "all run")
+    for node in cluster.status(details=False).nodes:
+        assert cluster.report_ready(node.node, node.attempt)
+    cluster.wait_converged(DEADLINE_S)
+    await_commands(hosts, [2, 1])
+    cut_off = [x.identity for x in provider.list_leases(1) if x.lease.lease_id.startswith("h0/")]
+    hosts[0].plug(False)
+    pings.time_out(hosts[0])
+
+    # when the provider has given them up
+    for identity in cut_off:
+        provider.give_up(identity)
+
+    # then the one that waits for its turn is still listed and found
+    def waiting():
+        nodes = cluster.internals.view.nodes()
+        return [one for one in cut_off if needs_repair(nodes[one.node])]
+
+    until(lambda: len(waiting()) == 1, "one is replaced, and the other waits")
+    [identity] = waiting()
+    assert identity in {lease.identity for lease in provider.list_leases(1)}
+    assert provider.find_lease(identity) is not None
 
 
 def test_a_host_power_cut_during_startup_causes_a_single_restart(lab, start):

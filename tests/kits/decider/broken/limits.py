@@ -83,6 +83,15 @@ LIMITS = [
         limited(64, [ready(), w.lost(ready())], held_back=(G1,)),
     ),
     (
+        f"g-1: held back at {FALSE}, only 0 of 64 are out",
+        limited(
+            64,
+            [w.lost(ready()), w.but(w.lost(ready()), is_loss_confirmed=True)],
+            BeginDelete(G0, 1),
+            held_back=(G1,),
+        ),
+    ),
+    (
         f"g-2: held back at {FALSE} out of turn",
         limited(2, failures(0, 3, 1), created(0), created(1), held_back=("g-2",)),
     ),

@@ -123,6 +123,7 @@ LIFE = [
     ("its session has ended", but(w.joined(), active_bootstrap=None)),
     ("under repair, but ready or failed", but(ready(), under_repair=True)),
     ("under repair, but ready or failed", but(w.lost(), under_repair=True)),
+    ("a confirmed loss, but never lost", but(ready(), is_loss_confirmed=True)),
     ("waits for join, but is failed or", waiting(deleting(w.leased()), ProgressWait.JOIN)),
     ("waits for join, but is failed or", waiting(w.lost(), ProgressWait.JOIN)),
     ("waits for endpoint, expected (None,)", waiting(new(), ProgressWait.ENDPOINT)),

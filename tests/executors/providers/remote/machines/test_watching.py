@@ -425,6 +425,19 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
+@pytest.mark.process
+def test_machines_that_a_cloud_takes_back_together_are_replaced_together(tmp_path, hasty):
+    cloud = Cuttable(tmp_path)
+    with running(cloud, workers(4), lease_check=0.1) as cluster:
+        cluster.wait_converged(DEADLINE_S)
+
+        cloud.boots, taken, cloud.machines = True, cloud.machines, {}
+        for machine in taken:
+            cloud.cut(machine)
+
+        until(lambda: len(cloud.machines) == 4, "all replacements boot at the same time")
+
+
 def test_an_empty_cloud_listing_does_not_mark_all_booting_machines_as_gone(
     paused_clock, monkeypatch
 ):
