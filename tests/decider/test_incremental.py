@@ -58,13 +58,14 @@ NODES = st.sampled_from(NAMES)
 COUNTS = st.sampled_from(((2, 2), (2, 2), (3, 1), (1, 3), (0, 0)))
 LIMITS = st.tuples(st.integers(1, 3), st.integers(1, 2))
 SHARES = st.sampled_from((1 / 3, 1 / 3, 0.5))
+LOSSES = st.builds(Lose, st.sampled_from([*GROUPS]), st.frozensets(st.integers(0, 2)))
 ACTS = st.one_of(
     st.builds(Put, NODES, st.integers(0, len(cases()) - 1), st.integers(0, 2)),
     st.builds(Put, NODES, st.integers(0, len(cases()) - 1), st.integers(0, 2)),
     st.builds(Take, NODES),
     st.builds(Wait, st.sampled_from(MOMENTS)),
     st.builds(Want, COUNTS, st.sampled_from(("", "another command")), LIMITS, SHARES),
-    st.builds(Lose, st.sampled_from([*GROUPS]), st.frozensets(st.integers(0, 2))),
+    LOSSES,
     st.builds(Reload),
     st.builds(Judge),
     st.builds(Plan),
@@ -82,3 +83,13 @@ def test_incremental_and_full_plans_match_on_arbitrary_node_states(acts, next_at
         for act in acts:
             states.take(act, next_attempt)
         states.take(Plan(), next_attempt)
+
+
+@pytest.mark.slow
+@settings(max_examples=60)
+@given(st.lists(LOSSES | st.builds(Want, COUNTS, st.just(""), LIMITS, SHARES), min_size=8))
+def test_incremental_and_full_plans_match_as_losses_are_confirmed_and_the_share_changes(acts):
+    states = MadeStates()
+    for act in acts:
+        states.take(act, 9)
+        states.take(Plan(), 9)
