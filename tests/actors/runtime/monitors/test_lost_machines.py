@@ -1,12 +1,15 @@
 """A real cluster confirms a loss only if the node is silent, and its provider can know."""
 
+import threading
+from contextlib import ExitStack
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.runtime.cluster_kit import identity, started
+from tests.kits.runtime.cluster_kit import QUICK, identity, started
 from tests.kits.waiting import NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -44,3 +47,30 @@ def test_nodes_that_still_answer_wait_although_their_provider_denies_them(
         until(lambda: replaced(cluster) >= at_once, "the repairs begin")
         await_listings(provider, 10)
         assert replaced(cluster) == at_once
+
+
+@pytest.mark.parametrize("may_overtake", [False, True])
+def test_a_cleanup_runs_beside_the_lookup_of_its_machine_only_to_overtake_it(may_overtake):
+    # given a lost node that waits for its turn, and whose lookup hangs
+    provider, asked, answers = MemoryProvider(), [], threading.Event()
+    provider.destroys_at_any_time = may_overtake
+    provider.find_lease = lambda one: asked.append(one) or (answers.wait(NEVER_S) and None)
+    retry = replace(QUICK, operation_timeout=timedelta(seconds=0.2 if may_overtake else NEVER_S))
+    with started(provider, 6, lease_check=0.01) as cluster, ExitStack() as cleanup:
+        cleanup.callback(answers.set)
+        lose_six_nodes(cluster, provider)
+        until(lambda: asked, "a lookup has begun")
+        cluster.update_retry(retry)
+
+        # when the node is removed
+        cluster.scale(g=0)
+
+        # then its machine goes last, after the lookup, unless the provider allows otherwise
+        def machines():
+            return {lease.identity for lease in provider.world.leases}
+
+        if not may_overtake:
+            until(lambda: machines() <= {asked[0]}, "the other machines are destroyed")
+            assert machines() == {asked[0]}
+            answers.set()
+        until(lambda: not machines(), "all machines are destroyed")
