@@ -213,6 +213,7 @@ PROOFS = {
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
+    "actor-costs": Proof("what an `ask` of `ClusterActor` costs", "tests.proofs.actor_costs"),
     "message-costs": Proof("what a message costs the driver", "tests.proofs.message_costs"),
     "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
     "replaced-rows": Proof(
@@ -260,6 +261,9 @@ PROOFS = {
     "list-costs": Proof("what a list of providers costs", "tests.proofs.provider_list_costs"),
     "worker-costs": Proof(
         "what workers cost with a tight budget or a broken provider", "tests.proofs.worker_costs"
+    ),
+    "mass-loss": Proof(
+        "how soon a service replaces all its machines, compared with one", "tests.proofs.mass_loss"
     ),
     "list-sweep": Proof("a real sweep on four providers", "tests.proofs.provider_list_sweep"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
