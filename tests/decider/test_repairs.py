@@ -1,5 +1,7 @@
 """Lost nodes are replaced a few at a time, so that one wrong report never empties a group."""
 
+from datetime import timedelta
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,6 +9,7 @@ from cluster_reconciler import messages as m
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.folding.observe import why_ignore_report
 from cluster_reconciler.decider.invariants.limits import check_limits
+from cluster_reconciler.decider.limits import awaits_confirmation
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.decider_words import (
@@ -200,6 +203,26 @@ def test_only_the_default_repair_share_lets_confirmed_losses_pass(share, at_once
 
     assert len(begun(plan)) == at_once
     check_limits(life.state, life.desired, plan)
+
+
+@pytest.mark.parametrize(
+    ("node", "share", "settle_s", "awaits"),
+    [
+        (LOST, 1 / 3, 60, True),
+        (LOST, 1 / 3, 61, False),
+        (LOST, 0.34, 0, False),
+        (CONFIRMED, 1 / 3, 0, False),
+        (REPAIRED, 1 / 3, 0, False),
+        (w.ready(), 1 / 3, 0, False),
+    ],
+)
+def test_a_loss_is_worth_confirming_only_if_it_waits_for_the_default_share_and_has_settled(
+    node, share, settle_s, awaits
+):
+    shape = w.shape(replace(w.group(), repair_share=share))
+    listed_at = LOST.ready_at + timedelta(seconds=60)
+
+    assert awaits_confirmation(node, shape, listed_at, timedelta(seconds=settle_s)) is awaits
 
 
 def test_a_waiting_node_is_replaced_when_its_own_loss_is_confirmed():

@@ -56,6 +56,19 @@ def test_a_service_that_lists_providers_replaces_its_confirmed_losses_together(m
     assert world.places == ({"lab": 3, "spot": 3} if moves else {"lab": 1, "spot": 5})
 
 
+@pytest.mark.parametrize(("keys", "boots"), [({}, 5), ({"repair_share": 1}, 1)])
+def test_another_providers_listing_confirms_nothing_about_a_provider_that_stays_empty(keys, boots):
+    world = running(workers(5, entry("spot", 5), entry("demand", 5), **keys), boot_s=BOOT_S)
+    for provider in world.providers:
+        world._start_lease_check(provider, timedelta(seconds=LEASE_CHECK_S))
+    world.at["spot"].slots = 0
+
+    world.vanish("spot")
+
+    assert world.run_until(lambda: world.cluster.converged, 3600) // BOOT_S == boots
+    assert world.places == {"demand": 5}
+
+
 @pytest.mark.parametrize("after_s", [0, 10, LEASE_CHECK_S, 100])
 def test_a_takeover_during_the_repairs_costs_no_second_boot(after_s):
     world = World(group(count=6), lease_check=LEASE_CHECK_S)

@@ -5,11 +5,11 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 import pytest
-from msgspec.structs import replace
 
+from cluster_reconciler.actors.runtime.monitors import lost_machines
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.runtime.cluster_kit import QUICK, identity, started
+from tests.kits.runtime.cluster_kit import identity, started
 from tests.kits.waiting import NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -49,27 +49,28 @@ def test_nodes_that_still_answer_wait_although_their_provider_denies_them(
         assert replaced(cluster) == at_once
 
 
-@pytest.mark.parametrize("may_overtake", [False, True])
-def test_a_cleanup_runs_beside_the_lookup_of_its_machine_only_to_overtake_it(may_overtake):
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_lookup_that_hangs_delays_only_its_own_cleanup_and_only_briefly(monkeypatch, is_answered):
     # given a lost node that waits for its turn, and whose lookup hangs
+    monkeypatch.setattr(lost_machines, "LOOKUP_WAIT_S", NEVER_S if is_answered else 0.1)
     provider, asked, answers = MemoryProvider(), [], threading.Event()
-    provider.destroys_at_any_time = may_overtake
+    provider.destroys_at_any_time = False
     provider.find_lease = lambda one: asked.append(one) or (answers.wait(NEVER_S) and None)
-    retry = replace(QUICK, operation_timeout=timedelta(seconds=0.2 if may_overtake else NEVER_S))
+
+    def machines():
+        return {lease.identity for lease in provider.world.leases}
+
     with started(provider, 6, lease_check=0.01) as cluster, ExitStack() as cleanup:
         cleanup.callback(answers.set)
         lose_six_nodes(cluster, provider)
         until(lambda: asked, "a lookup has begun")
-        cluster.update_retry(retry)
+        await_listings(provider, 10)
 
         # when the node is removed
         cluster.scale(g=0)
 
-        # then its machine goes last, after the lookup, unless the provider allows otherwise
-        def machines():
-            return {lease.identity for lease in provider.world.leases}
-
-        if not may_overtake:
+        # then its machine goes after the lookup has returned, or has been awaited long enough
+        if is_answered:
             until(lambda: machines() <= {asked[0]}, "the other machines are destroyed")
             assert machines() == {asked[0]}
             answers.set()
