@@ -22,6 +22,7 @@ from cluster_reconciler.actors.runtime.errors import (
     LeftLease,
     RunLocked,
     StartFailed,
+    StrayLease,
     describe_leftover,
 )
 from cluster_reconciler.actors.runtime.monitors.leases import abbreviated_list
@@ -39,7 +40,6 @@ from cluster_reconciler.actors.runtime.takeover.leases import (
     ResumedRun,
     TakeoverResult,
     lock_run,
-    possible_lease_of,
     start_call_in_thread,
     start_listing_machines,
 )
@@ -51,6 +51,7 @@ from cluster_reconciler.actors.store.file import (
     state_loss_warning,
 )
 from cluster_reconciler.actors.store.first_state import (
+    EarlierAttempt,
     ProviderListing,
     TakeoverState,
     build_takeover_state,
@@ -85,7 +86,6 @@ MAY_BE_FOREIGN = (
     "{} {}, which {} does not list; such nodes and their results may be another "
     "program's that has the default run_id too, so give each program its own `run_id`"
 )
-NO_PROVIDER = "that provider is no longer configured, end the machine at the provider"
 _VERBS = {"kept": "taking over", "replaced": "replacing", "removed": "destroying"}
 MAY_HAVE_TASKS = (
     "tasks of this run may be there, and the state file does not say which; try again when it "
@@ -177,7 +177,7 @@ def take_over_from_store(
             _warn_of_unknown_machines(first, announced, store.path)
         _announce_takeover(providers, _attempts_not_in_state_file(first, announced))
 
-        left = tuple(possible_lease_of(earlier, NO_PROVIDER) for earlier in first.without_provider)
+        left = tuple(map(_to_stray_lease, first.without_provider))
         warnings = (
             *file.warnings,
             *_self_destruct_warnings(first, listings),
@@ -489,3 +489,17 @@ def _announce_takeover(providers: Sequence[Provider], attempts: _Announced) -> N
             logger.warning(
                 "provider {}, expect({}): {}", spec.provider, identity, describe_error(error)
             )
+
+
+def _to_stray_lease(earlier: EarlierAttempt) -> LeftLease:
+    """Describe a machine that cannot be destroyed, because its provider is no longer configured."""
+    identity, lease_id = earlier.identity, earlier.lease.lease_id if earlier.lease else None
+    return StrayLease(
+        identity.node,
+        identity.attempt,
+        earlier.node.spec.provider,
+        lease_id,
+        str(identity),
+        certain=False,
+        detail="that provider is no longer configured, end the machine at the provider",
+    )

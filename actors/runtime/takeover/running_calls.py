@@ -2,7 +2,8 @@
 
 Closing cannot stop a call.  So for each call that outlasts the close and may acquire something,
 the process keeps a file `STORE.calls/ATTEMPT.RANDOM` locked until the call returns.  The lock also
-ends with the process, so a takeover after a kill or an exit waits for nothing.
+ends with the process, so a takeover after a kill or an exit waits for nothing.  The file of a
+create describes its machine, because the state file may drop that attempt before the call returns.
 
 The files are made before the store is unlocked, so the next cluster needs to list them only once.
 """
@@ -15,18 +16,16 @@ from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
-from cluster_reconciler.actors.runtime.errors import LeftLease, StartFailed
+import msgspec
+
+from cluster_reconciler.actors.runtime.errors import LeftLease, StartFailed, StrayLease
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
-from cluster_reconciler.actors.runtime.takeover.leases import (
-    ResumedRun,
-    possible_lease_of,
-    start_call_in_thread,
-)
+from cluster_reconciler.actors.runtime.takeover.leases import ResumedRun, start_call_in_thread
 from cluster_reconciler.actors.store.file_lock import is_locked, locked_file
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.support.log import logger
-from cluster_reconciler.messages import AttemptIdentity, EffectError, NodeAttemptId, WaitKind
+from cluster_reconciler.messages import AttemptIdentity, EffectError, ProviderKind, WaitKind
 
 CALL = "a provider call of the cluster that was closed before this one"
 
@@ -38,11 +37,10 @@ class RunningCalls:
         """Find the calls of closed clusters.  The store must be locked."""
         self._folder, self._notices = Path(f"{resumed.store.path}.calls"), notices
         self._lock = threading.Lock()
-        self._own: dict[ExitStack, NodeAttemptId] = {}
+        self._own: dict[ExitStack, tuple[AttemptIdentity, ProviderKind | None]] = {}
         self._is_closed = False
         self._markers = self._sweep_markers()
-        self._inherited = [a for a in resumed.first.attempts if self._markers_of(a.identity)]
-        self._awaited = {earlier.identity for earlier in self._inherited}
+        self._awaited = {a.identity for a in resumed.first.attempts if self._markers_of(a.identity)}
         self._since = time.monotonic()
         self._may_appear: list[LeftLease] = []
 
@@ -71,11 +69,13 @@ class RunningCalls:
 
         Call this before a drain's last listing, which would miss a machine that appears after it.
         """
-        self._may_appear = [
-            possible_lease_of(earlier, f"{CALL} has not returned")
-            for earlier in self._inherited
-            if earlier.lease is None and self._is_running(earlier.identity)
-        ]
+        machines = {}
+        for marker in filter(is_locked, self._markers):
+            # The file of another call than a create is empty, and that of an ended call is gone.
+            with suppress(OSError, msgspec.DecodeError):
+                machine = msgspec.json.decode(marker.read_bytes(), type=StrayLease)
+                machines[machine.identity] = machine
+        self._may_appear = [*machines.values()]
 
     def with_noted_creates(self, left: tuple[LeftLease, ...]) -> tuple[LeftLease, ...]:
         """Return `left` together with the machines that `note_running_creates` has found."""
@@ -83,13 +83,16 @@ class RunningCalls:
         return (*left, *(lease for lease in self._may_appear if lease.identity not in known))
 
     @contextmanager
-    def track(self, attempt: NodeAttemptId) -> Iterator[None]:
-        """Surround a call that may acquire something.  Raises CallFailed after `hand_over`."""
+    def track(self, identity: AttemptIdentity, creates_at: ProviderKind | None) -> Iterator[None]:
+        """Surround a call that may acquire something.  Raises CallFailed after `hand_over`.
+
+        `creates_at` is the provider if the call creates a machine, and otherwise None.
+        """
         cleanup = ExitStack()
         with self._lock:
             if self._is_closed:
                 raise CallFailed(EffectError("the cluster is closed", not_run=True))
-            self._own[cleanup] = attempt
+            self._own[cleanup] = identity, creates_at
         try:
             yield
         finally:
@@ -110,11 +113,13 @@ class RunningCalls:
     def _mark_calls(self) -> None:
         self._sweep_markers()
         with self._lock:
-            for cleanup, attempt in self._own.items():
+            for cleanup, (identity, creates_at) in self._own.items():
                 self._folder.mkdir(0o700, exist_ok=True)
-                marker = self._folder / f"{attempt}.{os.urandom(6).hex()}"
+                marker = self._folder / f"{identity.attempt}.{os.urandom(6).hex()}"
                 cleanup.callback(marker.unlink)
                 cleanup.enter_context(locked_file(marker))
+                if creates_at is not None:
+                    marker.write_bytes(msgspec.json.encode(_possible_machine(identity, creates_at)))
 
     def _sweep_markers(self) -> list[Path]:
         """Delete the markers of ended processes, and their folder if empty.  Return the others."""
@@ -134,3 +139,9 @@ class RunningCalls:
 
     def _is_running(self, identity: AttemptIdentity) -> bool:
         return any(map(is_locked, self._markers_of(identity)))
+
+
+def _possible_machine(identity: AttemptIdentity, provider: ProviderKind) -> StrayLease:
+    """Describe the machine of a running create, for the cluster that follows this one."""
+    node, attempt, detail = identity.node, identity.attempt, f"{CALL} has not returned"
+    return StrayLease(node, attempt, provider, None, str(identity), certain=False, detail=detail)

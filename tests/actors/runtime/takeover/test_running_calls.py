@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, DrainIncomplete, Group, RetryPolicy
+from cluster_reconciler.actors.runtime.job_tracking import JobTracking
 from cluster_reconciler.executors import MemoryProvider
 from tests.kits.waiting import DEADLINE_S, NEVER, until
 
@@ -128,6 +129,39 @@ def test_the_wait_ends_with_the_timeout_but_the_close_is_not_clean_while_the_cal
 
     assert (cloud.calls, cloud.returned) == (2, 1)
     cloud.answer()
+
+
+def test_the_close_is_not_clean_even_if_the_store_has_dropped_the_attempt_of_the_call(tmp_path):
+    cloud = SlowCloud()
+    close_during_call(cloud, tmp_path)
+    second = start(cloud, tmp_path, count=0, timeout=SHORT)
+    second.wait_converged(DEADLINE_S)
+    second.close(drain=False)
+
+    with pytest.raises(DrainIncomplete, match=r"w-0 at provider memory: .* may exist"):
+        start(cloud, tmp_path, count=0).close()
+    cloud.answer()
+
+
+def test_a_call_that_is_still_being_prepared_at_the_close_is_never_made(tmp_path, monkeypatch):
+    cloud, has_begun, is_closed, threads = SlowCloud(), threading.Event(), threading.Event(), []
+
+    def prepare_slowly(_jobs, _node, command):
+        threads.append(threading.current_thread())
+        has_begun.set()
+        is_closed.wait(DEADLINE_S)
+        return command
+
+    monkeypatch.setattr(JobTracking, "prepare_call", prepare_slowly)
+    active = start(cloud, tmp_path)
+    assert has_begun.wait(DEADLINE_S)
+    cloud.answer()
+
+    active.close(drain=False)
+    is_closed.set()
+
+    threads[0].join(DEADLINE_S)
+    assert (threads[0].is_alive(), cloud.calls) == (False, 0)
 
 
 def test_a_call_that_had_timed_out_before_the_close_is_awaited_too(tmp_path):
