@@ -6,8 +6,10 @@ its machines are gone.
 """
 
 import threading
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, final
 
 import pykka
 from msgspec.structs import replace
@@ -32,6 +34,7 @@ NAME = "cluster"
 """The actor's name in the mailbox log."""
 
 
+@final
 class ClusterActor(pykka.ThreadingActor):
     """Owns a real cluster or a test cluster.  `ClusterActor.start(cluster)` returns its `ActorRef`.
 
@@ -57,9 +60,12 @@ class ClusterActor(pykka.ThreadingActor):
         self._log = DeduplicatingLog(self._system.clock)
         self._refusal: Refusal | None = None
         """Why the driver has refused the present message, if it has."""
+        self._is_closing = False
+        self._ended: Future[None] = Future()
+        """Done when the cluster has closed or crashed."""
         self._inbox = Inbox(self._system.ticks, self._reject, is_synchronous=self._handle.is_test)
         super().__init__()
-        self._handle.call_at_end(self._stop_soon)
+        self._handle.call_at_end(self._stop_after_cluster)
 
     def _create_actor_inbox(self) -> Inbox:  # type: ignore[override]  # pykka's is static
         return self._inbox
@@ -90,17 +96,33 @@ class ClusterActor(pykka.ThreadingActor):
         self._write_record(record, None)
         return answer
 
+    def _stop(self) -> None:
+        """Close the cluster before pykka marks the actor as stopped, and calls `on_stop`.
+
+        Otherwise a second `stop` or a `stop_all` would return during the drain, and the program
+        could exit with its machines.
+        """
+        self._close_cluster()
+        super()._stop()
+
     def on_stop(self) -> None:
-        """Close the cluster, and log what remains."""
+        """Close the cluster, if that has not happened yet."""
+        self._close_cluster()
+        self._inbox.finish_current()
+
+    def _close_cluster(self) -> None:
+        """Close the cluster once, and log what remains."""
+        if self._is_closing:
+            return
+        self._is_closing = True
         # Answer the waiting senders first, because closing may wait for one of them.
         self._inbox.close()
         letter = self._inbox.current
         try:
             self._handle.close(self._drain, letter.sender if letter else threading.current_thread())
         except BaseException as error:  # noqa: BLE001 - pykka would hide it
-            logger.error("the cluster's actor has stopped, but closing failed: {}", _text_of(error))
-        finally:
-            self._inbox.finish_current()
+            logger.error("error while stopping the cluster's actor: {}", _text_of(error))
+        self._note_end()
 
     def on_failure(
         self,
@@ -112,12 +134,21 @@ class ClusterActor(pykka.ThreadingActor):
         logger.error("the cluster's actor has failed, and stops: {!r}", exception_value)
         self.on_stop()
 
-    def _stop_soon(self) -> None:
+    def _stop_after_cluster(self) -> None:
+        self._note_end()
         self.actor_ref.stop(block=False)
+
+    def _note_end(self) -> None:
+        with suppress(InvalidStateError):
+            self._ended.set_result(None)
 
     def _reject(self, letter: Letter) -> None:
         """Answer or log a message that has arrived too late, because the actor is stopping."""
-        error = pykka.ActorDeadError("the cluster's actor has stopped")
+        if letter.is_stop:
+            if (reply := letter.reply) is not None:
+                self._ended.add_done_callback(lambda _: reply.set(None))
+            return
+        error = pykka.ActorDeadError("the cluster's actor is stopping")
         if record := self._begin_record(letter):
             log_mailbox_record(refused_record(record, Refusal.STOPPING))
         if letter.reply is None:

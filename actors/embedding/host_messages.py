@@ -5,6 +5,9 @@ snapshots of the code, and wait for the state file.  So no shape or order goes t
 came.  Results of provider calls are refused, because a forged one could leak a machine.
 """
 
+from msgspec.structs import asdict
+
+from cluster_reconciler.actors.driver.admission import validate_node_message
 from cluster_reconciler.actors.runtime.orders import (
     LOST,
     ClusterRequests,
@@ -19,18 +22,24 @@ from cluster_reconciler.messages import (
     NodeObserved,
     OrderNodes,
     Refusal,
-    ShapeRefused,
+    ShapeError,
     UpdateDesired,
 )
 
-_ORDERS = (
-    "the verbs ready and lost need one node and its attempt, and may have restarts; restart may "
-    "have attempt and restarts; stop and cancel may have attempt; start, remove and rerun have "
-    "only names; only lost has a reason"
-)
+_OPTIONS: dict[str, tuple[str, ...]] = {
+    "ready": ("attempt", "restarts"),
+    "lost": ("attempt", "restarts", "reason"),
+    "restart": ("attempt", "restarts"),
+    "stop": ("attempt",),
+    "cancel": ("attempt",),
+    "start": (),
+    "remove": (),
+    "rerun": (),
+}
+"""The verbs of `OrderNodes` that a host program may send, with the fields that each may have."""
 
 
-class MessageRefused(ShapeRefused):
+class MessageRefused(ShapeError):
     """The actor takes no such message from a host program."""
 
     code = Refusal.MALFORMED
@@ -55,63 +64,73 @@ def handle_host_message(cluster: ClusterRequests, handle: OwnerHandle, message: 
         case UpdateDesired(shape):
             cluster.update_desired(shape)
             return True
+        case NodeObserved(node, attempt, NodeLost(reason, None, False)):
+            lost = OrderNodes("lost", (node,), attempt=attempt, reason=reason)
+            return _carry_out_order(cluster, lost)
+        case NodeObserved(observation=NodeMissing()):
+            return _pass_on_suspicion(handle, message)
         case NodeObserved():
-            return _pass_on_report(handle, message)
+            raise MessageRefused(
+                "a host program can report only NodeLost(reason) and NodeMissing(reason); in a "
+                "test, inject other observations with the test cluster's own tell()"
+            )
         case Drain(None):
             handle.begin_drain()
             return True
         case Drain():
             raise MessageRefused("Drain takes no argument; start the cluster with drain_timeout")
+    found = f"the class {message.__name__}" if isinstance(message, type) else type(message).__name__
     raise UnknownMessage(
-        f"the cluster's actor takes no message of type {type(message).__name__}; send "
-        "UpdateDesired, OrderNodes, NodeObserved, GetStatus or Drain"
+        "the cluster's actor takes an UpdateDesired, OrderNodes, NodeObserved, GetStatus or Drain, "
+        f"found {found}"
     )
 
 
-def _pass_on_report(handle: OwnerHandle, report: NodeObserved) -> bool:
-    """Give the driver a report that a node is lost or missing, and return whether it applies."""
-    match report.observation:
-        case NodeMissing() | NodeLost(exit_code=None, is_unfit=False):
-            refusal = handle.ask(report)
-        case _:
-            raise MessageRefused(
-                "a host program can report only NodeLost(reason) and NodeMissing(reason); in a "
-                "test, inject other observations with the test cluster's own tell()"
-            )
-    if refusal is Refusal.MALFORMED:
-        raise MessageRefused(
-            "NodeObserved needs a node's name, its attempt as a whole number, and a reason as text"
-        )
-    return refusal in {None, Refusal.NOTHING_NEW}
+def _pass_on_suspicion(handle: OwnerHandle, report: NodeObserved) -> bool:
+    """Tell the driver that a node may be gone, and return whether that applies to the node."""
+    try:
+        validate_node_message(report)
+    except ValueError as error:
+        raise MessageRefused(f"NodeObserved has an invalid field: {error}") from error
+    return handle.ask(report) in {None, Refusal.NOTHING_NEW}
 
 
 def _carry_out_order(cluster: ClusterRequests, order: OrderNodes) -> bool:
     """Call the method for the order's verb, and return whether the order came in time."""
-    verb, attempt, restarts = order.verb, order.attempt, order.restarts
-    reason = order.reason if verb == "lost" else ""
-    if order != OrderNodes(verb, order.names, attempt=attempt, restarts=restarts, reason=reason):
-        raise MessageRefused(f"OrderNodes has a field that a host program cannot set: {_ORDERS}")
+    _check_verb_and_fields(order)
     names = checked_node_or_group_names(order.names)
+    attempt, restarts = order.attempt, order.restarts
     try:
-        match verb, names, attempt, restarts:
-            case "ready", [node], int(number), _:
-                return cluster.report_ready(node, number, restarts=restarts)
-            case "lost", [node], int(number), _:
-                return cluster.report_lost(node, number, reason or LOST, restarts=restarts)
-            case "restart", _, _, _:
+        match order.verb, names:
+            case "ready", [node] if attempt is not None:
+                return cluster.report_ready(node, attempt, restarts=restarts)
+            case "lost", [node] if attempt is not None:
+                return cluster.report_lost(node, attempt, order.reason or LOST, restarts=restarts)
+            case "restart", _:
                 return cluster.restart(names, attempt=attempt, restarts=restarts)
-            case "stop", _, _, None:
+            case "stop", _:
                 return cluster.stop_nodes(names, attempt=attempt)
-            case "cancel", _, _, None:
+            case "cancel", _:
                 return cluster.cancel(names, attempt=attempt)
-            case "start", _, None, None:
+            case "start", _:
                 cluster.start_nodes(names)
-            case "remove", _, None, None:
+            case "remove", _:
                 cluster.remove_nodes(names)
-            case "rerun", _, None, None:
+            case "rerun", _:
                 cluster.rerun_failed(names)
             case _:
-                raise MessageRefused(f"a host program cannot send this {verb!r} order: {_ORDERS}")
+                raise MessageRefused(f'"{order.verb}" needs exactly one node, and its attempt')
     except ValueError as error:
         raise MessageRefused(str(error)) from error
     return True
+
+
+def _check_verb_and_fields(order: OrderNodes) -> None:
+    """Raise MessageRefused if the order has a verb or a field that is only for internal use."""
+    options = _OPTIONS.get(order.verb) if isinstance(order.verb, str) else None
+    if options is None:
+        raise MessageRefused(f"verb: expected one of {', '.join(_OPTIONS)}, found {order.verb!r}")
+    allowed = OrderNodes(order.verb, order.names, **{key: getattr(order, key) for key in options})
+    if order != allowed:
+        extra = (key for key, value in asdict(order).items() if value != getattr(allowed, key))
+        raise MessageRefused(f'"{order.verb}" takes no {", ".join(extra)}; leave that out')

@@ -128,7 +128,6 @@ def test_a_host_changes_the_shape_and_gets_the_status(bench):
         ([OrderNodes("lost", ("w-1",), attempt=2, reason="silent")], {"w-0": 1, "w-1": 3}),
         ([OrderNodes("lost", "w-1", attempt=2, restarts=0)], {"w-0": 1, "w-1": 3}),
         ([NodeObserved("w-1", 2, NodeLost("no power"))], {"w-0": 1, "w-1": 3}),
-        ([NodeObserved("w-1", 2, NodeMissing("silent"))], {"w-0": 1, "w-1": 2}),
         ([OrderNodes("remove", ("w-0",))], {"w-1": 2}),
         ([OrderNodes("stop", ("w-0",)), OrderNodes("start", ("w",))], {"w-0": 3, "w-1": 2}),
     ],
@@ -141,6 +140,34 @@ def test_an_order_or_a_report_takes_effect(bench, messages, attempts):
         bench.attempts()
 
     assert bench.attempts() == attempts
+
+
+def test_a_node_that_is_reported_missing_is_replaced_only_if_its_machine_is_gone(bench):
+    reconciler = bench.converged()
+    bench.provider.remove(min(bench.provider.world.live))
+
+    for node, attempt in bench.attempts().items():
+        assert ask(reconciler, NodeObserved(node, attempt, NodeMissing("silent"))) is True
+
+    bench.until(lambda: bench.machines == ["w-0", "w-1"])
+    assert bench.attempts() == {"w-0": 3, "w-1": 2}
+
+
+def test_the_fields_of_a_message_reach_the_method(bench, monkeypatch):
+    reconciler, asked = bench.converged(), []
+    for verb in "ready", "lost", "restart":
+        assert ask(reconciler, OrderNodes(verb, ("w-0",), attempt=1, restarts=5)) is False
+
+    ask(reconciler, OrderNodes("lost", ("w-0",), attempt=1, reason="it fell silent"))
+    ask(reconciler, NodeObserved("w-1", 2, NodeLost("no power")))
+    monkeypatch.setattr(bench.cluster, "status", lambda **options: asked.append(options))
+    for message in GetStatus(), GetStatus(details=True):
+        ask(reconciler, message)
+    monkeypatch.undo()
+
+    assert "it fell silent" in "".join(bench.cluster.story("w-0"))
+    assert "no power" in "".join(bench.cluster.story("w-1"))
+    assert asked == [{"details": False}, {"details": True}]
 
 
 def test_a_host_reports_a_node_ready(bench):
@@ -172,6 +199,7 @@ def test_a_host_reruns_a_failed_job_and_cancels_it(bench):
     "late",
     [
         NodeObserved("w-0", 9, NodeLost("no power")),
+        NodeObserved("w-0", 9, NodeMissing("silent")),
         *(OrderNodes(verb, ("w-0",), attempt=9) for verb in ("lost", "restart", "stop")),
     ],
 )
@@ -193,11 +221,14 @@ FORGED = OperationId(1, 1), LeaseDestroyed()
     ("message", "code"),
     [
         ("hello", Refusal.UNKNOWN_TYPE),
+        (GetStatus, Refusal.UNKNOWN_TYPE),
         (RunPass(), Refusal.UNKNOWN_TYPE),
         (ExecutorResult("w-0", *FORGED), Refusal.UNKNOWN_TYPE),
         (NodeObserved("w-0", 1, OperationSucceeded(*FORGED)), Refusal.MALFORMED),
         (NodeObserved("w-0", 1, RateObserved(0.0)), Refusal.MALFORMED),
         (NodeObserved("w-0", "1", NodeLost("no power")), Refusal.MALFORMED),
+        (NodeObserved("w-0", "1", NodeMissing("silent")), Refusal.MALFORMED),
+        (NodeObserved("w-0", 1, NodeLost("no power", is_unfit=True)), Refusal.MALFORMED),
         (OrderNodes("ready", ("w-0",)), Refusal.MALFORMED),
         (OrderNodes("evict", ("w-0",)), Refusal.MALFORMED),
         (OrderNodes("stop", ("w-0",), attempt="1"), Refusal.MALFORMED),
@@ -252,7 +283,7 @@ def test_the_log_shows_each_message_and_the_trace_replays(bench, tmp_path):
     reconciler = bench.converged(trace=tmp_path / "trace")
     messages = [
         UpdateDesired(workers(3)),
-        NodeObserved("w-0", 1, NodeLost("no power")),
+        NodeObserved("w-0", 1, NodeMissing("silent")),
         NodeObserved("w-1", "2", NodeLost("no power")),
         OrderNodes("lost", ("w-1",), attempt=7),
         "hello",
@@ -270,7 +301,7 @@ def test_the_log_shows_each_message_and_the_trace_replays(bench, tmp_path):
 
     assert [record.text.split(" handles ")[1].replace(f" #{record.sequence}", "") for record in ours] == [
         "UpdateDesired: update_desired -> accepted",
-        "NodeObserved: w-0 attempt 1, NodeLost -> accepted",
+        "NodeObserved: w-0 attempt 1, NodeMissing -> accepted",
         "NodeObserved: w-1 -> refused (malformed)",
         "OrderNodes: report_lost w-1 attempt 7 -> refused (other_attempt)",
         "str -> refused (unknown_type)",
@@ -280,7 +311,7 @@ def test_the_log_shows_each_message_and_the_trace_replays(bench, tmp_path):
     ]  # fmt: skip
     assert passed_on >= {"UpdateDesired", "NodeObserved", "OrderNodes", "Drain"}
     proved(tmp_path / "trace")
-    assert b'"NodeLost"' in (tmp_path / "trace").read_bytes()
+    assert b'"NodeMissing"' in (tmp_path / "trace").read_bytes()
 
 
 # -- the end --------------------------------------------------------------------------------------
@@ -337,7 +368,7 @@ def test_the_actor_ends_and_names_the_machines_when_the_driver_dies(bench, monke
         else:
             with pytest.raises(ClusterError, match="killed"):
                 bench.cluster.stop_nodes("w-0")
-        until(lambda: any("closing failed" in line for line in lines))
+        until(lambda: any("error while stopping" in line for line in lines))
 
     assert not reconciler.is_alive()
     assert "w-1 at provider memory" in lines[-1]
@@ -373,9 +404,25 @@ def test_a_message_behind_the_stop_is_answered_before_the_drain_ends(monkeypatch
             answer.get(timeout=DEADLINE_S)
         refused = [record.message_type for record in log.records if record.refusal == "stopping"]
     assert refused == ["UpdateDesired", "GetStatus"]
-    assert lines[0].endswith("UpdateDesired was refused: the cluster's actor has stopped")
+    assert lines[0].endswith("UpdateDesired was refused: the cluster's actor is stopping")
     destroy.release()
     assert stopped.get(timeout=DEADLINE_S)
+
+
+def test_a_second_stop_and_stop_all_wait_for_a_drain_that_is_under_way():
+    bench = Bench("real")
+    reconciler, destroy = bench.converged(), bench.provider.script.destroy("w-0").hang()
+    reconciler.stop(block=False)
+    assert destroy.wait_until_reached()
+
+    stops = [reconciler.stop(block=False), *pykka.ActorRegistry.stop_all(block=False)]
+
+    for stop in stops:
+        with pytest.raises(pykka.Timeout):
+            stop.get(timeout=0)
+    destroy.release()
+    assert pykka.get_all(stops, timeout=DEADLINE_S) == [True, True]
+    assert bench.machines == []
 
 
 def test_the_cluster_is_closed_if_pykka_ends_the_actor(bench):
@@ -469,6 +516,22 @@ def test_a_function_may_stop_the_actor_when_it_gets_an_event(bench, monkeypatch)
     assert (stops, bench.machines) == ([True], [])
 
 
+def test_a_receiver_may_tell_or_stop_the_actor_while_it_is_stopping(bench, monkeypatch):
+    monkeypatch.setattr(receiver, "FINISH_S", NEVER_S)
+    stops = []
+
+    def answer(event):
+        if event.kind is EventKind.DELETING:
+            reconciler.tell(OrderNodes("start", (event.node,)))
+            stops.append(reconciler.stop(timeout=DEADLINE_S))
+
+    reconciler = bench.converged(on_event=answer)
+
+    reconciler.stop(timeout=DEADLINE_S)
+
+    assert (stops, bench.machines) == ([True, True], [])
+
+
 def test_a_receivers_error_does_not_interrupt_the_drain(bench):
     def ask_again(event):
         if event.kind is EventKind.DELETING:
@@ -480,7 +543,16 @@ def test_a_receivers_error_does_not_interrupt_the_drain(bench):
         reconciler.stop(timeout=DEADLINE_S)
 
     assert bench.machines == []
-    assert "not found" in lines[0]
+    assert "is stopping" in lines[0]
+
+
+def test_a_world_lists_its_machines_in_the_same_order_in_every_process():
+    world = SteppingWorld(workers(10))
+    world.settle()
+
+    names = [f"w-{number}" for number in range(10)]
+    assert [*world.ready] == [machine.node for machine in world.live] == names
+    assert world.ready == {*names}
 
 
 def test_a_test_with_tells_from_every_side_gives_the_same_trace_each_time(tmp_path):

@@ -13,7 +13,7 @@ from tests.kits.runtime.cluster_kit import started
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 PROGRAM = """
-import atexit, os, pykka
+import atexit, threading, loguru, pykka
 from cluster_reconciler import Cluster, ClusterActor, ClusterShape, Group
 from cluster_reconciler.executors import MemoryProvider
 
@@ -36,6 +36,7 @@ cluster.wait_converged(100)
         ("cluster.close(drain=False)", False, False),
         ("atexit.register(cluster.close, drain=False)", False, False),
         ("cluster.drain()", False, True),
+        ("loguru.logger.add(lambda _: threading.Event().wait(), level='WARNING')", True, False),
     ],
 )
 def test_a_program_that_ends_with_an_open_cluster_names_its_machines(

@@ -4,12 +4,13 @@ import ast
 import re
 from pathlib import Path
 
+import pykka
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, ClusterShape, Group
+from cluster_reconciler import Cluster, ClusterActor, ClusterShape, Group
 from cluster_reconciler.executors.conformance import LAWS, Subject
-from cluster_reconciler.messages import SwactorJoined
+from cluster_reconciler.messages import Drain, GetStatus, OrderNodes, SwactorJoined, UpdateDesired
 from tests.kits.conformance import from_the_manual
 from tests.kits.conformance.cloud import Cloud, Lawful
 from tests.kits.conformance.from_the_manual import ManualProvider
@@ -85,6 +86,39 @@ def test_a_second_cluster_adopts_the_nodes_once_the_host_reports_them(provider, 
 
     assert len(starts.read_text().splitlines()) == 2
     assert not machines
+
+
+@pytest.mark.process
+def test_a_host_scales_loses_a_node_and_shuts_down_through_messages(machines):
+    def workers(count):
+        return ClusterShape(
+            groups=[Group("w", count=count, command="sleep 900", provider="manual")]
+        )
+
+    def converge():
+        """Report each node that has a machine as ready, and return the attempts once all are."""
+
+        def status_if_converged():
+            for one in machines.copy():
+                reconciler.tell(OrderNodes("ready", (one.node,), attempt=one.attempt))
+            status = reconciler.ask(GetStatus())
+            return status.converged and status
+
+        return {node.node: node.attempt for node in until(status_if_converged).nodes}
+
+    cluster = Cluster.start(workers(1), providers=[ManualProvider(machines)], membership="host")
+    reconciler = ClusterActor.start(cluster)
+    try:
+        reconciler.tell(UpdateDesired(workers(3)))
+        assert converge() == {"w-0": 1, "w-1": 2, "w-2": 3}
+
+        assert reconciler.ask(OrderNodes("lost", ("w-0",), attempt=1))
+        assert converge() == {"w-0": 4, "w-1": 2, "w-2": 3}
+
+        reconciler.tell(Drain())
+        assert (converge(), machines) == ({}, {})
+    finally:
+        pykka.ActorRegistry.stop_all()
 
 
 @pytest.mark.process
