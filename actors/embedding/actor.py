@@ -48,7 +48,10 @@ class ClusterActor(pykka.ThreadingActor):
     use_daemon_thread = True
 
     def __init__(self, cluster: "ClusterLike", *, drain: bool = True) -> None:
-        """Raises ValueError for anything but a started cluster, ClusterClosed or DriverDied."""
+        """Become the owner of a started cluster.  Without `drain`, a stop leaves the machines.
+
+        Raises ValueError for any other object, and ClusterClosed or DriverDied if it has ended.
+        """
         if not isinstance(cluster, ClusterRequests):
             raise ValueError(
                 "cluster: expected a Cluster, a test cluster or the attribute `sync` of an "
