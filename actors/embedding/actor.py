@@ -15,10 +15,14 @@ import pykka
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.logged_actions import failed_record, refused_record
-from cluster_reconciler.actors.embedding.host_messages import MessageRefused, handle_host_message
+from cluster_reconciler.actors.embedding.host_messages import (
+    HostMessage,
+    MessageRefused,
+    handle_host_message,
+)
 from cluster_reconciler.actors.embedding.inbox import Inbox, Letter
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError, DriverDied
-from cluster_reconciler.actors.runtime.orders import ClusterRequests, owner_handle_of
+from cluster_reconciler.actors.runtime.orders import ClusterRequests
 from cluster_reconciler.actors.system.actor import name_sender
 from cluster_reconciler.actors.system.log import DeduplicatingLog, log_mailbox_record
 from cluster_reconciler.actors.system.mailbox import Delivery, MailboxRecord, ProviderCallInfo
@@ -58,7 +62,7 @@ class ClusterActor(pykka.ThreadingActor):
                 f"AsyncCluster, found {type(cluster).__name__}"
             )
         self._cluster: ClusterRequests = cluster
-        self._drain, self._handle = drain, owner_handle_of(cluster)
+        self._drain, self._handle = drain, cluster.owner_handle()
         self._system = self._handle.system
         self._log = DeduplicatingLog(self._system.clock)
         self._refusal: Refusal | None = None
@@ -147,17 +151,19 @@ class ClusterActor(pykka.ThreadingActor):
 
     def _reject(self, letter: Letter) -> None:
         """Answer or log a message that has arrived too late, because the actor is stopping."""
-        if letter.is_stop:
-            if (reply := letter.reply) is not None:
-                self._ended.add_done_callback(lambda _: reply.set(None))
-            return
+        message, reply = letter.envelope.message, letter.reply
         error = pykka.ActorDeadError("the cluster's actor is stopping")
+        failure = type(error), error, None
+        if reply is not None and not isinstance(message, HostMessage):
+            # This may be a second `stop`, whose caller must wait until the machines are gone.
+            self._ended.add_done_callback(lambda _: reply.set_exception(failure))
+            return
         if record := self._begin_record(letter):
             log_mailbox_record(refused_record(record, Refusal.STOPPING))
-        if letter.reply is None:
-            self._report_failed_tell(letter.envelope.message, error)
+        if reply is None:
+            self._report_failed_tell(message, error)
         else:
-            letter.reply.set_exception((type(error), error, None))
+            reply.set_exception(failure)
 
     def _report_failed_tell(self, message: object, error: BaseException) -> None:
         is_refusal = isinstance(error, ShapeRefused | ClusterClosed | pykka.ActorDeadError)

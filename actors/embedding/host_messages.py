@@ -26,6 +26,8 @@ from cluster_reconciler.messages import (
     UpdateDesired,
 )
 
+HostMessage = UpdateDesired | OrderNodes | NodeObserved | GetStatus | Drain
+
 _OPTIONS: dict[str, tuple[str, ...]] = {
     "ready": ("attempt", "restarts"),
     "lost": ("attempt", "restarts", "reason"),

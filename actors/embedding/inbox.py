@@ -10,7 +10,6 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 import pykka
-from pykka.messages import _ActorStop
 
 HANDLING_MAX_S = 120
 """The real seconds for which a sender waits until the actor of a test cluster has finished."""
@@ -28,11 +27,6 @@ class Letter(NamedTuple):
         """Return the future for the answer to an `ask`, or None after a `tell`."""
         reply: pykka.Future[object] | None = self.envelope.reply_to
         return reply
-
-    @property
-    def is_stop(self) -> bool:
-        """Return whether this is pykka's request to stop the actor."""
-        return isinstance(self.envelope.message, _ActorStop)
 
 
 class Inbox:

@@ -59,6 +59,8 @@ class ClusterRequests(ABC):
     """
 
     _scaling: threading.Lock
+    owner_handle: Callable[[], OwnerHandle]
+    """A function that returns what a `ClusterActor` needs.  It is not public API."""
 
     @property
     @abstractmethod
@@ -80,10 +82,6 @@ class ClusterRequests(ABC):
     @abstractmethod
     def status(self, *, details: bool = True) -> ClusterStatus:
         """Return the status of the cluster and its nodes."""
-
-    @abstractmethod
-    def _owner_handle(self) -> OwnerHandle:
-        """Return what only a `ClusterActor` may use.  Raises ClusterClosed or DriverDied."""
 
     def _node_statuses(self) -> tuple[NodeStatus, ...]:
         """Return each node's status, once the driver has handled all earlier messages."""
@@ -259,11 +257,6 @@ class ClusterRequests(ABC):
     def _has_jobs(self) -> bool:
         """Return whether the cluster has jobs, or an open matrix that may get some."""
         return expects_jobs(self._view)
-
-
-def owner_handle_of(cluster: ClusterRequests) -> OwnerHandle:
-    """Return what only a `ClusterActor` may use.  Raises ClusterClosed or DriverDied."""
-    return cluster._owner_handle()
 
 
 def expects_jobs(view: DriverView) -> bool:

@@ -127,7 +127,8 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "The fraction of the group that may be replaced at a time when nodes are lost, "
             "rounded down, but at least one node.  The limit does not apply to jobs, gangs or "
-            "commands that exit.  Default: a third.",
+            "commands that exit.  The default does not delay nodes whose machines the provider "
+            "confirms as gone, but any other value does.  Default: a third.",
             bounds=(0, 1),
             replaces=False,
         ),

@@ -421,7 +421,7 @@ def test_a_second_stop_and_stop_all_wait_for_a_drain_that_is_under_way():
         with pytest.raises(pykka.Timeout):
             stop.get(timeout=0)
     destroy.release()
-    assert pykka.get_all(stops, timeout=DEADLINE_S) == [True, True]
+    assert pykka.get_all(stops, timeout=DEADLINE_S) == [False, False]
     assert bench.machines == []
 
 
@@ -529,7 +529,7 @@ def test_a_receiver_may_tell_or_stop_the_actor_while_it_is_stopping(bench, monke
 
     reconciler.stop(timeout=DEADLINE_S)
 
-    assert (stops, bench.machines) == ([True, True], [])
+    assert (stops, bench.machines) == ([False, False], [])
 
 
 def test_a_receivers_error_does_not_interrupt_the_drain(bench):
