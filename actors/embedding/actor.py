@@ -5,7 +5,6 @@ it is stored, and nothing that a host program does to pykka's registry can stop 
 its machines are gone.
 """
 
-import threading
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from types import TracebackType
@@ -68,8 +67,8 @@ class ClusterActor(pykka.ThreadingActor):
         self._refusal: Refusal | None = None
         """Why the driver has refused the present message, if it has."""
         self._is_closing = False
-        self._ended: Future[None] = Future()
-        """Done when the cluster has closed or crashed."""
+        self._cluster_ended: Future[None] = Future()
+        self._actor_ended: Future[None] = Future()
         self._inbox = Inbox(self._system.ticks, self._reject, is_synchronous=self._handle.is_test)
         super().__init__()
         self._handle.call_at_end(self._stop_after_cluster)
@@ -116,6 +115,8 @@ class ClusterActor(pykka.ThreadingActor):
         """Close the cluster, if that has not happened yet."""
         self._close_cluster()
         self._inbox.finish_current()
+        _complete(self._cluster_ended)
+        _complete(self._actor_ended)
 
     def _close_cluster(self) -> None:
         """Close the cluster once, and log what remains."""
@@ -126,10 +127,9 @@ class ClusterActor(pykka.ThreadingActor):
         self._inbox.close()
         letter = self._inbox.current
         try:
-            self._handle.close(self._drain, letter.sender if letter else threading.current_thread())
+            self._handle.close(self._drain, letter is not None and self._is_from_receiver(letter))
         except BaseException as error:  # noqa: BLE001 - pykka would hide it
             logger.error("error while stopping the cluster's actor: {}", _text_of(error))
-        self._note_end()
 
     def on_failure(
         self,
@@ -142,12 +142,13 @@ class ClusterActor(pykka.ThreadingActor):
         self.on_stop()
 
     def _stop_after_cluster(self) -> None:
-        self._note_end()
+        _complete(self._cluster_ended)
         self.actor_ref.stop(block=False)
 
-    def _note_end(self) -> None:
-        with suppress(InvalidStateError):
-            self._ended.set_result(None)
+    def _is_from_receiver(self, letter: Letter) -> bool:
+        """Return whether the sender is the handler of the events, for which closing waits."""
+        # A test cluster calls an `on_event` function in the thread that closes it.
+        return self._handle.is_receiver(letter.sender) or letter.sender is self._inbox.reader
 
     def _reject(self, letter: Letter) -> None:
         """Answer or log a message that has arrived too late, because the actor is stopping."""
@@ -155,8 +156,10 @@ class ClusterActor(pykka.ThreadingActor):
         error = pykka.ActorDeadError("the cluster's actor is stopping")
         failure = type(error), error, None
         if reply is not None and not isinstance(message, HostMessage):
-            # This may be a second `stop`, whose caller must wait until the machines are gone.
-            self._ended.add_done_callback(lambda _: reply.set_exception(failure))
+            # This may be a second `stop`, whose caller must wait for the first.  The receiver must
+            # go on sooner, because it has the last events to handle.
+            ended = self._cluster_ended if self._is_from_receiver(letter) else self._actor_ended
+            ended.add_done_callback(lambda _: reply.set_exception(failure))
             return
         if record := self._begin_record(letter):
             log_mailbox_record(refused_record(record, Refusal.STOPPING))
@@ -201,6 +204,11 @@ class ClusterActor(pykka.ThreadingActor):
         else:
             record = failed_record(record, error) if error else replace(record, accepted=True)
         log_mailbox_record(record)
+
+
+def _complete(future: Future[None]) -> None:
+    with suppress(InvalidStateError):
+        future.set_result(None)
 
 
 def _text_of(error: BaseException) -> str:

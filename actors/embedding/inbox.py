@@ -46,7 +46,8 @@ class Inbox:
         self._letters: SimpleQueue[Letter] = SimpleQueue()
         self._lock = threading.Lock()
         self._is_closed = False
-        self._reader: threading.Thread | None = None
+        self.reader: threading.Thread | None = None
+        """The actor's thread."""
         self._idle = threading.Event()
         """Set when the actor has handled all messages, if the inbox is synchronous."""
         self.current: Letter | None = None
@@ -55,7 +56,7 @@ class Inbox:
     def put(self, envelope: Any, /) -> None:  # noqa: ANN401 - pykka does not export the type
         """Queue a message, or reject it if the inbox is closed."""
         letter = Letter(envelope, threading.current_thread(), self._ticks())
-        waits = self._is_synchronous and letter.sender is not self._reader
+        waits = self._is_synchronous and letter.sender is not self.reader
         with self._lock:
             if not (is_closed := self._is_closed):
                 if waits:
@@ -71,7 +72,7 @@ class Inbox:
 
     def get(self) -> Any:  # noqa: ANN401
         """Finish the current message, and wait for the next."""
-        self._reader = self._reader or threading.current_thread()
+        self.reader = self.reader or threading.current_thread()
         self.finish_current()
         self.current = self._letters.get()
         return self.current.envelope

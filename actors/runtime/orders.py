@@ -46,9 +46,11 @@ class OwnerHandle(NamedTuple):
     """Begins to delete all nodes, without waiting for them to go."""
     call_at_end: Callable[[Callable[[], None]], None]
     """Registers a function to call when the cluster has closed or crashed."""
-    close: Callable[[bool, threading.Thread], None]
-    """Calls `close(drain)` for another thread, which may be waiting.  If that thread is the
-    receiver of the events, the cluster therefore does not wait for the receiver.
+    is_receiver: Callable[[threading.Thread], bool]
+    """Returns whether a thread is the one that handles the cluster's events."""
+    close: Callable[[bool, bool], None]
+    """Takes `drain`, and whether the receiver of the events has asked for the close.  That receiver
+    may be blocked until the close ends, so the cluster then does not wait for it.
     """
 
 

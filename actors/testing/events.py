@@ -48,18 +48,19 @@ class SteppedEventDelivery:
         if self._receiver is not None:
             self._waiting.append(event)
 
-    @contextmanager
-    def postponed(self, caller: threading.Thread) -> Iterator[None]:
-        """Deliver the events only after the block, which works for the waiting thread `caller`.
+    def is_receiver(self, thread: threading.Thread) -> bool:
+        """Return whether the receiver is the actor of this thread."""
+        return self._receiver is not None and runs_in(self._receiver, thread)
 
-        An error of the receiver then cannot interrupt the block.
-        """
+    @contextmanager
+    def postponed(self, *, is_receiver_blocked: bool) -> Iterator[None]:
+        """Deliver the events only after the block, so that the receiver's errors cannot end it."""
         receiver, was_delivering, self._is_delivering = self._receiver, self._is_delivering, True
         try:
             yield
         finally:
             self._is_delivering = was_delivering
-            if isinstance(receiver, pykka.ActorRef) and runs_in(receiver, caller):
+            if isinstance(receiver, pykka.ActorRef) and is_receiver_blocked:
                 # The receiver waits for this block, so only put the events into its mailbox.
                 while self._waiting:
                     receiver.ask(self._waiting.popleft(), block=False)

@@ -100,6 +100,14 @@ class BackgroundQueue(Generic[Item]):
         thread.join(seconds)
         return not thread.is_alive()
 
+    def handle_if_threadless(self) -> None:
+        """Handle the items in the caller's thread, if no thread could be started for them."""
+        with self._change:
+            if self._thread is not None:
+                return
+            items, self._items, self._sizes = self._items, [], [0, 0]
+        self._handle(items)
+
     def _append_dropped_notice(self) -> None:
         """Queue an item that says how many items were dropped because the queue was full, if
         any.

@@ -112,6 +112,7 @@ class RunningCalls:
 
     def _mark_calls(self) -> None:
         self._sweep_markers()
+        machines = {}
         with self._lock:
             for cleanup, (identity, creates_at) in self._own.items():
                 self._folder.mkdir(0o700, exist_ok=True)
@@ -119,7 +120,10 @@ class RunningCalls:
                 cleanup.callback(marker.unlink)
                 cleanup.enter_context(locked_file(marker))
                 if creates_at is not None:
-                    marker.write_bytes(msgspec.json.encode(_possible_machine(identity, creates_at)))
+                    machines[marker] = _possible_machine(identity, creates_at)
+            # Write last, so that all calls have their locks even if the disk is full.
+            for marker, machine in machines.items():
+                marker.write_bytes(msgspec.json.encode(machine))
 
     def _sweep_markers(self) -> list[Path]:
         """Delete the markers of ended processes, and their folder if empty.  Return the others."""

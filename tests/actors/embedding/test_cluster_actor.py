@@ -370,7 +370,7 @@ def test_the_actor_ends_and_names_the_machines_when_the_driver_dies(bench, monke
                 bench.cluster.stop_nodes("w-0")
         until(lambda: any("error while stopping" in line for line in lines))
 
-    assert not reconciler.is_alive()
+    until(lambda: not reconciler.is_alive())
     assert "w-1 at provider memory" in lines[-1]
     assert len(bench.cluster.possibly_left()) == 2
 
@@ -423,6 +423,28 @@ def test_a_second_stop_and_stop_all_wait_for_a_drain_that_is_under_way():
     destroy.release()
     assert pykka.get_all(stops, timeout=DEADLINE_S) == [False, False]
     assert bench.machines == []
+
+
+def test_a_second_stop_waits_for_the_last_events_too():
+    is_behind, goes_on = threading.Event(), threading.Event()
+
+    def lag(event):
+        if event.kind is EventKind.REAPED:
+            is_behind.set()
+            goes_on.wait(DEADLINE_S)
+
+    bench = Bench("real")
+    reconciler = bench.converged(on_event=lag)
+    reconciler.stop(block=False)
+    second = reconciler.stop(block=False)
+    until(lambda: is_behind.is_set() and bench.cluster.internals.has_ended)
+
+    with pytest.raises(pykka.Timeout):
+        second.get(timeout=0)
+    goes_on.set()
+
+    second.get(timeout=DEADLINE_S)
+    assert pykka.ActorRegistry.get_all() == []
 
 
 def test_the_cluster_is_closed_if_pykka_ends_the_actor(bench):

@@ -23,6 +23,14 @@ shape = ClusterShape(groups=[Group("w", command="serve", provider="memory")])
 cluster = Cluster.start(shape, providers=[provider])
 cluster.wait_converged(100)
 """
+NO_THREADS_AT_EXIT = """
+from cluster_reconciler.executors.support.log import logger
+
+def refuse(_thread):  # as Python 3.12 does
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+atexit.register(lambda: logger.complete(100) and setattr(threading.Thread, "start", refuse))
+"""
 
 
 @pytest.mark.process
@@ -36,6 +44,7 @@ cluster.wait_converged(100)
         ("cluster.close(drain=False)", False, False),
         ("atexit.register(cluster.close, drain=False)", False, False),
         ("cluster.drain()", False, True),
+        (NO_THREADS_AT_EXIT, True, False),
         ("loguru.logger.add(lambda _: threading.Event().wait(), level='WARNING')", True, False),
     ],
 )
