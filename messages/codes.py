@@ -58,7 +58,9 @@ class WaitKind(StrEnum):
     PROVIDER = auto()
     """The node waits until a provider in its group's list may be used and has capacity."""
     EARLIER_CALL = auto()
-    """After a takeover, the node waits for a provider call that the closed cluster still makes."""
+    """The node waits for a provider call, such as its create, that the previous reconciler began
+    before it was closed.  Repeating the call meanwhile could create a second machine.
+    """
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.embedding.host_messages import (
     MessageRefused,
     handle_host_message,
 )
-from cluster_reconciler.actors.embedding.inbox import Inbox, Letter
+from cluster_reconciler.actors.embedding.inbox import Inbox, QueuedMessage
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError, DriverDied
 from cluster_reconciler.actors.runtime.orders import ClusterRequests
 from cluster_reconciler.actors.system.actor import name_sender
@@ -83,14 +83,14 @@ class ClusterActor(pykka.ThreadingActor):
 
     def on_receive(self, message: object) -> object:
         """Pass a message to the cluster, and return the answer."""
-        letter = self._inbox.current
-        assert letter is not None, "a message that did not come from the inbox"
-        record, self._refusal = self._begin_record(letter), None
+        queued = self._inbox.current
+        assert queued is not None, "a message that did not come from the inbox"
+        record, self._refusal = self._begin_record(queued), None
         try:
             answer = handle_host_message(self._cluster, self._handle, message)
         except BaseException as error:
             self._write_record(record, error)
-            if letter.reply is None:
+            if queued.reply is None:
                 self._report_failed_tell(message, error)
                 return None
             if isinstance(error, ClusterClosed | DriverDied):
@@ -125,9 +125,9 @@ class ClusterActor(pykka.ThreadingActor):
         self._is_closing = True
         # Answer the waiting senders first, because closing may wait for one of them.
         self._inbox.close()
-        letter = self._inbox.current
+        queued = self._inbox.current
         try:
-            self._handle.close(self._drain, letter is not None and self._is_from_receiver(letter))
+            self._handle.close(self._drain, queued is not None and self._is_from_receiver(queued))
         except BaseException as error:  # noqa: BLE001 - pykka would hide it
             logger.error("error while stopping the cluster's actor: {}", _text_of(error))
 
@@ -145,23 +145,23 @@ class ClusterActor(pykka.ThreadingActor):
         _complete(self._cluster_ended)
         self.actor_ref.stop(block=False)
 
-    def _is_from_receiver(self, letter: Letter) -> bool:
+    def _is_from_receiver(self, queued: QueuedMessage) -> bool:
         """Return whether the sender is the handler of the events, for which closing waits."""
         # A test cluster calls an `on_event` function in the thread that closes it.
-        return self._handle.is_receiver(letter.sender) or letter.sender is self._inbox.reader
+        return self._handle.is_receiver(queued.sender) or queued.sender is self._inbox.reader
 
-    def _reject(self, letter: Letter) -> None:
+    def _reject(self, queued: QueuedMessage) -> None:
         """Answer or log a message that has arrived too late, because the actor is stopping."""
-        message, reply = letter.envelope.message, letter.reply
+        message, reply = queued.envelope.message, queued.reply
         error = pykka.ActorDeadError("the cluster's actor is stopping")
         failure = type(error), error, None
         if reply is not None and not isinstance(message, HostMessage):
             # This may be a second `stop`, whose caller must wait for the first.  The receiver must
             # go on sooner, because it has the last events to handle.
-            ended = self._cluster_ended if self._is_from_receiver(letter) else self._actor_ended
+            ended = self._cluster_ended if self._is_from_receiver(queued) else self._actor_ended
             ended.add_done_callback(lambda _: reply.set_exception(failure))
             return
-        if record := self._begin_record(letter):
+        if record := self._begin_record(queued):
             log_mailbox_record(refused_record(record, Refusal.STOPPING))
         if reply is None:
             self._report_failed_tell(message, error)
@@ -176,15 +176,15 @@ class ClusterActor(pykka.ThreadingActor):
 
     # -- the mailbox log --------------------------------------------------------------------------
 
-    def _begin_record(self, letter: Letter) -> MailboxRecord | None:
+    def _begin_record(self, queued: QueuedMessage) -> MailboxRecord | None:
         """Number the message, and return its record so far, or None if the log is off."""
         system = self._system
         # Take a number in any case, so that the log changes no number in a trace.
         sequence = system.next_sequence()
         if not logger.is_enabled("TRACE"):
             return None
-        depth, latency = self._inbox.depth, system.ticks() - letter.sent_at
-        message, now = letter.envelope.message, system.clock.now()
+        depth, latency = self._inbox.depth, system.ticks() - queued.sent_at
+        message, now = queued.envelope.message, system.clock.now()
         delivery = Delivery(message, sequence, now, NAME, "", depth, latency)
         return delivery.full_record(system.run, lambda _about: ProviderCallInfo())
 

@@ -15,7 +15,7 @@ HANDLING_MAX_S = 120
 """The real seconds for which a sender waits until the actor of a test cluster has finished."""
 
 
-class Letter(NamedTuple):
+class QueuedMessage(NamedTuple):
     """A message in pykka's envelope, with the thread that sent it and the time of sending."""
 
     envelope: Any
@@ -40,30 +40,34 @@ class Inbox:
     """
 
     def __init__(
-        self, ticks: Callable[[], float], reject: Callable[[Letter], None], *, is_synchronous: bool
+        self,
+        ticks: Callable[[], float],
+        reject: Callable[[QueuedMessage], None],
+        *,
+        is_synchronous: bool,
     ) -> None:
         self._ticks, self._reject, self._is_synchronous = ticks, reject, is_synchronous
-        self._letters: SimpleQueue[Letter] = SimpleQueue()
+        self._queue: SimpleQueue[QueuedMessage] = SimpleQueue()
         self._lock = threading.Lock()
         self._is_closed = False
         self.reader: threading.Thread | None = None
         """The actor's thread."""
         self._idle = threading.Event()
         """Set when the actor has handled all messages, if the inbox is synchronous."""
-        self.current: Letter | None = None
+        self.current: QueuedMessage | None = None
         """The message that the actor is handling."""
 
     def put(self, envelope: Any, /) -> None:  # noqa: ANN401 - pykka does not export the type
         """Queue a message, or reject it if the inbox is closed."""
-        letter = Letter(envelope, threading.current_thread(), self._ticks())
-        waits = self._is_synchronous and letter.sender is not self.reader
+        queued = QueuedMessage(envelope, threading.current_thread(), self._ticks())
+        waits = self._is_synchronous and queued.sender is not self.reader
         with self._lock:
             if not (is_closed := self._is_closed):
                 if waits:
                     self._idle.clear()
-                self._letters.put(letter)
+                self._queue.put(queued)
         if is_closed:
-            self._reject(letter)
+            self._reject(queued)
         elif waits and not self._idle.wait(HANDLING_MAX_S):
             raise pykka.Timeout(
                 f"the actor of the test cluster is still busy after {HANDLING_MAX_S} s; check "
@@ -74,7 +78,7 @@ class Inbox:
         """Finish the current message, and wait for the next."""
         self.reader = self.reader or threading.current_thread()
         self.finish_current()
-        self.current = self._letters.get()
+        self.current = self._queue.get()
         return self.current.envelope
 
     def finish_current(self) -> None:
@@ -87,16 +91,16 @@ class Inbox:
 
     def empty(self) -> bool:
         """Return whether no message waits."""
-        return self._letters.empty()
+        return self._queue.empty()
 
     @property
     def depth(self) -> int:
         """Return the number of waiting messages."""
-        return self._letters.qsize()
+        return self._queue.qsize()
 
     def close(self) -> None:
         """Reject the waiting messages, and all later ones."""
         with self._lock:
             self._is_closed = True
         while not self.empty():
-            self._reject(self._letters.get())
+            self._reject(self._queue.get())

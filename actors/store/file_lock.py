@@ -28,16 +28,6 @@ def locked_file(path: Path) -> Iterator[None]:
             os.close(descriptor)
 
 
-def is_locked(path: Path) -> bool:
-    """Return whether the file is locked.  A file that cannot be checked counts as unlocked."""
-    with suppress(OSError), path.open("rb") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
 def _close_inherited_locks() -> None:
     while _descriptors:
         os.close(_descriptors.popitem()[1])

@@ -21,7 +21,8 @@ import msgspec
 from cluster_reconciler.actors.runtime.errors import LeftLease, StartFailed, StrayLease
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.takeover.leases import ResumedRun, start_call_in_thread
-from cluster_reconciler.actors.store.file_lock import is_locked, locked_file
+from cluster_reconciler.actors.store.file_lock import locked_file
+from cluster_reconciler.executors.node.machine import is_locked
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.support.log import logger
@@ -70,7 +71,7 @@ class RunningCalls:
         Call this before a drain's last listing, which would miss a machine that appears after it.
         """
         machines = {}
-        for marker in filter(is_locked, self._markers):
+        for marker in filter(_is_held, self._markers):
             # The file of another call than a create is empty, and that of an ended call is gone.
             with suppress(OSError, msgspec.DecodeError):
                 machine = msgspec.json.decode(marker.read_bytes(), type=StrayLease)
@@ -130,7 +131,7 @@ class RunningCalls:
         running = []
         with suppress(OSError):
             for marker in self._folder.glob("[0-9]*.*"):
-                if is_locked(marker):
+                if _is_held(marker):
                     running.append(marker)
                 else:
                     with suppress(OSError):
@@ -142,7 +143,12 @@ class RunningCalls:
         return [marker for marker in self._markers if marker.stem == str(identity.attempt)]
 
     def _is_running(self, identity: AttemptIdentity) -> bool:
-        return any(map(is_locked, self._markers_of(identity)))
+        return any(map(_is_held, self._markers_of(identity)))
+
+
+def _is_held(marker: Path) -> bool:
+    """Return whether the marker's call is still running."""
+    return is_locked(str(marker))
 
 
 def _possible_machine(identity: AttemptIdentity, provider: ProviderKind) -> StrayLease:
