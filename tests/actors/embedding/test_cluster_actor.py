@@ -43,7 +43,7 @@ from tests.kits.log_kit import logged
 from tests.kits.mailbox_log import mailbox_log
 from tests.kits.runtime.cluster_kit import QUICK
 from tests.kits.trace.replay_kit import proved
-from tests.kits.waiting import DEADLINE_S, NEVER_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 
 def workers(count, **keys):
@@ -468,6 +468,16 @@ def test_an_actor_needs_an_open_cluster(bench):
 # -- a host with an actor of its own --------------------------------------------------------------
 
 
+class SurvivingProvider(MemoryProvider):
+    unattended = NEVER
+
+    def expect(self, identity, spec, lease_id):
+        """Nothing is needed to find a machine in memory again."""
+
+    def close(self):
+        """The provider stays open for the next cluster."""
+
+
 class Host(pykka.ThreadingActor):
     """Reports the first attempt of `w-1` as lost once it is ready, and then adds a worker."""
 
@@ -520,6 +530,37 @@ def test_the_host_gets_the_last_events_whoever_stops_the_actor(bench, monkeypatc
         host.proxy().reconciler.get().stop(timeout=DEADLINE_S)
 
     assert (count_reaped(), bench.machines) == (3, [])
+
+
+def test_a_host_that_crashes_can_hand_its_nodes_to_a_new_host(tmp_path):
+    # given a host that follows the guide's advice for `on_failure`
+    class Fragile(pykka.ThreadingActor):
+        use_daemon_thread = True
+
+        def __init__(self):
+            super().__init__()
+            options = {"store": tmp_path / "store.json", "on_event": self.actor_ref}
+            self.cluster = Cluster.start(workers(2), providers=[provider], **options)
+            self.reconciler = ClusterActor.start(self.cluster)
+
+        def on_receive(self, message):
+            assert message != "crash"
+
+        def on_failure(self, *_error):
+            self.cluster.close(drain=False)
+
+    provider = SurvivingProvider()
+    first = Fragile.start()
+    first.proxy().cluster.get().wait_converged(DEADLINE_S)
+
+    # when it crashes, and a new one starts
+    first.tell("crash")
+    until(lambda: not pykka.ActorRegistry.get_all())
+    cluster = Fragile.start().proxy().cluster.get()
+
+    # then the old `ClusterActor` has removed no machine
+    assert sorted(cluster.found.kept) == ["w-0", "w-1"]
+    assert [node.attempt for node in cluster.wait_converged(DEADLINE_S).nodes] == [1, 2]
 
 
 def test_a_function_may_stop_the_actor_when_it_gets_an_event(bench, monkeypatch):
