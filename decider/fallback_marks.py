@@ -15,6 +15,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     awaits_replacement,
+    healthy_until,
     is_asked_to_move,
     is_asked_to_restart,
     is_evicted,
@@ -65,7 +66,7 @@ def as_fallback(node: ManagedNode, situation: Situation) -> Life:
     if not (restarts_in_place and is_guarded and may_await_update(node, situation.state, desired)):
         return replace(life, fallback_tries=None)
     needed = max(situation.retry.stable_after, desired.min_healthy_time.get(group, NO_TIME))
-    is_looping = life.tries > 0 and now < later(node.ready_at or now, needed)
+    is_looping = life.tries > 0 and healthy_until(node, now) < later(node.ready_at or now, needed)
     return replace(life, fallback_tries=0 if is_looping else life.tries + CRASHES_WITHOUT_LOOP)
 
 

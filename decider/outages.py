@@ -24,6 +24,7 @@ from cluster_reconciler.decider.state import (
     Availability,
     ClusterState,
     ManagedNode,
+    healthy_until,
     is_fallback_down,
     life_of,
     lifecycle_of,
@@ -82,8 +83,8 @@ def _is_unstable(
     node: ManagedNode, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
     """Return whether the ready node has crashed early, and has not run stably since."""
-    is_on_trial = ready_long_enough_at(node, node.trial_time, state, desired, now) is not None
-    return is_on_trial and has_crashed_early(node)
+    end = ready_long_enough_at(node, node.trial_time, state, desired, healthy_until(node, now))
+    return end is not None and has_crashed_early(node)
 
 
 def unaffordable_price(

@@ -3,18 +3,18 @@
 import json
 import os
 import shutil
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.executors.providers.docker.containers import OWN_FOLDER
-from tests.kits.docker.engines import IMAGE, own_engine
+from tests.kits.control.real_providers import provider
 from tests.kits.documents import blocks
-from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
+
+__all__ = ["provider"]
 
 pytestmark = pytest.mark.process
 
@@ -36,24 +36,6 @@ def project(user):
     for name, text in FILES.items():
         (user.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (user.folder / name).write_text(text)
-
-
-@pytest.fixture
-def provider(request, user, monkeypatch):
-    with ExitStack() as stack:
-        if request.param == "ssh":
-            monkeypatch.setenv("HOME", str(user.folder))
-            monkeypatch.setenv("SSH_AUTH_SOCK", "")
-            stack.enter_context(Lab(user.folder / "lab", QUICK)).host()
-            settings = 'hosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
-        elif request.param == "docker":
-            monkeypatch.setenv("DOCKER_CONFIG", str(user.folder))
-            monkeypatch.delenv("DOCKER_CONTEXT", raising=False)
-            monkeypatch.setenv("DOCKER_HOST", stack.enter_context(own_engine()).host)
-            settings = f'image = "{IMAGE}"\nnetwork = "host"'
-        else:
-            settings = ""
-        yield f'provider = "{request.param}"\n[providers.{request.param}]\n{settings}'
 
 
 def stored():
