@@ -159,6 +159,14 @@ def test_watch_prints_again_when_an_unlisted_result_becomes_stale(sweep):
     assert status_change_key(after) != status_change_key(before)
 
 
+def test_watch_prints_again_after_a_takeover_between_two_polls(sweep):
+    before = sweep.status()
+
+    after = replace(before, run=replace(before.run, pid=before.run.pid + 1))
+
+    assert status_change_key(after) != status_change_key(before)
+
+
 def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
     source, folder = StoredSource(sweep.folder), sweep.folder.path
 
