@@ -41,6 +41,8 @@ class SshAddress(Struct, frozen=True):
     ports: tuple[tuple[int, int], ...] = ()
     """The NAT mapping: pairs of a machine's own port and the port of `peer_host` that leads to it.
     """
+    is_behind_nat: bool = False
+    """Whether only `ports` lead to the machine.  This is implied unless `ports` is empty."""
 
 
 class CommandAddress(Struct, frozen=True):

@@ -229,6 +229,11 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
     Only a provider that implements `AvoidsHosts` sets it.
     """
+    open_ports: tuple[tuple[int, int], ...] | None = None
+    """All pairs of the node's own port and a port of `host` that leads to it, which may be none.
+
+    None means that every port leads to the node, or that `peer_ports` has all pairs.
+    """
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint

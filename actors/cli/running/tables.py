@@ -533,6 +533,7 @@ def _node_detail_lines(status: RunStatus, *, verbose: bool) -> Iterator[str]:
         "host": node.host,
         "price": None if node.price is None else f"{dollars(node.price)} per hour",
         "address": node.address,
+        "service address": node.service_address,
         "ports": ", ".join(node.ports),
         "cpu": cells["CPU"] and f"{cells['CPU']} of a core",
         "memory": cells["MEMORY"],

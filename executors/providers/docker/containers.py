@@ -23,6 +23,7 @@ from cluster_reconciler.executors.providers.docker.scripts import node as node_s
 from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER
 from cluster_reconciler.executors.providers.docker.settings import DockerOptions
 from cluster_reconciler.messages import Disposition, LogicalNodeSpec
+from cluster_reconciler.messages.addresses import LOCALHOST, LOOPBACK
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
 """The container labels that store, in seconds, how long the command must run to count as up, and
@@ -246,6 +247,30 @@ def published_ports(container: Json) -> tuple[str, ...]:
             address = f"[{address}]" if ":" in address else address
             shown.append(f"{address}:{binding['HostPort']}->{inner}")
     return tuple(sorted(shown))
+
+
+def ports_open_at(container: Json, host: str) -> tuple[tuple[int, int], ...] | None:
+    """Return the container's TCP ports that are published at `host`, each with its port there.
+
+    Return None if `host` leads to all of the container's ports.
+    """
+    if container["HostConfig"]["NetworkMode"] == "host" or host == container_ip_address(container):
+        return None
+    own = LOOPBACK if host == LOCALHOST else host
+    listeners = {"", own, "::" if ":" in host else "0.0.0.0"}  # noqa: S104 - only compared
+    pairs = {
+        (int(inner.removesuffix("/tcp")), int(binding["HostPort"]))
+        for inner, bindings in (container["NetworkSettings"].get("Ports") or {}).items()
+        for binding in bindings or ()
+        if inner.endswith("/tcp") and binding.get("HostIp", "") in listeners
+    }
+    return tuple(sorted(pairs))
+
+
+def host_ports(container: Json) -> set[int]:
+    """Return the ports of the engine's host on which the container has published anything."""
+    published = (container["NetworkSettings"].get("Ports") or {}).values()
+    return {int(binding["HostPort"]) for bindings in published for binding in bindings or ()}
 
 
 def stop_time_of(container: Json, spec: Spec | None) -> float:

@@ -226,6 +226,7 @@ class InstanceConverter:
             trust_first_key=True,
             peer_host=host,
             ports=tuple(sorted(ports.items())),
+            is_behind_nat=True,
         )
 
 

@@ -81,6 +81,11 @@ class TestRunningService:
         assert laptop.host.logins() == logins + 1
         assert (run["file"], run["running"]) == (f"{laptop.project}/cluster.toml", 1)
 
+    def test_status_gives_the_address_of_the_service(self, laptop, port):
+        [node] = json.loads(laptop("status", "--json").stdout)["nodes"]
+
+        assert node["service_address"] == f"127.0.0.1:{port}"
+
     def test_ps_lists_the_run_with_its_controller(self, laptop):
         (listed,) = json.loads(laptop("ps", "--json").stdout)["runs"]
 

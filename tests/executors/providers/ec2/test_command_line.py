@@ -11,6 +11,7 @@ from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
 from tests.kits.clouds.shutdown_timers import expire_timers
+from tests.kits.service_addresses import service_addresses
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.server
@@ -227,6 +228,18 @@ def test_the_users_setup_command_can_use_apt_while_a_new_ec2_instance_holds_the_
 
     assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert 'APT::Periodic::Enable "0"' in project.said()
+
+
+def test_an_ec2_service_is_reached_at_its_private_service_address(project):
+    project.write("[groups.w]\ncommand = 'python3 -m http.server 8000'\nready.port = 8000")
+
+    project.up()
+    project.until(lambda: "converged: " in project.said(), "the service runs")
+
+    [instance] = project.cloud.billing()
+    address = service_addresses(project.run("status", "--json")[1])["w-0"]
+    assert address == f"{instance.private}:8000"
+    instance.box.run(f"python3 -c 'import urllib.request as r; r.urlopen(\"http://{address}\")'")
 
 
 def start_spot_service(project):

@@ -32,6 +32,7 @@ from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.ports import free_port
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
+from tests.kits.service_addresses import service_addresses
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.server
@@ -116,6 +117,8 @@ def test_pods_can_connect_to_each_other_and_receive_secrets_that_are_absent_from
     assert secret not in json.dumps(project.cluster.pods())
     assert not Subject(None).has_process(secret)
     assert project.run("exec", "client-0", "--", "cat", "got") == f"{secret}\n"
+    address = service_addresses(project.run("status", "--json"))["server-0"]
+    assert project.run("exec", "client-0", "--", "wget", "-qO-", address) == f"{secret}\n"
 
 
 def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project):

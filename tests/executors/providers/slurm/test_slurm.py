@@ -18,6 +18,7 @@ from cluster_reconciler.executors.providers.slurm.request import with_excluded_h
 from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_kit import SERVICE, project
+from tests.kits.service_addresses import service_addresses
 from tests.kits.ssh.lives_kit import Job
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
@@ -204,6 +205,19 @@ def test_up_command_without_slurm_commands_suggests_a_login_node(project):
     (empty / "env").symlink_to("/usr/bin/env")
     said = project.run("up", code=2, PATH=str(empty))
     assert "is not found on this machine; run this on a login node, or name one" in said
+
+
+@pytest.mark.server
+def test_a_slurm_service_is_reached_at_its_service_address(project):
+    project.write("command = 'exec python3 -m http.server 18400'\nready.port = 18400")
+
+    project.run("up", "-d")
+    project.until_ready()
+
+    address = service_addresses(project.run("status", "--json"))["w-0"]
+    fetch = f"import urllib.request as r; print(r.urlopen('http://{address}').status)"
+    assert project.run("exec", "w-0", "--", "python3", "-c", fetch) == "200\n"
+    project.run("down")
 
 
 @proof

@@ -7,6 +7,7 @@ from cluster_reconciler import MachinesProvider, ReadyCheck
 from tests.kits.log_kit import logged
 from tests.kits.ports import free_port
 from tests.kits.process.servers import IN_ORDER, master_in, record_in, serve
+from tests.kits.service_addresses import http_status
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.ssh_kit import workers
 from tests.kits.variants import proofs
@@ -35,6 +36,21 @@ def test_cluster_shutdown_stops_a_remote_client_before_the_server_that_it_uses(
     cluster.drain()
 
     assert record_in(tmp_path) == [*(line.format("QUIT") for line in IN_ORDER), "server"]
+
+
+def test_an_ssh_host_has_a_service_address_unless_it_is_known_only_by_its_loopback(lab, start):
+    # Given a host in a network, and two that seem to be other machines behind tunnels
+    port, _ = free_port(3), [lab.isolated_host(), lab.rebooting_host(), lab.rebooting_host()]
+    command = serve("$CLUSTER_RECONCILER_PORT")
+    far = command.replace("127.0.0.1", "0.0.0.0")
+    command = f"case $CLUSTER_RECONCILER_ADDRESS in 127.*) {command};; *) {far};; esac"
+    shape = workers(3, command, ready=ReadyCheck(port=port, port_step=1))
+
+    cluster = start(shape, ["h0", "h1", {"host": "h2", "address": "127.0.0.1"}], slots=1)
+
+    found = {node.host: node.service_address for node in cluster.wait_converged(DEADLINE_S).nodes}
+    assert found["h0"].startswith(f"{lab.network}.") and found["h1"] is None
+    assert http_status(found["h0"], "/200") == http_status(found["h2"], "/200") == 200
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.shutdown_timers import expire_timers
 from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.service_addresses import http_status, service_addresses
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S
 
@@ -70,6 +71,21 @@ def test_vast_nodes_connect_through_mapped_ports_and_never_see_the_account_key(p
 
     assert code == 0, said
     assert [rental.destroyed_by for rental in project.fake.rentals.values()] == ["account"] * 2
+
+
+def test_a_vast_service_is_reached_at_its_service_address_only_if_its_port_is_mapped(project):
+    # Given a service that maps its port, and one that maps none
+    serve = f"{TORCH}command = 'python -m http.server 8000'\nready.port = 8000\n"
+    project.write(f"{serve}ports = [8000]\n[groups.closed]\nprovider = 'vast'\n{serve}")
+
+    # when both run
+    project.up()
+    project.until(lambda: "converged: " in project.said(), "the services run")
+
+    # then
+    found = service_addresses(project.run("status", "--json")[1])
+    assert found["closed-0"] is None
+    assert not found["worker-0"].endswith(":8000") and http_status(found["worker-0"]) == 200
 
 
 def test_a_single_node_vast_gang_uses_loopback_as_its_master_address(project):
