@@ -267,12 +267,6 @@ def ports_open_at(container: Json, host: str) -> tuple[tuple[int, int], ...] | N
     return tuple(sorted(pairs))
 
 
-def host_ports(container: Json) -> set[int]:
-    """Return the ports of the engine's host on which the container has published anything."""
-    published = (container["NetworkSettings"].get("Ports") or {}).values()
-    return {int(binding["HostPort"]) for bindings in published for binding in bindings or ()}
-
-
 def stop_time_of(container: Json, spec: Spec | None) -> float:
     """Return the seconds that the node gets to stop, from `spec` or else from the container's
     label.

@@ -114,7 +114,7 @@ def test_at_most_32_warnings_are_given_when_a_provider_labels_its_machines_with_
         (SwactorJoined(5, "x"), "it names session 5, this is 1048577"),
         (
             "joined",
-            "expected BootstrapObserved, BootstrapFailed, SwactorJoined, BootstrapClosed or CommandEnded: found str",
+            "expected BootstrapObserved, BootstrapFailed, SwactorJoined, BootstrapClosed, CommandEnded or CheckObserved: found str",
         ),
     ],
     ids=["wrong session", "no report"],

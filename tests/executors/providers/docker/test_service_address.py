@@ -80,18 +80,16 @@ def test_a_port_that_is_not_published_at_the_address_gives_no_service_address(st
 
 
 @pytest.mark.server
-def test_a_reference_gives_the_published_port_unless_it_names_a_port_of_the_host(
-    engine, start, gateway
-):
-    # Given a server whose port 81 is published as 8081, while the host's 80 leads to its port 90
-    server = web("8080:80 8081:81 80:90")
-    env = {f"AT{port}": f"address:web-0:{port}" for port in (80, 81, 8080)}
-    [client] = shape("echo $AT80 $AT81 $AT8080; exec sleep 1000", env=env).groups
+def test_a_reference_keeps_the_port_that_it_names(engine, start, gateway):
+    # Another value would restart the clients at an upgrade.
+    server = web("8080:80")
+    env = {f"AT{port}": f"address:web-0:{port}" for port in (80, 8080)}
+    [client] = shape("echo $AT80 $AT8080; exec sleep 1000", env=env).groups
     both = replace(server, groups=(*server.groups, replace(client, group_id="client")))
 
     nodes = {node.node: node for node in start(both, address=gateway).status().nodes}
 
-    expected = f"{gateway}:80 {gateway}:8081 {gateway}:8080".encode()
+    expected = f"{gateway}:80 {gateway}:8080".encode()
     until(lambda: expected in engine.api.logs(nodes["client-0"].lease_id))
     assert nodes["web-0"].service_address == f"{gateway}:8080"
 
