@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.executors.providers.docker.containers import OWN_FOLDER
 from tests.kits.control.real_providers import provider
-from tests.kits.documents import blocks
+from tests.kits.documents import blocks, shell
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
@@ -224,26 +223,55 @@ GUIDE = "docs/guides/services.md"
 SERVE = 'import sys, time; print("serving", open(sys.argv[1]).read()); time.sleep(300)'
 
 
-@pytest.mark.server
-@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
-def test_a_service_is_given_a_new_model_as_the_guide_shows(user, provider):
-    # given the guide's service on an SSH host, and a file that a node has written
+def write_the_guides_service(provider):
     [shape] = (text for text in blocks(GUIDE, "toml") if "serve.toml" in text)
     group = shape.partition("[providers.ssh]")[0].replace('provider = "ssh"', "")
     Path("serve.toml").write_text(f'{group}min_healthy_time = "1s"\n{provider}\nslots = 2')
-    for name, text in {"serve.py": SERVE, "model.pt": "old", "better.pt": "new"}.items():
-        Path(name).write_text(text)
+    Path("serve.py").write_text(SERVE)
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
+def test_a_model_is_updated_and_rolled_back_by_its_folder_as_the_guide_shows(user, provider):
+    # given the guide's service on an SSH host, a second version, and a third that cannot load
+    write_the_guides_service(provider)
+    for version, model in {"v1": b"old", "v2": b"new", "v3": b"\xff"}.items():
+        Path("models", version).mkdir(parents=True)
+        Path("models", version, "model.pt").write_bytes(model)
+    user("up -d serve.toml")
+
+    # when the guide's commands name the second folder, then both replicas serve its model
+    shell(blocks(GUIDE, "bash")[0])
+    assert user("logs model").count("serving new") == 2
+
+    # when the third version fails and is undone, then the healthy replica is left alone
+    user("exec model-1 -- touch cache")
+    good = Path("serve.toml").read_text()
+    Path("serve.toml").write_text(good.replace("models/v2", "models/v3"))
+    user("apply --yes serve.toml", code=4)
+    Path("serve.toml").write_text(good)
+    user("apply --yes serve.toml")
+    assert user("exec model-0 -- cat model/model.pt") == "new"
+    assert user("exec model-1 -- cat cache model/model.pt") == "new"
+    user("down")
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("provider", ["ssh"], indirect=True)
+def test_an_overwritten_model_reaches_a_service_with_its_new_machines(user, provider):
+    # given a service on an SSH host whose model is one file, and a file that a node has written
+    write_the_guides_service(provider)
+    shape = Path("serve.toml").read_text().replace('model = "models/v1"', '"model.pt" = "model.pt"')
+    Path("serve.toml").write_text(shape.replace("model/model.pt", "model.pt"))
+    Path("model.pt").write_text("old")
     user("up -d serve.toml --trace trace.jsonl")
     user("exec model-0 -- touch cache")
     Path("model.pt").write_text("old")
     assert "outdated" not in user("status")
-    copy, status, restart = (
-        line.partition("#")[0].removeprefix("cluster-reconciler")
-        for line in blocks(GUIDE, "bash")[0].splitlines()
-    )
+    status, restart = "status -r serve", "restart -r serve --new-machine model"
 
     # when the model is replaced, then each command names the nodes and the fix, but sends nothing
-    shutil.copy(*copy.split()[1:])
+    Path("model.pt").write_text("new")
     for line in status, "status model-0", "plan serve.toml", "apply --yes", "restart model-0":
         shown = user(line)
         assert "outdated inputs on model-0, model-1: model.pt changed" in shown, line

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.kits.waiting import DEADLINE_S
+
 HERE = Path(__file__).resolve().parent.parent.parent
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install -e . && "
 """Begins the README's first command.  Tests run the rest of it, and `.ci/run` all of it."""
@@ -51,3 +53,19 @@ def follow_guide(document, folder):
     """Run the `bash` blocks of a guide whose server the test has started."""
     env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     subprocess.run(script(document, "bash"), cwd=folder, env=env, check=True)
+
+
+def shell(commands, **variables):
+    """Run the commands, which must all succeed, and return their output."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    done = subprocess.run(
+        ["bash", "-ec", commands],
+        env={**os.environ, "PATH": path, **variables},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout

@@ -152,6 +152,7 @@ PROOFS = {
     "warm-start": Proof("from an edit to output on a warm machine", "tests.proofs.warm_start"),
     "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
     "ssh-takeover": Proof("a takeover of 500 SSH nodes, and of 50", "tests.proofs.ssh_takeover"),
+    "serving": Proof("failed requests behind the example's proxy", "tests.proofs.serving"),
     "gpus": Proof("two runs compete for four GPUs, with kills", "tests.proofs.gpus --seed SEED"),
     "kills": Proof(
         "real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills --seed SEED"
