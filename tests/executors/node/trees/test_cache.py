@@ -99,10 +99,11 @@ def test_upload_cache_on_macos_is_reused_only_if_sysctl_shows_that_the_machine_h
 
 
 def test_upload_cache_can_be_removed_on_nfs_because_its_lock_is_closed_first(tmp_path, monkeypatch):
-    def rmdir_as_nfs(path):
-        if not all(lock.closed for lock in locks):
+    def rmdir_as_nfs(path, **options):
+        # Garbage collection may remove another test's temporary folder meanwhile.
+        if str(path).startswith(str(tmp_path)) and not all(lock.closed for lock in locks):
             raise OSError(errno.ENOTEMPTY, "it has a .nfs file")
-        rmdir(path)
+        rmdir(path, **options)
 
     def open_lock(*given):
         locks.append(open(*given))  # noqa: SIM115
