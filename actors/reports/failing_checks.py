@@ -9,7 +9,7 @@ from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode
 from cluster_reconciler.decider.changes import is_held_by_check
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
-HELD_WAIT = "its `ready` check to pass again, or `ready.failures` to restart it"
+HELD_WAIT = "its `ready` check to pass again, or to fail often enough for a restart"
 
 
 def failing_check_warnings(state: ClusterState) -> Iterator[str]:
@@ -21,7 +21,7 @@ def failing_check_warnings(state: ClusterState) -> Iterator[str]:
     for faults in failing.values():
         first, fault = next(iter(faults.items()))
         yield (
-            f"the `ready` check of {short_name_list([*faults])} is failing: "
+            f"the `ready` check of {short_name_list([*faults])} does not pass: "
             f"{short_failure_cause(fault)}; see `logs {first}`"
         )
 
@@ -36,9 +36,9 @@ def held_trial_event(
     was_held = is_held_by_check(old, state, desired)
     if new.failing_check is None:
         passes = was_held and new.record.ready
-        return EventDraft(EventKind.PROGRESS, "its `ready` check passes again") if passes else None
+        return EventDraft(EventKind.PROGRESS, "passes its `ready` check again") if passes else None
     if was_held or not is_held_by_check(new, state, desired):
         return None
     cause = short_failure_cause(new.failing_check.fault)
-    text = f"its `ready` check has failed within min_healthy_time: {cause}"
+    text = f"did not pass a check within its min_healthy_time ({cause})"
     return EventDraft(EventKind.WARNING, f"{text}; an update waits until the check passes again")

@@ -44,11 +44,10 @@ def stable(group):
     return world
 
 
-def check(world, name, fault):
+def check(world, name, fault, ago=0):
     node = world.cluster.state.nodes[name]
-    world.cluster.observe(
-        name, node.attempt, CheckObserved(node.record.bootstrap.session_id, fault)
-    )
+    report = CheckObserved(node.record.bootstrap.session_id, fault, timedelta(seconds=ago))
+    world.cluster.observe(name, node.attempt, report)
     world.settle()
 
 
@@ -80,16 +79,16 @@ def test_the_status_and_the_events_name_the_failing_check(api):
     world = held_update(api)
 
     status, held, waiting = world.status(), world.status("g-0"), world.status("g-1")
-    assert status.warnings == (f"the `ready` check of g-0 is failing: {FAULT}; see `logs g-0`",)
+    assert status.warnings == (f"the `ready` check of g-0 does not pass: {FAULT}; see `logs g-0`",)
     assert ([*status.on_trial], status.stalled) == (["g-0"], ())
     assert (held.wait_kind, held.until) == (WaitKind.TRIAL, None)
     assert held.waits_for.startswith("its `ready` check to pass again")
     assert waiting.waits_for == "its turn to be replaced: g-0 must pass the `ready` check"
     [warning] = world.told(EventKind.WARNING)
-    assert warning.startswith("g-0 its `ready` check has failed") and FAULT in warning
+    assert warning.startswith("g-0 did not pass a check") and FAULT in warning
 
     check(world, "g-0", None)
-    assert "g-0 its `ready` check passes again" in world.told(EventKind.PROGRESS)
+    assert "g-0 passes its `ready` check again" in world.told(EventKind.PROGRESS)
 
 
 def test_a_check_that_passes_again_early_does_not_shorten_the_time(api):
@@ -125,7 +124,7 @@ def test_a_check_that_begins_to_fail_outside_a_trial_warns_but_holds_up_nothing(
     world.run(40)
 
     check(world, name, FAULT)
-    assert f"check of {name} is failing" in world.status().warnings[0]
+    assert f"check of {name} does not pass" in world.status().warnings[0]
     world.run(30)
 
     assert (restarts(world), world.told(EventKind.WARNING)) == ([1, 1, 1], [])
@@ -161,6 +160,41 @@ def test_a_restart_or_a_drain_waits_while_the_check_fails(api, verb):
 
     check(world, "g-0", None)
     assert restarts(world) == [1, 1, 0]
+
+
+@pytest.mark.parametrize(("ago", "expected"), [(20, [1, 1, 0]), (5, [1, 1, 1]), (-50, [1, 1, 1])])
+def test_a_late_report_holds_the_rest_of_the_update_if_the_check_began_in_the_trial(
+    api, ago, expected
+):
+    world = stable(api())
+    world.change(api("2"))
+    world.run(40)
+
+    check(world, "g-0", "gpu1 does not answer", ago)
+    check(world, "g-0", FAULT)
+    world.run(HOUR)
+
+    assert restarts(world) == expected
+    assert FAULT in world.status().warnings[0]
+
+
+@pytest.mark.parametrize("request_", ["undo", "third version", "restart", "move"])
+def test_a_held_replica_takes_its_next_turn_before_a_working_one(api, request_):
+    # Given an update that works on g-0, and is held at g-1
+    world = stable(api())
+    world.change(api("2"))
+    world.run(40)
+    check(world, "g-1", FAULT)
+    world.run(HOUR)
+
+    # When both must restart again
+    if request_ in {"restart", "move"}:
+        world.order(request_, "g-0", "g-1")
+    else:
+        world.change(api("1" if request_ == "undo" else "3"))
+
+    # Then the working replica keeps serving
+    assert restarts(world) == [1, 2, 0]
 
 
 @pytest.mark.parametrize("way_out", ["undo", "stop", "no time"])
@@ -246,5 +280,8 @@ def test_a_repeated_report_or_one_about_another_start_is_ignored():
     failing = words.fold(node, CheckObserved(session, "first"))
 
     assert d.refusal(node, CheckObserved(session, None)) == "it says nothing new"
-    assert d.refusal(failing, CheckObserved(session, "second")) == "it says nothing new"
+    assert (
+        d.refusal(failing, CheckObserved(session, "first", timedelta(seconds=1)))
+        == "it says nothing new"
+    )
     assert "is not active" in d.refusal(failing, CheckObserved(session + 1, None))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 
@@ -10,6 +11,7 @@ import pytest
 from cluster_reconciler import NotReady, connect
 from tests.kits.control.real_providers import provider
 from tests.kits.releases import released_build
+from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["provider"]
@@ -66,7 +68,7 @@ def test_an_update_waits_at_the_first_replica_until_its_check_passes(user, provi
     # Then the update still waits, and the status names the check without the secret
     until(lambda: is_held(user), lambda: nodes(user))
     [warning] = user.json("status")["warnings"]
-    assert "check of w-0 is failing: `ready.command` exited with code 3: broken" in warning
+    assert "check of w-0 does not pass: `ready.command` exited with code 3: broken" in warning
     assert TOKEN not in user("status") + user("events")
 
     # When the check passes again
@@ -92,10 +94,32 @@ def test_apply_names_the_failing_check_and_fails_once_that_restarts_the_replica(
         connect(progress=events.append).apply("cluster.toml")
 
     # Then `apply` has said why it waits, and the other replica has kept the old version
-    [warning] = (event for event in events if "within min_healthy_time" in event.text)
+    [warning] = (event for event in events if "did not pass a check" in event.text)
     assert (warning.kind, warning.node) == ("warning", "w-0") and "code 3: broken" in warning.text
     assert nodes(user)["w-1"]["restarts"] == 0
     user("down")
+
+
+@pytest.mark.server
+def test_a_trial_cannot_end_while_the_host_does_not_answer(user, monkeypatch):
+    monkeypatch.setenv("HOME", str(user.folder))
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    with Lab(user.folder / "lab", QUICK) as lab:
+        # Given a replica on trial, whose check passes
+        host, settings = lab.host(), 'hosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
+        write(user, f'provider = "ssh"\n[providers.ssh]\n{settings}', 1)
+        user("up -d")
+
+        # When its host stops answering, then it is held
+        host.sshd.send_signal(signal.SIGSTOP)
+        host.hang_up()
+        until(lambda: "its min_healthy_time (h0 does not answer)" in user("events"))
+
+        # When the host answers again, then it is released
+        host.sshd.send_signal(signal.SIGCONT)
+        until(lambda: user("events").count("passes its `ready` check again") == 2)
+        assert [node["restarts"] for node in nodes(user).values()] == [0, 0]
+        user("down")
 
 
 @pytest.mark.real_start

@@ -32,7 +32,7 @@ from tests.kits.waiting import until
 pytestmark = pytest.mark.server
 
 BOTH = "api-0", "api-1"
-QUICK = {'min_healthy_time = "5s"': 'min_healthy_time = "1s"'}
+QUICK = {'min_healthy_time = "10s"': 'min_healthy_time = "1s"'}
 PATIENT = {'check_time = "2s"': 'check_time = "1m"', "timeout check 1s": "timeout check 1m"}
 """Keeps a busy machine from failing the checks of a healthy server."""
 

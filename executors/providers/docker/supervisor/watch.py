@@ -91,14 +91,19 @@ class ContainerConnection:
             if self.stopped.is_set():
                 return None
             if isinstance(error, TimeoutError):
-                self.waits(Wait("a response from its container", unreachable=True))
+                self._report_silence("its container")
             try:
                 return diagnose(str(error))
             except ProviderError:
                 self.silent_since = None
-                url = self.engine.location.url
-                self.waits(Wait(f"a response from the Docker engine at {url}", unreachable=True))
+                self._report_silence(f"the Docker engine at {self.engine.location.url}")
                 return None
+
+    def _report_silence(self, what: str) -> None:
+        """Show that the node waits for a response from `what`, and so cannot be checked."""
+        self.waits(Wait(f"a response from {what}", unreachable=True))
+        if session := self.session:
+            session.report_silence(session.spec["ready"], what, monotonic() - session.checked_at)
 
     def _connect_and_serve(
         self, serve: Callable[[ContainerShell], UnaskedEnd | None]

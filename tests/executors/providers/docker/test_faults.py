@@ -16,6 +16,7 @@ from cluster_reconciler.executors.providers.docker.engine import configuration, 
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import EngineAddress
 from cluster_reconciler.executors.providers.docker.supervisor import watch
+from cluster_reconciler.messages import CheckObserved
 from tests.kits.clocks import SteppedClock
 from tests.kits.docker.docker_kit import IDLE, Node, Told, expire_heartbeat, run_in, seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
@@ -111,6 +112,23 @@ def test_a_docker_node_survives_an_engine_disconnect_without_losing_output(
     lines = node.prints(str(count)).lines.copy()
     assert lines == [str(n + 1) for n in range(len(lines))]
     assert node.reasons == []
+
+
+@pytest.mark.server
+def test_a_check_counts_as_failing_while_the_engine_is_cut_off_and_is_then_repeated_at_once(
+    relay, make
+):
+    node = Node(make(host=relay.host), ready=ReadyCheck(command="true", every=NEVER))
+    node.start().ready()
+
+    def faults():
+        return [report.fault for report in node.reports if type(report) is CheckObserved]
+
+    relay.state = "cut"
+    assert until(faults)[0].endswith("does not answer")
+
+    relay.state = "open"
+    until(lambda: faults()[1:] == [None], faults)
 
 
 @pytest.mark.server
