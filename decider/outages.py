@@ -165,7 +165,7 @@ def _health_of(
         name
         for name, node in nodes.items()
         if fallbacks.restarts_old_version(node)
-        or (node.record.ready and not _is_unstable(node, state, shape, now))
+        or (node.record.ready and not (node.failing_check or _is_unstable(node, state, shape, now)))
     )
     updated = tuple(name for name in nodes if not must_node_restart(nodes[name], state, shape))
     waiting = tuple(name for name in working if name in shape.paced and name not in updated)

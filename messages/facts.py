@@ -230,10 +230,16 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     Only a provider that implements `AvoidsHosts` sets it.
     """
     open_ports: tuple[tuple[int, int], ...] | None = None
-    """All pairs of the node's own port and a port of `host` that leads to it, which may be none.
+    """Each of the node's ports that others can reach, with the port of `host` that leads to it.
 
-    None means that every port leads to the node, or that `peer_ports` has all pairs.
+    If this is None, either `peer_ports` has all pairs, or the node is not behind NAT.
     """
+
+    def outer_port(self, port: int) -> int | None:
+        """Return the port of `host` that leads to the node's `port`, or None if none does."""
+        if self.open_ports is not None:
+            return dict(self.open_ports).get(port)
+        return dict(self.peer_ports).get(port) if self.peer_ports else port
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint

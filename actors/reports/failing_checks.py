@@ -29,7 +29,7 @@ def failing_check_warnings(state: ClusterState) -> Iterator[str]:
 def held_trial_event(
     old: ManagedNode, new: ManagedNode, state: ClusterState, desired: ExpandedShape
 ) -> EventDraft | None:
-    """Return an event if the node's check has begun to keep it on trial, or has let it go.
+    """Return an event if the node's check has begun or ceased to keep it on trial.
 
     Other failed checks appear only in the status and the node's log, since they may be frequent.
     """
@@ -40,5 +40,5 @@ def held_trial_event(
     if was_held or not is_held_by_check(new, state, desired):
         return None
     cause = short_failure_cause(new.failing_check.fault)
-    text = f"did not pass a check within its min_healthy_time ({cause})"
-    return EventDraft(EventKind.WARNING, f"{text}; an update waits until the check passes again")
+    text = f"does not pass its `ready` check ({cause})"
+    return EventDraft(EventKind.WARNING, f"{text}; until it does, its min_healthy_time cannot end")

@@ -51,6 +51,15 @@ def check(world, name, fault, ago=0):
     world.settle()
 
 
+def fail(world, name):
+    """End the node's command, as `ready.failures` does."""
+    if world.node(name).life:
+        world.exit(name, code=1)
+    else:
+        world.lose(name)
+        world.settle()
+
+
 def restarts(world):
     return [node.restarts for node in world.status().nodes]
 
@@ -85,7 +94,7 @@ def test_the_status_and_the_events_name_the_failing_check(api):
     assert held.waits_for.startswith("its `ready` check to pass again")
     assert waiting.waits_for == "its turn to be replaced: g-0 must pass the `ready` check"
     [warning] = world.told(EventKind.WARNING)
-    assert warning.startswith("g-0 did not pass a check") and FAULT in warning
+    assert warning.startswith("g-0 does not pass its `ready` check") and FAULT in warning
 
     check(world, "g-0", None)
     assert "g-0 passes its `ready` check again" in world.told(EventKind.PROGRESS)
@@ -135,10 +144,7 @@ def test_a_node_that_its_check_restarts_late_still_counts_as_having_failed_early
     world = held_update(api, seconds=None)
 
     # When `ready.failures` restarts the node, and it passes its first check again
-    if world.node("g-0").life:
-        world.exit("g-0", code=1)
-    else:
-        world.lose("g-0")
+    fail(world, "g-0")
     world.run(30)
 
     # Then it is on trial again, for longer, and the old failure of its check is forgotten
@@ -226,17 +232,46 @@ def test_an_old_replica_that_crashes_meanwhile_keeps_its_version():
     assert [command for _, command in world.commands("g-1")] == ["good", "good"]
 
 
-def test_the_next_node_moves_back_only_once_the_check_of_the_last_one_passes():
-    world = listed_services.running(workers(2, "lab", entry("spot", 2, stay=HOUR)), lab=0)
+def test_a_lower_count_warns_if_it_leaves_only_a_replica_whose_check_fails(api):
+    world = stable(api())
+    check(world, "g-0", FAULT)
+
+    world.change(replace(api(), count=1))
+
+    assert "leaves g no healthy node" in world.told(EventKind.WARNING)[-1]
+
+
+def test_a_replica_that_never_passes_a_second_check_backs_off_and_keeps_failing(api):
+    world = stable(api())
+    world.change(api("2"))
+    pauses = []
+
+    for _ in range(3):
+        check(world, "g-0", FAULT)
+        world.run(2 * MINUTE)
+        fail(world, "g-0")
+        assert not any("does not pass" in text for text in world.status().warnings)
+        pauses.append(world.run_until(lambda: "g-0" in world.ready, MINUTE))
+
+    assert pauses == [1, 2, 4]
+
+
+@pytest.mark.parametrize("fails_after", [0, 5 * MINUTE])
+def test_the_next_node_moves_back_only_once_the_check_of_the_last_one_passes(fails_after):
+    group = workers(2, "lab", entry("spot", 2, stay=HOUR))
+    time = timedelta(minutes=8) if fails_after else None
+    world = listed_services.running(replace(group, min_healthy_time=time), lab=0)
     world.at["lab"].slots = 2
     world.run_until(
         lambda: world.places == {"lab": 1, "spot": 1} and len(world.ready) == 2, 2 * HOUR
     )
     [moved] = world.on("lab")
 
+    world.run(fails_after)
     check(world, moved, FAULT)
     world.run(3 * HOUR)
     assert world.places == {"lab": 1, "spot": 1}
+    assert not world.node(moved).life.start_outcome
 
     check(world, moved, None)
     world.run(2 * MINUTE)

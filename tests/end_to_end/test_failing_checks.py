@@ -69,6 +69,7 @@ def test_an_update_waits_at_the_first_replica_until_its_check_passes(user, provi
     until(lambda: is_held(user), lambda: nodes(user))
     [warning] = user.json("status")["warnings"]
     assert "check of w-0 does not pass: `ready.command` exited with code 3: broken" in warning
+    assert "the `ready` check of w-0 does not pass" in user("apply -y --timeout 0", 4)
     assert TOKEN not in user("status") + user("events")
 
     # When the check passes again
@@ -94,7 +95,7 @@ def test_apply_names_the_failing_check_and_fails_once_that_restarts_the_replica(
         connect(progress=events.append).apply("cluster.toml")
 
     # Then `apply` has said why it waits, and the other replica has kept the old version
-    [warning] = (event for event in events if "did not pass a check" in event.text)
+    [warning] = (event for event in events if "min_healthy_time cannot end" in event.text)
     assert (warning.kind, warning.node) == ("warning", "w-0") and "code 3: broken" in warning.text
     assert nodes(user)["w-1"]["restarts"] == 0
     user("down")
@@ -113,7 +114,7 @@ def test_a_trial_cannot_end_while_the_host_does_not_answer(user, monkeypatch):
         # When its host stops answering, then it is held
         host.sshd.send_signal(signal.SIGSTOP)
         host.hang_up()
-        until(lambda: "its min_healthy_time (h0 does not answer)" in user("events"))
+        until(lambda: "its `ready` check (h0 does not answer)" in user("events"))
 
         # When the host answers again, then it is released
         host.sshd.send_signal(signal.SIGCONT)

@@ -23,7 +23,14 @@ from cluster_reconciler.decider.policies.services.crashes import has_crashed, ha
 from cluster_reconciler.decider.policies.services.failover import ServiceFailover
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
-from cluster_reconciler.decider.state import ACTIVE, ManagedNode, is_evicted, is_live, life_of
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    ManagedNode,
+    healthy_until,
+    is_evicted,
+    is_live,
+    life_of,
+)
 
 MIN_READY_TIME = timedelta(minutes=10)
 """How long a node must stay ready for its start to have lasted."""
@@ -47,9 +54,9 @@ def record_start_outcomes(situation: Situation) -> Revision:
                 revised.append(failover.choose_next_provider(_with_early_failure(node, now), now))
             elif node.record.ready and node.ready_at is not None:
                 lasts_at = later(node.ready_at, MIN_READY_TIME)
-                if lasts_at <= now:
+                if lasts_at <= healthy_until(node, now):
                     revised.append(NodeRevision(_with_stable_start(node, desired)))
-                else:
+                elif lasts_at > now:
                     moments.append(lasts_at)
     if not (revised or moments):
         return UNCHANGED
