@@ -13,10 +13,13 @@ HELD_WAIT = "its `ready` check to pass again, or to fail often enough for a rest
 
 
 def failing_check_warnings(state: ClusterState) -> Iterator[str]:
-    """Yield a warning for each group with running nodes whose latest check has failed."""
+    """Yield a warning for each group with running nodes whose latest check has failed.
+
+    A machine that does not answer has its own warning.
+    """
     failing: dict[NodeGroupId, dict[LogicalNodeId, str]] = {}
     for name, node in state.nodes.items():
-        if node.failing_check and node.record.ready:
+        if node.failing_check and not node.failing_check.is_unknown and node.record.ready:
             failing.setdefault(node.record.group_id, {})[name] = node.failing_check.fault
     for faults in failing.values():
         first, fault = next(iter(faults.items()))

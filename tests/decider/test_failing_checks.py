@@ -203,6 +203,19 @@ def test_a_held_replica_takes_its_next_turn_before_a_working_one(api, request_):
     assert restarts(world) == [1, 2, 0]
 
 
+@pytest.mark.parametrize(("failing", "order"), [("w-2", [1, 2, 0]), ("w-1", [1, 0, 2])])
+def test_a_failing_follower_is_updated_just_after_its_leader(failing, order):
+    world = shape_changes.running(shape_changes.group(names="w-1"))
+    check(world, failing, FAULT)
+    known = len(world.cluster.events)
+
+    world.change(shape_changes.group(2, names="w-1"))
+    world.run(MINUTE)
+
+    ready = [e.node for e in [*world.cluster.events][known:] if e.kind is EventKind.READY]
+    assert ready == [f"w-{index}" for index in order]
+
+
 @pytest.mark.parametrize("way_out", ["undo", "stop", "no time"])
 def test_the_user_can_end_the_wait(api, way_out):
     world = held_update(api)

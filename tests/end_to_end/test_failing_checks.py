@@ -115,6 +115,7 @@ def test_a_trial_cannot_end_while_the_host_does_not_answer(user, monkeypatch):
         host.sshd.send_signal(signal.SIGSTOP)
         host.hang_up()
         until(lambda: "its `ready` check (h0 does not answer)" in user("events"))
+        assert not any("`ready` check" in warning for warning in user.json("status")["warnings"])
 
         # When the host answers again, then it is released
         host.sshd.send_signal(signal.SIGCONT)
