@@ -14,6 +14,7 @@ JOB = 'command = "train"\nrestart = "never"'
 LATER = f"{JOB}\nmatrix = {{ a = [1] }}\nafter = ['prep']"
 PREP = f"[groups.prep]\n{JOB}\noutputs = ['sets']"
 WIDE = ", ".join(f"n{number} = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]" for number in range(40))
+MILLION = WIDE.partition(", n6")[0]
 
 
 def write(tmp_path, keys):
@@ -32,6 +33,8 @@ def rows(file):
     [
         ("{ a = [1e-3, 3.10], b = [-1, true], c = 'x' }", ["1e-3 -1 x", "1e-3 true x", "3.10 -1 x", "3.10 true x"]),
         ("[{ a = 1.50, b = 'env:X' }, { a = 2_000 }]", ["1.50 env:X", "2000"]),
+        ("[{ f = '-x', s = [1, 2.50] }, { s = [1e-3], f = '' }, { f = 'z' }]", ["-x 1", "-x 2.50", "1e-3 ", "z"]),
+        ("[{ a = [1, 2], b = ['x', true] }]", ["1 x", "1 true", "2 x", "2 true"]),
     ],
 )  # fmt: skip
 def test_toml_matrix_values_keep_their_written_form(tmp_path, matrix, expected):
@@ -51,6 +54,31 @@ def test_yaml_and_json_matrix_values_keep_their_written_form(tmp_path, name, tex
     assert rows(tmp_path / name) == ["3.10 1e-3", "-2 1e-3"]
     if name == "a.json":
         jsonschema.validate(json.loads(text), json_schema())
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.toml", "[groups.t]\ncommand = 'x'\n[[groups.t.matrix]]\na = 1\n[[groups.t.matrix]]\na = [3.10, 1e-3]\n"),
+        ("a.yaml", "groups:\n  t:\n    command: x\n    matrix:\n    - a: 1\n    - a:\n      - 3.10\n      - 1e-3\n"),
+        ("a.json", '{"groups": {"t": {"command": "x", "matrix": [{"a": 1}, {"a": [3.10, 1e-3]}]}}}'),
+    ],
+)  # fmt: skip
+def test_a_list_inside_a_row_is_expanded_in_every_format(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+
+    assert rows(tmp_path / name) == ["1", "3.10", "1e-3"]
+    if name == "a.json":
+        jsonschema.validate(json.loads(text), json_schema())
+
+
+def test_lists_inside_rows_give_the_same_group_as_the_rows_written_out():
+    written_out = [{"flags": flags, "seed": seed} for flags in ("-a", "") for seed in (0, 1)]
+    short = [{"flags": "-a", "seed": range(2)}, {"flags": "", "seed": (0, 1)}]
+
+    groups = [Group("t", command="x $flags $seed", matrix=m) for m in (written_out, short)]
+
+    assert groups[0] == groups[1]
 
 
 def test_a_job_matrix_defined_in_python_accepts_numbers_and_ranges():
@@ -88,6 +116,12 @@ def test_a_matrix_keeps_a_restart_in_its_long_form(tmp_path, keys, restart):
         (f"{JOB}\nmatrix = [1]", "a table of values"),
         (f"{JOB}\nmatrix = [{{}}]", "has no values"),
         (f"{JOB}\nmatrix = {{ a = [] }}", "at least one value"),
+        (f"{JOB}\nmatrix = [{{ a = 1 }}, {{ a = [] }}]", r"matrix\[1\].a: expected at least one"),
+        (f"{JOB}\nmatrix = [{{ a = [1, 2] }}, {{ a = [2, 3] }}]", "has a=2 twice"),
+        (f"{JOB}\nmatrix = [{{ a = [[1, 2]] }}]", r"matrix\[0\].a\[0\]: .* put it in quotes"),
+        (f"{JOB}\nmatrix = [{{ a = {{ files = '*.toml' }} }}]", "only if matrix is one table"),
+        (f"{JOB}\nmatrix = [{{ a = {{ int = [1, 2] }} }}]", "only if matrix is one table"),
+        (f"{JOB}\nmatrix = [{{ {MILLION} }}, {{ a = 1 }}]", "combinations, found 1000001"),
         (f"{JOB}\nmatrix = {{ a = [[1, 2]] }}", "put it in quotes"),
         (f"{JOB}\nmatrix = {{ a = [0x10] }}", "put it in quotes"),
         (f"{JOB}\nmatrix = {{ a = [1, '1'] }}", "has a=1 twice"),
