@@ -6,8 +6,6 @@ built-in kind, unless only the plug-in accepts its configuration.
 
 from collections.abc import Callable, Container
 
-from msgspec.structs import replace
-
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.schema.keys import ShapeFile
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -32,12 +30,7 @@ def validate_and_resolve_kinds(
 
     def validate(plug_ins: set[str]) -> tuple[Document, CheckedFile]:
         """Validate a copy of the shape file, treating the providers in `plug_ins` as plug-ins."""
-        document = replace(
-            unchecked,
-            positions={**unchecked.positions},
-            faults=[*unchecked.faults],
-            cautions=[*unchecked.cautions],
-        )
+        document = unchecked.copy_for_check()
         checked = CheckedFile(document, plug_ins)
         judge(document, checked)
         return document, checked
