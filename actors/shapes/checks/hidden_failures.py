@@ -69,7 +69,7 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
 
 def _hidden_failure_warning(line: str, shell: str, *, has_shell_key: bool) -> str | None:
     """Return a warning if the shell command could exit with 0 although a part of it failed."""
-    if inner := _unwrap_sh_c_script(line):
+    if inner := unwrap_sh_c_script(line):
         return _hidden_failure_warning(*inner, has_shell_key=False)
     program, _, options = shell.strip().partition(" ")
     name, code = os.path.basename(program), _blank_non_code(line)
@@ -96,7 +96,7 @@ def _hidden_failure_warning(line: str, shell: str, *, has_shell_key: bool) -> st
     return None
 
 
-def _unwrap_sh_c_script(line: str) -> tuple[str, str] | None:
+def unwrap_sh_c_script(line: str) -> tuple[str, str] | None:
     """Return `(script, shell)` if the command line is just `sh -c SCRIPT`, or else None.
 
     This is how users pass a shell pipeline to the `run` subcommand.
