@@ -132,6 +132,10 @@ PROOFS = {
         "a user's days of edits, starts, kills and moves, with real local jobs",
         "tests.proofs.days --first SEED",
     ),
+    "moved-results": Proof(
+        "all subcommands find the same results while outputs folders are moved",
+        "tests.proofs.moved_results --first SEED --workers N",
+    ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",
@@ -209,6 +213,10 @@ PROOFS = {
     "timeline-costs": Proof("a timeline, in turns with `replay`", "tests.proofs.timeline_costs"),
     "results-costs": Proof(
         "what `results --all` and an idle resume cost", "tests.proofs.results_costs"
+    ),
+    "finder-costs": Proof(
+        "`results` and `plan --stale` in a large project, in turns with 0.10.0",
+        "tests.proofs.finder_costs",
     ),
     "prune-costs": Proof("what `prune` saves and costs", "tests.proofs.prune_costs"),
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
