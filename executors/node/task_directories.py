@@ -24,6 +24,7 @@ from cluster_reconciler.executors.node.keeper.layer_record import (
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX as TASK_PREFIX  # noqa: PLC0414
 from cluster_reconciler.executors.node.machine import names_in, read_file, read_json_object
+from cluster_reconciler.executors.node.setup_links import restore_links
 from cluster_reconciler.executors.node.trees.delivery import (
     CODE,
     INPUTS,
@@ -77,6 +78,7 @@ def begin_task(folder: str) -> None:
             )
         return
     if not read_json_object(machine, SETUP_FILE):
+        restore_links(machine)
         write_atomically(
             f"{machine}/{SETUP_FILE}", encode_json_line(_snapshot_after_setup(machine))
         )

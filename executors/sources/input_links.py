@@ -1,7 +1,8 @@
 """Decides what a node on another machine gets for each symbolic link in an input folder.
 
 A relative link to a file arrives as that file, unless the node has the file where the link points.
-Every other link stays a link.
+Every other link stays a link.  If `setup` then makes the target, `node/setup_links.py` puts the
+link back.
 """
 
 import os
@@ -22,6 +23,8 @@ class FollowedLink(Struct, frozen=True):
 
     target: str
     info: os.stat_result
+    written: str = ""
+    """The link's text, if it points to a free path of the node, which `setup` may fill."""
 
 
 class KeptLink(Enum):
@@ -83,7 +86,8 @@ class InputLinks:
         hops: list[str] = []
         target = self._resolve_here(os.path.dirname(full), written, hops)
         denied = None if os.access(target, os.R_OK) else KeptLink.UNREADABLE
-        return self._refusal(target, info, hops) or denied or FollowedLink(target, info)
+        followed = FollowedLink(target, info, written if reached and not local else "")
+        return self._refusal(target, info, hops) or denied or followed
 
     def why_private(self, full: str) -> KeptLink | None:
         """Return why the target of the link `full` must not be sent, or None.  Raises OSError."""

@@ -1,6 +1,7 @@
 """Says which files the links in `inputs` add to the upload, and which links may dangle."""
 
 import os
+import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -38,7 +39,7 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
 
     Each folder is walked once, and the search gives up after `SEARCH_S` seconds.
     """
-    users: dict[str, list[tuple[str, InputLinks, _Answers, Path]]] = {}
+    users: dict[str, list[tuple[str, InputLinks, _Answers, Path, str]]] = {}
     paths = {group.group_id: path for path, group in checked.groups.items()}
     is_mirrored = checked.file.controller and not is_controller()
     for group in shape.on_each_provider():
@@ -46,8 +47,10 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
         if is_mirrored or not kind_of(entry.kind if entry else group.provider).is_local:
             links = named_inputs.input_links_of(group, shape)
             key_path = key_path_of(document, paths[group.group_id], "inputs")
+            has_setup = group.boot.lifecycle and group.boot.lifecycle.setup
+            reader = ("the node" if is_mirrored else "`setup` itself") if has_setup else ""
             for name, source in links.inputs.items():
-                users.setdefault(source, []).append((name, links, {}, (*key_path, name)))
+                users.setdefault(source, []).append((name, links, {}, (*key_path, name), reader))
     stop, searched = threading.Event(), set[str]()
 
     def judge_links() -> None:
@@ -56,7 +59,7 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
             # Ignore unreadable files here, because the upload reports them.
             with suppress(OSError, ProviderError):
                 for path, full in named_inputs.links_in(source, stop):
-                    for name, links, answers, _ in each:
+                    for name, links, answers, _, _ in each:
                         answers[path] = links.judge(f"{name}/{path}", full)
                 searched.add(source)
 
@@ -65,19 +68,29 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
     stop.set()
     for source, each in users.items():
         notices: dict[tuple[str, type[Notice]], Path] = {}
-        for _, _, answers, key_path in each:
-            for notice in _describe_links(answers.copy(), is_whole=source in whole):
+        for name, _, answers, key_path, reader in each:
+            for notice in _describe_links(answers.copy(), name, reader, is_whole=source in whole):
                 notices.setdefault(notice, key_path)
         for (text, kind), key_path in notices.items():
             document.add_caution(key_path, text, kind)
 
 
-def _describe_links(answers: _Answers, *, is_whole: bool) -> Iterator[tuple[str, type[Notice]]]:
-    """Yield the text and the kind of each notice about the links in one input."""
-    followed = (link for link in answers.values() if isinstance(link, FollowedLink))
-    if sizes := {link.target: link.info.st_size for link in followed}:
+def _describe_links(
+    answers: _Answers, name: str, reader: str, *, is_whole: bool
+) -> Iterator[tuple[str, type[Notice]]]:
+    """Yield the text and the kind of each notice about the links in the input `name`.
+
+    `reader` says who gets this computer's file even if `setup` makes a link's target.  That is the
+    whole node behind a controller, which gets files instead of links.  It is "" without `setup`.
+    """
+    followed = {path: link for path, link in answers.items() if isinstance(link, FollowedLink)}
+    if sizes := {link.target: link.info.st_size for link in followed.values()}:
         folder = printable(os.path.commonpath({*map(os.path.dirname, sizes)}))
         files = f"{counted(len(sizes), 'file')}, {size_text(sum(sizes.values()))}, from {folder}"
+        if reader and (path := next((at for at, link in followed.items() if link.written), "")):
+            line = printable(shlex.join(["ln", "-sf", followed[path].written, f"{name}/{path}"]))
+            files += f"; if `setup` makes such a target, {reader} still reads the uploaded file"
+            files += f" through the link, unless `setup` begins with `{line} &&`"
         text = "links lead out of this folder, so their targets are uploaded too"
         yield f"{text}: {'' if is_whole else 'at least '}{files}", UploadNotice
     dangling: dict[str, list[str]] = {}

@@ -58,6 +58,7 @@ from cluster_reconciler.executors.node.machine import (
     is_locked,
     wait_until_visible,
 )
+from cluster_reconciler.executors.node.setup_links import restore_links
 from cluster_reconciler.executors.node.task_directories import forget_setup_file_list
 from cluster_reconciler.executors.node.trees.shared_code import copy_deferred_code
 from cluster_reconciler.executors.node.workdirs import use_workdir
@@ -94,6 +95,8 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
 
     def record_start(*, is_setup: bool = False) -> None:
         """Record the state of the files before the command starts, to tell later what it wrote."""
+        if not is_setup:
+            restore_links(folder)
         record_output_baseline(
             folder, directories.working_folder(name), request["outputs"], recipe, is_setup=is_setup
         )

@@ -123,6 +123,20 @@ def test_the_controller_gets_the_targets_of_links_in_an_input(laptop, go):
     assert laptop.outputs("result") == {"job-0": "weightsweights"}
 
 
+def test_up_says_that_a_controller_keeps_the_uploaded_target_of_a_link_despite_setup(laptop, go):
+    laptop.write("../build/vocab", "laptop")
+    laptop.write("../set/other", "")
+    (laptop.project.parent / "set/vocab").symlink_to("../build/vocab")
+    edit(laptop, "restart", 'inputs = { m = "../set" }\nsetup = "true"\nrestart')
+    go.touch()
+
+    said = laptop("up", "-d").stderr
+    laptop("wait")
+
+    assert "the node still reads the uploaded file" in said
+    assert "`ln -sf ../build/vocab m/vocab &&`" in said
+
+
 def test_a_second_laptop_with_the_same_project_path_cannot_replace_the_run_or_its_results(
     laptop, go
 ):

@@ -103,6 +103,20 @@ def test_queued_slurm_jobs_run_without_a_reconciler_and_keep_their_results_for_l
     assert (sorted(runs(alice)), alice.left()) == (["command"] * 2 + ["setup"] * 2, [])
 
 
+def test_a_queued_job_reads_the_target_that_its_setup_has_made_for_a_link_in_an_input(alice):
+    for name in "set", "build":
+        (alice.folder / name).mkdir()
+    (alice.folder / "build/vocab").write_text("laptop\n")
+    (alice.folder / "set/vocab").symlink_to("../build/vocab")
+    keys = 'inputs.set = "set"\nsetup = "mkdir build && echo node >build/vocab"'
+    write(alice, f'{HELD}\n{keys}\ncommand = "cat set/vocab >>~/runs"\nrestart = "never"')
+
+    run_to_the_end(alice, submit_and_leave(alice))
+
+    assert runs(alice) == ["node"]
+    assert results(alice)[0]["result"] == "succeeded"
+
+
 class TestJobsThatEndedWithoutAReconciler:
     """These tests share one run, and none of them collects its results."""
 

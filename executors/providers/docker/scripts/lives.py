@@ -37,6 +37,7 @@ from shlex import quote
 from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import silence_limit_message
+from cluster_reconciler.executors.node.setup_links import LINKS_FILE
 from cluster_reconciler.executors.providers.docker.scripts import silence
 from cluster_reconciler.executors.providers.docker.scripts.first_process import COMMON, FOLDER
 from cluster_reconciler.executors.providers.docker.scripts.node import (
@@ -269,6 +270,7 @@ def start_life_script(
     if is_setup:
         lines += [f"true >{before}; true >{found}; true >{states}"]
     else:
+        lines += [f"[ -s {states} ] || [ ! -s {KEPT}/{LINKS_FILE} ] || . {KEPT}/{LINKS_FILE}"]
         lines += [f"[ -s {states} ] || {file_stats_script(mounts)} >{states}"]
         lines += [
             f"[ -s {before} ] || {{ printf '\\000'; {list_files_script(mounts)}; }} >{before}"

@@ -3,10 +3,12 @@
 `node/agent/versions.py` explains sources and users.
 """
 
+from collections.abc import Mapping
 from hashlib import sha256
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.spoiled import compress_json
 from cluster_reconciler.executors.providers.common.restoring import copies_of_user_files
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 
@@ -17,6 +19,7 @@ class UploadSources(Struct, frozen=True):
     sources: dict[str, str] = {}
     users: dict[str, list[str]] = {}
     originals: list[str] = []
+    links: str = ""
 
 
 def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
@@ -25,7 +28,9 @@ def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
     return UploadSources({"": group}, {group: [group]})
 
 
-def sources_of_inputs(start: BootstrapSessionSpec, life: LifeSpec, copy: str) -> UploadSources:
+def sources_of_inputs(
+    start: BootstrapSessionSpec, life: LifeSpec, copy: str, links: Mapping[str, str] = {}
+) -> UploadSources:
     """Describe a node's inputs.  Each is identified by its local path, whatever its name is.
 
     An entry of `inputs` is its own user, so it stays cached while the group tries other data.  The
@@ -39,7 +44,8 @@ def sources_of_inputs(start: BootstrapSessionSpec, life: LifeSpec, copy: str) ->
     others = [path for name, path in named.items() if name not in of_group]
     rest = _short_id(life.inputs, life.resumes, life.shared, others)
     users = {source: [source] for source in of_group.values()} | {_short_id(project, node): [rest]}
-    return UploadSources({**of_group, "": rest}, users, copies_of_user_files(life, job))
+    packed = compress_json(links) if links and job.setup else ""
+    return UploadSources({**of_group, "": rest}, users, copies_of_user_files(life, job), packed)
 
 
 def _short_id(*parts: object) -> str:
