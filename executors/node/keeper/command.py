@@ -45,17 +45,15 @@ OUT_OF_MEMORY = "it ran out of memory; give it more, as with `memory`, or let it
 LOST_A_PROCESS = "exited with code 0, but one of its processes ran out of memory; raise `memory`"
 KILLED = 128 + signal.SIGKILL
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
-LACKS_AN_ENVIRONMENT = (
-    'requirements = "requirements.txt" gives nodes a `python` with your packages, '
-    'and install = "." your own package'
-)
+LACKS_AN_ENVIRONMENT = 'requirements = "requirements.txt" gives nodes a `python` with your packages'
 LACKS_A_DEPENDENCY = (
     "add it to your package's dependencies or to `requirements`, "
     'or name its extra, as in install = ".[train]"'
 )
-LACKS_A_PACKAGE = (
-    "if it is a package, add it to the file that `requirements` names; "
-    'for your own code, set install = "." or env.PYTHONPATH = "src"'
+LACKS_A_PACKAGE = "if it is a package, add it to the file that `requirements` names"
+LACKS_THE_FOLDER_NAME = (
+    "a node's copy does not have the name of your folder; "
+    'run `ln -s . {}` in that folder, and set env.PYTHONPATH = "."'
 )
 USES_OWN_VENV = (
     "`uv sync` has switched `uv run` to the project's .venv, which lacks the packages of "
@@ -65,6 +63,7 @@ NEEDS_ANOTHER_PYTHON = (
     "the code may need another version of Python; `requirements` takes the version from an "
     "environment.yml, or the interpreter from env.CLUSTER_RECONCILER_PYTHON"
 )
+_DESCRIBES_PACKAGE = rb"""(?m)^[\s\["']*(project|build-system|tool\.poetry)\b"""
 _ERROR_LINES = 20
 """How many of the last lines of stderr are searched for an exception."""
 _OF_PYTHON = (
@@ -111,6 +110,8 @@ class Shell:
         """A hint that is added to "No such file" errors, or "" if there is none."""
         self.python_hint = LACKS_AN_ENVIRONMENT
         """A hint that is added if Python or one of its modules is missing."""
+        self.copy_name = ""
+        """The name of the user's `copy` folder, or "" if hints must not rely on a copy."""
         self.synced_file = ""
         """The file that lists the node's synced projects, or "" if no command calls `uv run`."""
         self.launcher: list[str] = []
@@ -144,7 +145,7 @@ class Command:
         self._directory = shell.directory
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
         self._files_hint = "" if leaves_folder else shell.files_hint
-        self._python_hint = shell.python_hint
+        self._python_hint, self._copy_name = shell.python_hint, shell.copy_name
         self._synced_file = shell.synced_file
         self._shared_environment = shell.shared_environment
         self.begun, self._ended = time.monotonic(), NEVER
@@ -252,13 +253,30 @@ class Command:
         elif tool := re.search(r"\b(poetry|pdm|pipenv): (command )?not found", line):
             hint = f"with `requirements` or `install`, call your program without `{tool[1]} run`"
         if hint or re.search(_PYTHON_FAULT, line):
-            return f"{words}; {hint or self._python_hint}"
+            return f"{words}; {hint or self._advise_on_python(line)}"
         # "No space left" for /dev/shm or `/torch_*` means that shared memory is full, so do not
         # advise freeing disk space.
         if full_disk_advice(line) and not re.search("shm|</torch_", line):
             return words + full_disk_advice(line)
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
+
+    def _advise_on_python(self, line: str) -> str:
+        """Return the hint for an error `line` that says that Python or a module is missing."""
+        folder, name, hint = self._directory, self._copy_name, self._python_hint
+        if hint == LACKS_A_DEPENDENCY:
+            return hint
+        # Advise `install` only where `validate` accepts it.  It needs a copy with a package, and a
+        # Slurm provider may have `build_on_login`, which rules it out.
+        project = read_file(f"{folder}/pyproject.toml")
+        is_package = read_file(f"{folder}/setup.py") or re.search(_DESCRIBES_PACKAGE, project)
+        if name and is_package and "SLURM_JOB_ID" not in os.environ:
+            return f'{hint}; for your own code, set install = "." or env.PYTHONPATH = "src"'
+        is_own = name.isidentifier() and f"No module named '{name}'" in line
+        if is_own and not any(os.path.lexists(f"{folder}/{at}{name}") for at in ("", "src/")):
+            return LACKS_THE_FOLDER_NAME.format(name)
+        own = '; for your own code, set env.PYTHONPATH = "src" or "."'
+        return hint + own if "No module named" in line else hint
 
     def latest_line(self) -> str:
         """Return the latest line that has been read from either stream and is not blank."""
