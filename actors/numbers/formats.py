@@ -173,6 +173,10 @@ class CsvParser(_LineBasedMetricsParser):
             row = {name: parse_cell(field) for name, field in pairs if field and name}
             if {*map(type, row.values())} <= {str} and self._parse_header(line):
                 return True
+            if text != line and str in map(type, row.values()):
+                # Give the cells that are no numbers their commas back.
+                written = zip(self._names, _split_csv_line(line, self._separator), strict=False)
+                row.update((name, cell) for name, cell in written if type(row.get(name)) is str)
         except csv.Error:
             return False
         if len(fields) < len(self._names) or any(fields[len(self._names) :]):

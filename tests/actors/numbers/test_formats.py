@@ -384,3 +384,52 @@ def test_a_dot_that_may_separate_thousands_among_decimal_commas_gets_a_note(rows
 
     assert summary.numbers["images"] == 3
     assert f"a dot in line {line} " in summary.fault if line else not summary.fault
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize(
+    "cell",
+    ["1,250.5", "1.250,5", "1 250", "1\u202f250", "1'250", "12,50,000", "85%", "85,5 %", "$3.50",
+     "\u22120.5", "tensor(0.5, device='cuda:0')", "12 ms", "1.5k", "<0.01", "ca. 5", "#DIV/0!"],
+)  # fmt: skip
+def test_a_note_quotes_a_number_that_is_skipped_because_of_its_notation(cell, separator):
+    write("m.csv", f'step|loss\n0|900\n1|"{cell}"\n2|800\n'.replace("|", separator))
+
+    summary = read_summary(".", "m.csv")
+
+    assert points(summary) == {0: 900, 2: 800}
+    assert summary.fault.startswith(f'm.csv has "{cell}" for loss at step 1, which is not read')
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "named"),
+    [
+        ("m.csv", 'n,speed\n1,"1,250.5"\n', '"1,250.5" for speed,'),
+        ("m.csv", "step\tloss\n0\t12,5\n1\t11,5\n", '"12,5" for loss at step 0'),
+        ("m.csv", "step,acc\n0,NA\n1,85%\n2,86%\n", '"85%" for acc at step 1'),
+        ("m.csv", 'step,loss\n999,1\n"1,000",2\n', '"1,000" for step'),
+        ("m.jsonl", '{"acc": "85%"}\n{"acc": "86%"}\n', '"85%" for acc'),
+        ("m.json", '[{"acc": "85%"}, {"acc": "86%"}]', '"85%" for acc'),
+    ],
+)
+def test_a_note_quotes_a_skipped_number_in_a_column_of_steps_or_without_plain_numbers(
+    name, text, named
+):
+    write(name, text)
+
+    assert f"{name} has {named}" in read_summary(".", name).fault
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [("adam", "sgd"), ("64,128", "64,128"), ("1,2", "1,2,3"), ("2026-03-14", "12:30:05"),
+     ("1.2.3", "1.2.4"), ("0", "mean"), ("1234567", "12a4567"), ("7B", "1.5B"), ("50%", "all"),
+     ("00123456", "00123457"), ("20260314_0915", "20260314_0916"), ("14.03.2026", "15.03.2026")],
+    ids="+".join,
+)  # fmt: skip
+def test_an_ordinary_column_of_text_gets_no_note(cells):
+    write("m.csv", 'step,loss,text\n0,0.5,"{}"\n1,0.25,"{}"\n'.format(*cells))
+
+    summary = read_summary(".", "m.csv")
+
+    assert (summary.fault, summary.numbers["text"]) == ("", cells[1])
