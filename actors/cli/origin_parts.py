@@ -172,12 +172,11 @@ class UpstreamStepResults(Struct, frozen=True):
 
 
 def upstream_results_by_step(
-    job: JobRecord, start: RecordedStart, records_in: Callable[..., Records], home: str
+    job: JobRecord, start: RecordedStart, read_run: Callable[[], Records]
 ) -> list[UpstreamStepResults] | None:
     """Return the results that the job received from each pipeline step in its `after`.
 
-    Return None if those steps are unknown.  `records_in(*homes)` reads the job records in the given
-    outputs folders.
+    Return None if those steps are unknown.  `read_run` reads the records of the job's run.
     """
     groups = {group.name: group for group in start.record.groups}
     made = job.made_from
@@ -190,10 +189,7 @@ def upstream_results_by_step(
         return [UpstreamStepResults(name, None) for name in own.after if name in groups]
     if not made.after:
         return []
-    homes = {
-        absolute_path(path, start.project) for path in start.record.outputs_to.values() if path
-    }
-    records = records_in(*sorted(homes - {home}), home)
+    records = read_run()
 
     def to_upstream_result(result: JobRecord) -> UpstreamResult:
         """Describe an earlier pipeline step's job, with the folder that now holds its outputs."""

@@ -6,25 +6,28 @@ fixed choice would keep their calls.
 """
 
 import filecmp
+import os
 import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.control.run_dir.locations import locate_run
+from cluster_reconciler.actors.records.finder import find_records
 from cluster_reconciler.actors.resume.history import reusable_jobs
 
 
 def local_python_command(run: str, home: str) -> str:
     """Return the shell command that starts this Python for local calls.
 
-    If the run's records in the folder `home` use an alias, such as `python3`, return that alias.  A
-    changed command would make the recorded calls run again.
+    `home` is the run's `outputs_to`.  If its records use an alias, such as `python3`, return that
+    alias.  A changed command would make the recorded calls run again.
     """
     own = shlex.quote(sys.executable)
     names = {own, *_python_aliases()}
-    starts = [start for start in read_records([home]).starts if start.record.run == run]
+    location = locate_run(os.getcwd(), run, "", {run: home})
+    starts = location.starts_in(find_records(location))
     used = []
     for job in reusable_jobs(starts).records.values():
         # Accept only the paths in `names`, which we know to be this interpreter.  Any other path is

@@ -2,12 +2,10 @@
 
 import os
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from cluster_reconciler.executors.origins import PROJECT_COPY, RESULTS, names_in
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 if TYPE_CHECKING:
@@ -35,17 +33,6 @@ def record_folders_of_shape(shape: "ClusterShape", project: str) -> dict[str, st
         if (lifecycle := group.boot.lifecycle) and lifecycle.is_job
     }
     return record_folders_by_group(outputs_to, project)
-
-
-def record_file_names(shape: "ClusterShape", project: str) -> list[str]:
-    """List the file names in every `.results/` folder that may record earlier runs of the shape."""
-    homes = {f"{project}/outputs", f"{project}/{PROJECT_COPY}"}
-    with suppress(ProviderError):
-        homes |= {
-            *record_folders_of_shape(shape, project).values(),
-            record_folder_in_state_dir(project),
-        }
-    return [name for folder in results_folders(homes) for name in names_in(folder)]
 
 
 def record_folders_by_group(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.resume.progress import (
     History,
     ResumeProgress,
     chosen_tasks,
-    old_name_results_warnings,
+    history_warnings,
     read_job_history,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -36,8 +36,7 @@ def read_resumable_history(loaded: LoadedShape, mode: Mode, wording: Wording) ->
     if not history.starts:
         if mode is Mode.FAILED:
             refusal = advice.no_earlier_run_text(loaded.file, wording)
-            renamed = old_name_results_warnings(loaded, history)
-            raise RequestRefused("\n".join([*history.found.faults, *renamed, refusal]))
+            raise RequestRefused("\n".join([*history_warnings(loaded, history), refusal]))
         return history
     shape = loaded.shape
     if mode is Mode.FAILED and is_generated_shape_file(loaded.file) and not shape.rows:

@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.reader import Records, read_records
+from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.spend import with_recorded_spend
 from cluster_reconciler.actors.records.writer import (
     read_start_record,
@@ -226,7 +226,7 @@ def _recover_lost_state(
     """
     base = _with_fallback_shape(remains.stored, last.shape)
     start = read_start_record(folder.store)
-    history = read_job_history(last, start.id) if start else History([], read_records([]))
+    history = read_job_history(last, start.id) if start else History([], Records([], [], {}))
     if remains.loss:
         base = replace(base, shape=_with_recovered_rows(base.shape, folder, start, history))
 

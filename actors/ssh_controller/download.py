@@ -5,10 +5,10 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster_reconciler.actors.control.run_dir.controlled import RemoteRun
+from cluster_reconciler.actors.records.finder import records_beside
 from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
 from cluster_reconciler.actors.records.live import remove_live_summary_copy
 from cluster_reconciler.actors.records.logs import copy_records_to_project
-from cluster_reconciler.actors.records.reader import read_records
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink
 from cluster_reconciler.actors.ssh_controller.live import SummaryDownloader
 from cluster_reconciler.actors.ssh_controller.outputs import download_outputs, is_ended_and_fetched
@@ -34,7 +34,7 @@ def download_run(
     project = os.path.dirname(run.file) or run.directory
     homes = dict.fromkeys(run.outputs, "") or {record_folder_in_state_dir(project): project}
     faults = [download_records(link, *home) for home in homes.items()]
-    starts = () if run.outputs else read_records(homes).starts
+    starts = () if run.outputs else records_beside(*homes).starts
     for warning in {copy_records_to_project(start.record, project) for start in starts} - {""}:
         inform(f"warning: {warning}")
     for folder in () if any(brought.values()) else obsolete:

@@ -228,6 +228,7 @@ class _RequestHandler:
 
         The request uploads job records, asks which folders are missing here, or uploads a folder.
         """
+        from cluster_reconciler.actors.control.run_dir.locations import share_folders
         from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
         from cluster_reconciler.actors.ssh_controller import records, resuming
 
@@ -239,13 +240,11 @@ class _RequestHandler:
                     else self._prepare_mirror_path(home)
                 )
                 records.receive_records(here, stream)
-            case requests.Lacking(run, homes):
-                send_json(
-                    stream,
-                    HostReply(
-                        resuming.missing_results(run, map(self.mirror.to_mirror_path, homes))
-                    ),
-                )
+            case requests.Lacking(run, homes, project, file):
+                shared = [*map(self.mirror.to_mirror_path, homes)]
+                share_folders(shared)
+                here = self.mirror.to_mirror_path(project)
+                send_json(stream, HostReply(resuming.missing_results(here, run, file, shared)))
             case requests.Take(result):
                 folder = self._prepare_mirror_path(result.folder)
                 resuming.receive_uploaded_folder(

@@ -173,12 +173,15 @@ class TakeRecords(_Request, frozen=True):
 class Lacking(_Request, frozen=True):
     """Asks the controller which outputs and checkpoints it still needs to resume `run`.
 
-    `homes` are the folders that hold the job records.  The reply has two lists: the ids of the
-    records whose outputs are missing, and `ID/FOLDER` for each missing copy of checkpoints.
+    `homes` are the folders that hold the job records, and `file` is the name of the project's
+    shape file.  The reply has two lists: the ids of the records whose outputs are missing, and
+    `ID/FOLDER` for each missing copy of checkpoints.
     """
 
     run: str
     homes: tuple[str, ...]
+    project: str
+    file: str
 
 
 class Ask(_Request, frozen=True):

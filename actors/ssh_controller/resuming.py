@@ -5,7 +5,7 @@ for those folders.  It asks at each start, so an interrupted upload is completed
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -14,11 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
-from cluster_reconciler.actors.control.run_dir.controlled import RemoteRun
+from cluster_reconciler.actors.control.run_dir.controlled import RemoteRun, runs_on_controllers
 from cluster_reconciler.actors.control.run_dir.intake import import_archived_runs
+from cluster_reconciler.actors.control.run_dir.locations import locate_run, named_folders
 from cluster_reconciler.actors.records.details import rebuild_outputs_origin
+from cluster_reconciler.actors.records.finder import RunLocation, find_records
 from cluster_reconciler.actors.records.homes import record_folder_in_state_dir
-from cluster_reconciler.actors.records.reader import Records, read_records, records_per_checkpoint
+from cluster_reconciler.actors.records.reader import Records, records_per_checkpoint
 from cluster_reconciler.actors.resume.history import reusable_jobs
 from cluster_reconciler.actors.ssh_controller import outputs, requests
 from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, LinkStream
@@ -36,9 +38,18 @@ def upload_results(link: ControllerLink, run: RemoteRun, inform: Callable[[str],
     """Upload the records and folders that the controller lacks.  Raises RequestRefused."""
     project = os.path.dirname(run.file) or run.directory
     import_archived_runs(project)
+    file = os.path.basename(run.file)
+    location = _locate(project, run.name, file, run.outputs)
+    records = find_records(location)
+    # Include the run's former outputs folders, from which a local `up` would take results too.
+    former = (home for start in location.starts_in(records) for home in records.folders_of(start))
     homes = {record_folder_in_state_dir(project): project, f"{project}/{PROJECT_COPY}": project}
-    homes |= dict.fromkeys(run.outputs, "")
-    records = read_records(homes)
+    shared = tuple(home for home in dict.fromkeys([*former, *run.outputs]) if home not in homes)
+    homes |= dict.fromkeys(shared, "")
+    # A controller that has run these jobs has its own copies of the results.
+    if not any(past.name == run.name and past.file == run.file for past in runs_on_controllers()):
+        for warning in records.folder_warnings:
+            inform(f"warning: {warning}")
     others = [start.record.id for start in records.starts if start.record.run != run.name]
     if (
         len(others) == len(records.starts)
@@ -48,7 +59,8 @@ def upload_results(link: ControllerLink, run: RemoteRun, inform: Callable[[str],
     try:
         for home in homes.items():
             upload_records(link, requests.TakeRecords(*home), others)
-        ids = requests.ask(link, requests.Lacking(run.name, run.outputs), tuple[set[str], set[str]])
+        lacking = requests.Lacking(run.name, shared, project, file)
+        ids = requests.ask(link, lacking, tuple[set[str], set[str]])
         results = {result.folder: result for result in _folders_to_upload(records, *ids)}
         if results:
             inform(f"copying the results that were made elsewhere to the controller {run.host}")
@@ -59,14 +71,24 @@ def upload_results(link: ControllerLink, run: RemoteRun, inform: Callable[[str],
         ) from None
 
 
-def missing_results(run: str, homes: Iterable[str]) -> tuple[list[str], list[str]]:
+def _locate(project: str, run: str, file: str, shared: Sequence[str]) -> RunLocation:
+    """Return the location of a run whose folders `shared` exist on both computers."""
+    named = named_folders(project, file, {})
+    location = locate_run(project, run, file, named, is_named=not run.isdecimal())
+    return replace(location, shared=shared)
+
+
+def missing_results(
+    project: str, run: str, file: str, homes: Sequence[str]
+) -> tuple[list[str], list[str]]:
     """Find the files that this host lacks to resume `run` from the outputs folders `homes`.
 
     Return the ids of the job records whose outputs are missing, and `ID/FOLDER` for each missing
     copy of checkpoints.  Older copies count too, since a job may be unable to load the newest.
     """
-    records = read_records(homes)
-    starts = [start for start in records.starts if start.record.run == run]
+    location = _locate(project, run, file, homes)
+    records = find_records(location)
+    starts = location.starts_in(records)
     jobs = reusable_jobs(starts, past_false_starts=True).records.values()
     saves = (save for job in jobs for save in records_per_checkpoint(job))
     return (

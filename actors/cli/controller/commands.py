@@ -86,7 +86,7 @@ def of_results(words: list[str], runs: list[RemoteRun], options: Options, output
     else:
         # Answer `results` from the downloaded records if the run has ended.  Only this machine has
         # the project's current files, which are needed to detect stale results.
-        start = fetched.start.record
+        start = fetched.listed.record
         is_fetched = options.verb == "results" and start.id == there.start and bool(start.ended_at)
     if is_fetched:
         return int(getattr(command, str(options.verb))(options, output))

@@ -16,13 +16,11 @@ from cluster_reconciler.actors.control.run_dir.stored import (
     saved_status_source,
 )
 from cluster_reconciler.actors.records.homes import (
-    record_folder_in_state_dir,
     record_folders_by_group,
 )
 from cluster_reconciler.actors.records.logs import copy_records_to_project
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.writer import RecordFile
-from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.chosen_jobs import chosen_jobs
@@ -99,34 +97,48 @@ def selected_job_records(start: RecordedStart, words: Sequence[str]) -> list[Job
     ]
 
 
+def folders_to_change(records: Records, start: RecordedStart, job: JobRecord) -> list[str]:
+    """Return the folders in which a new version of the job's record must be written.
+
+    A folder and its copy both get it, if `outputs_to` has named both.  Only the one in which the
+    result counts has to be writable.
+    """
+    if job.id in start.jobs:
+        home, others = records.outputs_root_of(job), records.folders_of(start, job)
+    else:
+        home = record_folders_by_group(start.record.outputs_to, start.project)[job.group]
+        holders = records.folders_of(start)
+        home, others = home if home in holders or not holders else holders[-1], []
+    paths = {other: RecordFile(other, start.record.id).path for other in others if other != home}
+    return [home, *(other for other, path in paths.items() if os.access(path, os.W_OK))]
+
+
 def append_job_records(
     records: Records, start: RecordedStart, jobs: Iterable[JobRecord], warn: Callable[[str], object]
 ) -> None:
     """Append the records `jobs` to the saved history of an ended run, and sync them to disk.
 
-    A record goes to the file that holds its job or group.  A run without outputs has one file for
+    A record goes to the files that hold its job or group.  A run without outputs has one file for
     all groups, and perhaps a copy in the project.  Either may be missing or read-only, so the
     record goes to each one that can be written.  Raises RequestRefused.
     """
     run = start.record
-    homes = record_folders_by_group(run.outputs_to, start.project)
-    usual = record_folder_in_state_dir(start.project), f"{start.project}/{PROJECT_COPY}"
-    files = {home: RecordFile(home, run.id) for home in (*usual, *records.record_folders())}
+    files = {home: RecordFile(home, run.id) for home in records.folders_read()}
     # Append only to record files that already exist.  Their paths are read from records that anyone
     # may have edited, so creating a file at such a path would be unsafe.
     files = {home: file for home, file in files.items() if os.path.isfile(file.path)}
     of_all_groups = []
     if not any(run.outputs_to.values()):
-        of_all_groups = [file for file in files.values() if os.access(file.path, os.W_OK)]
+        of_all_groups = [home for home, file in files.items() if os.access(file.path, os.W_OK)]
     for job in jobs:
-        home = records.outputs_root_of(job) if job.id in start.jobs else homes[job.group]
-        if not of_all_groups and home not in files:
-            cause = f"the records of {job.group} in {home} are missing"
+        homes = of_all_groups or folders_to_change(records, start, job)
+        if homes[0] not in files:
+            cause = f"the records of {job.group} in {homes[0]} are missing"
             raise RequestRefused(
                 f"{cause}; resume the run with `up -d --keep --resume`, then repeat the command"
             )
-        for file in of_all_groups or [files[home]]:
-            file.add(job)
+        for home in homes:
+            files[home].add(job)
     for file in files.values():
         try:
             file.sync()

@@ -127,18 +127,11 @@ def has_records_at_old_path(folder: RunFolder) -> bool:
 
     Such a run must stay in the archive, because its folder holds the only pointer to that path.
     """
-    from cluster_reconciler.actors.records.homes import record_folders_by_group  # noqa: PLC0415  # slow
-    from cluster_reconciler.actors.records.reader import read_records  # noqa: PLC0415
+    from cluster_reconciler.actors.records.finder import records_written_by  # noqa: PLC0415  # slow
     from cluster_reconciler.actors.records.writer import read_start_record  # noqa: PLC0415
 
     noted = read_start_record(folder.store) if folder.origin().is_project_replaced else None
-    if noted is None:
-        return False
-    return bool(
-        read_records(
-            record_folders_by_group(noted.outputs_to, noted.project).values(), noted.id
-        ).starts
-    )
+    return bool(noted and records_written_by(noted).starts)
 
 
 def lacks_records(folder: RunFolder) -> bool:
