@@ -1,6 +1,8 @@
 """What the command line does so that outputs cost no input, and are not lost themselves."""
 
+import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -230,3 +232,63 @@ def test_errors_of_the_run_subcommand_name_command_line_options_and_not_file_key
     write("file")
     said = user(f"run {options} true", 2)
     assert words in said and "job.json" not in said
+
+
+def track_scores(*names):
+    for name in names:
+        Path(name).write_text("a,1\nb,2\n")
+    subprocess.run(["git", "init", "-q"], check=True)
+    subprocess.run(["git", "add", *names], check=True)
+
+
+@pytest.mark.process
+def test_init_and_up_say_that_the_copy_lacks_a_tracked_table_to_which_the_command_appends(
+    user, project
+):
+    track_scores("scores.csv")
+    notice = 'files that match the outputs are left out of the copy: "scores.csv"'
+
+    assert notice in user("init --job --host a --outputs scores.csv -- 'echo c,3 >>scores.csv'")
+    keys = 'command = "echo c,3 >>scores.csv"\ncopy = "."\noutputs = ["scores.csv"]'
+    Path("cluster.toml").write_text(JOB + keys)
+    assert notice in user("up")
+
+    [fetched] = Path("outputs").glob("*/scores.csv")
+    assert fetched.read_text() == "c,3\n"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("command", "output", "is_shown"),
+    [
+        ("python add.py --table=./scores.csv", "scores.csv", True),
+        ("python -c \"open('scores.csv', 'a')\"", "scores.csv", True),
+        ("go | tee -a 'my scores.csv'", "my scores.csv", True),
+        ("go scores-$x.csv", "scores-$x.csv", True),
+        ("go >scores.csv", "scores.csv", False),
+        ("go old-scores.csv", "scores.csv", False),
+        ("go >>untracked.csv", "untracked.csv", False),
+    ],
+)
+def test_a_start_mentions_an_uncopied_output_only_if_git_tracks_it_and_the_command_may_read_it(
+    user, project, command, output, is_shown
+):
+    track_scores("scores.csv", "my scores.csv", "scores-1.csv")
+    Path("untracked.csv").touch()
+    keys = f"command = {json.dumps(command)}\noutputs = [{json.dumps(output)}]\nmatrix.x = [1]"
+    Path("cluster.toml").write_text(f'{JOB}copy = "."\n{keys}')
+
+    assert ("left out of the copy" in user("plan")) == is_shown
+    assert "left out of the copy" in user("validate")
+
+
+@pytest.mark.process
+def test_results_quotes_the_cell_of_a_summary_that_is_not_read_as_a_number(user, project):
+    Path("rows").write_text('step,speed\n1,990.5\n2,"1,250.5"\n3,980\n')
+    Path("cluster.toml").write_text(
+        JOB + 'command = "cp rows m.csv"\ncopy = "."\nsummary = "m.csv"'
+    )
+
+    user("up")
+
+    assert 'm.csv has "1,250.5" for speed at step 2' in user("results")
