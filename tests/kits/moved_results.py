@@ -180,8 +180,8 @@ def results_in(homes, task):
     return [*filter(None, map(result_in, folders))]
 
 
-def starts_in(folder):
-    return {file.name for file in Path(folder).glob(".results/*.jsonl")}
+def starts_in(*homes):
+    return {file.name for home in homes for file in Path(home).glob(".results/*.jsonl")}
 
 
 class User:
@@ -270,7 +270,7 @@ class User:
         named = self._ever_named | {*self._folders.values()}
         resumable = {task: results_in(named, task) for task in TASKS}
         shown = {task: result_in(at.folder) for task, at in self._shown.items() if at.folder}
-        before = self._executions()
+        before, starts = self._executions(), starts_in(*FOLDERS)
 
         said = must_run(" ".join(("up", flag, *detach)))
         if detach:
@@ -292,11 +292,11 @@ class User:
                 demand(is_named, "a folder that was never named is resumed", task, result)
                 is_shown = result == shown.get(task, result)
                 demand(is_shown, "`up` keeps another result than was shown", task, result, shown)
-        self._started_with = {*self._folders.values()}
-        self._ever_named |= self._started_with
-        starts = set().union(*map(starts_in, self._started_with))
-        self._last_start = {*sorted(starts)[-1:]}
-        self._has_state = True
+        self._ever_named = named
+        # If there is nothing to do, `up` may start no run.
+        if started := starts_in(*FOLDERS) - starts:
+            self._last_start, self._started_with = started, {*self._folders.values()}
+            self._has_state = True
         return True
 
     def apply(self):
@@ -385,7 +385,7 @@ class User:
         """
         if home in self._folders.values():
             return True
-        is_only = not any(map(starts_in, self._folders.values())) and self._has_last_start(home)
+        is_only = not starts_in(*self._folders.values()) and self._has_last_start(home)
         return home in self._started_with and (self._has_state or (home == "outputs" and is_only))
 
     def _has_last_start(self, home):
