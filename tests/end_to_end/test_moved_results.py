@@ -19,6 +19,9 @@ SCRIPTS = {
     "a live run's folder is renamed": f"{ONE}; up --resume -d; rename outputs spare",
     "a live run's folder is restored": f"{ONE}; up --resume -d; copy -r outputs ../backup;"
     "copy -r ../backup outputs",
+    "one of two folders is deleted": f"{TWO}; up --resume; delete reports; up --resume",
+    "an older backup is restored": f"{ONE}; up --resume; copy -a outputs ../backup; edit;"
+    "up --stale; copy -a ../backup outputs",
     "only a backup is left": f"{ONE}; up --resume; copy -a outputs spare; delete outputs;"
     "lose_state; up --resume",
 }

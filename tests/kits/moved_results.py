@@ -375,7 +375,8 @@ class User:
             # A stale result from before the last start may count as not run.
             is_due = self._must_be_reused(home) and result["version"] == self._version
             demand(not is_due, "`plan` misses a result", task, home, plan)
-        strays = [home for home in holders if "/" not in home and self._has_last_start(home)]
+        others = (home for home in holders if "/" not in home and not self._must_be_reused(home))
+        strays = [*filter(self._has_last_start, others)]
         is_warned = not strays or any(map(plan.names, strays))
         demand(is_warned, "`plan` repeats a job without naming the folder with it", strays, plan)
 
