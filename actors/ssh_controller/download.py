@@ -1,6 +1,5 @@
 """Fetches a run's outputs, records and live files from its controller."""
 
-import os
 from collections.abc import Callable
 from functools import partial
 
@@ -31,7 +30,7 @@ def download_run(
     # Ask whether the run has ended before downloading the job records.  The records are known to be
     # complete only if the run had already ended.
     had_ended = is_ended_and_fetched(link, run)
-    project = os.path.dirname(run.file) or run.directory
+    project = run.project
     homes = dict.fromkeys(run.outputs, "") or {record_folder_in_state_dir(project): project}
     faults = [download_records(link, *home) for home in homes.items()]
     starts = () if run.outputs else records_beside(*homes).starts

@@ -36,7 +36,7 @@ _END_OF_TRANSFER = b"the reply follows"
 
 def upload_results(link: ControllerLink, run: RemoteRun, inform: Callable[[str], None]) -> None:
     """Upload the records and folders that the controller lacks.  Raises RequestRefused."""
-    project = os.path.dirname(run.file) or run.directory
+    project = run.project
     import_archived_runs(project)
     file = os.path.basename(run.file)
     location = _locate(project, run.name, file, run.outputs)
@@ -47,7 +47,7 @@ def upload_results(link: ControllerLink, run: RemoteRun, inform: Callable[[str],
     shared = tuple(home for home in dict.fromkeys([*former, *run.outputs]) if home not in homes)
     homes |= dict.fromkeys(shared, "")
     # A controller that has run these jobs has its own copies of the results.
-    if not any(past.name == run.name and past.file == run.file for past in runs_on_controllers()):
+    if not any((past.path, past.name) == (run.path, run.name) for past in runs_on_controllers()):
         for warning in records.folder_warnings:
             inform(f"warning: {warning}")
     others = [start.record.id for start in records.starts if start.record.run != run.name]
@@ -75,7 +75,7 @@ def _locate(project: str, run: str, file: str, shared: Sequence[str]) -> RunLoca
     """Return the location of a run whose folders `shared` exist on both computers."""
     named = named_folders(project, file, {})
     location = locate_run(project, run, file, named, is_named=not run.isdecimal())
-    return replace(location, shared=shared)
+    return replace(location, shared=[*location.shared, *shared])
 
 
 def missing_results(

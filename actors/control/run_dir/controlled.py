@@ -93,6 +93,11 @@ class RemoteRun(Struct, frozen=True):
         """
         return self.names[0] if self.names else ""
 
+    @property
+    def project(self) -> str:
+        """Return the folder of the shape file, or that in which `run` was called."""
+        return os.path.dirname(self.file) or self.directory
+
     def matches_name(self, name: str) -> bool:
         """Return whether `name` is one of this run's names, ignoring any `@HASH` suffix from `ps
         --all`.

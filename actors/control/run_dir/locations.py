@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
+from cluster_reconciler.actors.control.run_dir.controlled import runs_on_controllers
 from cluster_reconciler.actors.control.run_dir.folder import (
     RunFolder,
     RunRecord,
@@ -40,6 +41,8 @@ def locate_run(
     """
     active = _first_of_run(active_run_folders(), run, project)
     folders = filter(None, (last_ended_run(run, project), active))
+    remote = (past for past in runs_on_controllers() if (past.name, past.project) == (run, project))
+    fetched_to = (home for past in remote for home in past.outputs)
     return RunLocation(
         project=project,
         run=run,
@@ -47,7 +50,7 @@ def locate_run(
         file=file,
         named=named,
         notes=[*filter(None, (read_start_record(folder.store) for folder in folders))],
-        shared=json.loads(os.environ.get(_SHARED, "[]")),
+        shared=[*json.loads(os.environ.get(_SHARED, "[]")), *fetched_to],
     )
 
 
