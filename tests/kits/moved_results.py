@@ -196,6 +196,8 @@ class User:
         self._ever_named = set()
         self._last_start = set()
         """The name of its file of records."""
+        self._has_lost_records = False
+        """Whether records of the last start were deleted, replaced or taken out of the project."""
         self._has_state = False
         self._version = 0
         self._accepted = {}
@@ -216,6 +218,7 @@ class User:
     def rename(self, old, new):
         if not os.path.exists(old) or os.path.exists(new):
             return False
+        self._has_lost_records |= self._has_last_start(old) and new == "../backup"
         return os.rename(old, new)
 
     def copy(self, flag, old, new):
@@ -223,9 +226,11 @@ class User:
         if old == new or not os.path.exists(old):
             return False
         self.delete(new)
+        self._has_lost_records |= new in self._started_with and not self._has_last_start(old)
         return subprocess.run(["cp", flag, old, new], check=True)
 
     def delete(self, folder):
+        self._has_lost_records |= self._has_last_start(folder)
         return os.path.exists(folder) and shutil.rmtree(folder)
 
     def outputs_to(self, groups, folder):
@@ -296,7 +301,7 @@ class User:
         # If there is nothing to do, `up` may start no run.
         if started := starts_in(*FOLDERS) - starts:
             self._last_start, self._started_with = started, {*self._folders.values()}
-            self._has_state = True
+            self._has_state, self._has_lost_records = True, False
         return True
 
     def apply(self):
@@ -335,6 +340,8 @@ class User:
                 if is_warned and not self._must_be_reused(home):
                     continue
             state = plan.tasks[task].state
+            if self._may_differ(shown.state, state):
+                continue
             law = f"{first} says {shown.state}, but `plan` says {state}"
             demand(state == shown.state, law, task, answer, plan)
             self._shown[task] = shown
@@ -345,6 +352,19 @@ class User:
                 is_same = (task in listed) == (shown.state == "stale")
                 demand(is_same, "`accept` disagrees", task, shown, listed)
 
+    def _may_differ(self, shown, planned):
+        """Return whether the states of a task may differ, since its latest record was destroyed.
+
+        `plan` then goes back to an earlier start, whose result it counts only if that is current.
+        Only the state directory can tell the others that the task once had a newer result, and
+        a live run writes its records again.
+        """
+        if not self._has_lost_records:
+            return False
+        if shown == "none":
+            return bool(self._pid) or not self._has_state
+        return (shown, planned) == ("stale", "none")
+
     def _check_result(self, task, shown):
         """Check a result that is shown against its files and its origin."""
         result = shown.folder and result_in(shown.folder)
@@ -353,6 +373,9 @@ class User:
         demand(origin.get("node") == task, "`origin` does not know a result", shown, errors)
         versions = [result["version"], *(self._accepted[one["at"]] for one in origin["accepted"])]
         is_current = self._version in versions
+        if self._has_lost_records and not self._has_last_start(os.path.dirname(shown.folder)):
+            # The acceptance is in the last start's records, which this older copy lacks.
+            is_current |= shown.state == "current" and self._version in self._accepted.values()
         # With `copy = "."`, the other folders are code too, so moving them is an edit.
         if shown.state == "current" or self._copy != ".":
             law = f"a result is shown as {shown.state}, but its files and `origin` say otherwise"
@@ -371,14 +394,20 @@ class User:
             for result in results_in([home], task)
             if result["execution"] == self._executions()[task]
         }
+        is_named = any(plan.names(home) for home in holders if home not in self._folders.values())
+        if is_named or (self._pid and self._has_lost_records):
+            return
         for home, result in holders.items():
             # A stale result from before the last start may count as not run.
             is_due = self._must_be_reused(home) and result["version"] == self._version
             demand(not is_due, "`plan` misses a result", task, home, plan)
         others = (home for home in holders if "/" not in home and not self._must_be_reused(home))
         strays = [*filter(self._has_last_start, others)]
-        is_warned = not strays or any(map(plan.names, strays))
-        demand(is_warned, "`plan` repeats a job without naming the folder with it", strays, plan)
+        # A copy adds nothing if a folder that is reused has the same result.
+        is_missed = strays and not any(map(self._must_be_reused, holders))
+        demand(
+            not is_missed, "`plan` repeats a job without naming the folder with it", strays, plan
+        )
 
     def _must_be_reused(self, home):
         """Return whether the shape file or the state directory names a folder, or it is the usual

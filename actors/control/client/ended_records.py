@@ -10,6 +10,8 @@ from cluster_reconciler.actors.control.run_dir.recorded import (
     RecordedSource,
     records_at_old_paths,
     records_of,
+    start_record_of,
+    starts_of_same_run,
 )
 from cluster_reconciler.actors.control.run_dir.stored import (
     RunFiles,
@@ -37,6 +39,10 @@ def records_of_ended_run(folder: RunFiles) -> tuple[Records, RecordedStart]:
         folder.reload()
     records, start = records_of(folder)
     name = saved_status_source(folder).info().name
+    if start is None and (noted := start_record_of(folder)):
+        # The outputs may have been restored from a backup, which has an earlier start's results.
+        earlier = starts_of_same_run(records, RecordedStart(noted, noted.project, {}))
+        start = earlier[-1] if earlier else None
     if start is None:
         raise RequestRefused(f"cannot change any job: run {name} has ended and has no job records")
     own = (past.record.id for past in starts_of_same_run(records, start))
@@ -59,12 +65,6 @@ def records_of_ended_run(folder: RunFiles) -> tuple[Records, RecordedStart]:
             f"{cause}; resume the run with `up -d --keep --resume`, then repeat the command"
         )
     return records, start
-
-
-def starts_of_same_run(records: Records, start: RecordedStart) -> list[RecordedStart]:
-    """Return each recorded `up` with the same run name and shape file as `start`, oldest first."""
-    key = start.record.run, start.file
-    return [past for past in records.starts if (past.record.run, past.file) == key]
 
 
 def selected_job_records(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
@@ -107,8 +107,9 @@ def folders_to_change(records: Records, start: RecordedStart, job: JobRecord) ->
         home, others = records.outputs_root_of(job), records.folders_of(start, job)
     else:
         home = record_folders_by_group(start.record.outputs_to, start.project)[job.group]
-        holders = records.folders_of(start)
-        home, others = home if home in holders or not holders else holders[-1], []
+        others = []
+    holders = others or records.folders_of(start)
+    home = home if home in holders or not holders else holders[-1]
     paths = {other: RecordFile(other, start.record.id).path for other in others if other != home}
     return [home, *(other for other, path in paths.items() if os.access(path, os.W_OK))]
 
