@@ -21,7 +21,7 @@ from cluster_reconciler.executors.support.synced import sync_folder, write_synce
 
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
 OUTPUTS_TO = "outputs"
-"""The default of `outputs_to`."""
+"""The default of `outputs_to`, the local folder to which output files are downloaded."""
 RESULTS = ".results"
 """The subfolder of `outputs_to` with the lasting records of jobs."""
 PROJECT_COPY = ".cluster-results"
@@ -199,11 +199,6 @@ def output_folder_versions(folder: str, listed: Listing = names_in) -> Iterator[
     # sorted, and "." directly follows "-" in ASCII.
     moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]
     yield from (f"{above}/{EARLIER}/{moved_name}" for moved_name in reversed(moved))
-
-
-def is_record(path: str) -> bool:
-    """Return whether a relative path lies among the records or labels of an outputs folder."""
-    return not {RESULTS, BESIDE, LIVE}.isdisjoint(path.split("/")[:-1])
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:

@@ -27,7 +27,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.endings import ENDINGS, end_idle_run
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_start_rules
-from cluster_reconciler.actors.start.table import PreviousRunCondition, StartStep
+from cluster_reconciler.actors.start.table import PreviousRunCondition, StartMethod, StartStep
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -193,7 +193,11 @@ class DetachedStart:
         if request.mode.resumes and PreviousRunCondition.STORED not in last:
             # Check in this process that the run can be resumed.  If the new reconciler refused to
             # resume, the refusal's exit code would not reach the user.
-            read_resumable_history(request.loaded, request.mode, request.wording)
+            history = read_resumable_history(request.loaded, request.mode, request.wording)
+            # The reconciler warns too, but a Python program does not follow its events.
+            if request.way is StartMethod.FUNCTION and not last.judgement:
+                for warning in history.found.folder_warnings:
+                    request.inform(warning)
         self._caller.before_launch()
         self.may_have_launched = True
         if not launch_reconciler(last.folder, self._arguments, self._confirm_price):

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import all_results
+from cluster_reconciler import all_results, up
 from tests.kits.file_trees import write
+from tests.kits.log_kit import logged
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -24,7 +26,7 @@ after = ["trial"]
 restart = "never"
 copy = "COPY"
 outputs = ["score"]
-command = "echo eval >> HERE/ran; echo 1 > score"
+command = "echo eval >> HERE/ran; cat outputs/trial-*/model > score"
 #eval
 """
 REUSED = "the results in outputs/ are reused"
@@ -33,6 +35,7 @@ REUSED = "the results in outputs/ are reused"
 class Project:
     def __init__(self, user, monkeypatch):
         self.user, self.folder = user, user.folder / "project"
+        (user.folder / "cluster.toml").unlink()
         write(self.folder, {"train.sh": "echo $x > model", "code/train.sh": "echo $x > model"})
         monkeypatch.chdir(self.folder)
         self.copy = "code"
@@ -115,8 +118,83 @@ def test_a_folder_that_outputs_to_no_longer_names_is_not_resumed_without_the_sta
 
     said = [" ".join(user(line).split()) for line in ("results", "plan --resume")]
 
-    assert all("outputs_to no longer names first/" in each for each in said)
+    assert all("not reuse the results in first/" in each for each in said)
     assert project.jobs_run_by("up --resume") == ["eval", "trial1", "trial2"]
+
+
+def with_a_note_of_another_folder(project):
+    project.fetch_to("first")
+    project.user("up --resume")
+    shutil.rmtree("first")
+
+
+def with_a_folder_that_was_renamed_to_outputs(project):
+    shutil.rmtree("outputs")
+    project.fetch_to("first")
+    project.user("up")
+    os.rename("first", "outputs")
+    project.lose_state()
+
+
+def with_a_renamed_shape_file(project):
+    os.rename("cluster.toml", "old.toml")
+    shutil.rmtree("outputs")
+    project.user("up old.toml")
+    os.remove("old.toml")
+    project.lose_state()
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        with_a_note_of_another_folder,
+        with_a_folder_that_was_renamed_to_outputs,
+        with_a_renamed_shape_file,
+    ],
+)
+def test_outputs_is_not_reused_unless_this_file_wrote_its_last_start_there(project, user, prepare):
+    user("up")
+    prepare(project)
+    project.fetch_to("models")
+
+    assert project.jobs_run_by("up --resume") == ["eval", "trial1", "trial2"]
+
+    assert "not reuse the results in outputs/" in project.said
+
+
+def test_a_shape_file_without_a_name_does_not_resume_the_results_of_another(project, user):
+    text = Path("cluster.toml").read_text().replace('name = "job"', "")
+    write(Path(), {"small.toml": text, "large.toml": text})
+    user("up small.toml")
+
+    assert project.jobs_run_by("up --resume large.toml") == ["eval", "trial1", "trial2"]
+
+
+def test_one_of_two_folders_is_restored_in_a_clone(project, user):
+    project.fetch_to("models", "reports")
+    user("up")
+    shutil.copytree("models", "../backup")
+    user("up --rerun eval")
+    project.lose_state()
+
+    shutil.rmtree("models")
+    os.rename("../backup", "models")
+
+    assert project.results() == current_in("models", "reports")
+    assert project.jobs_run_by("up --stale") == []
+
+
+def test_the_outputs_of_another_run_are_not_shown_in_place_of_deleted_ones(project, user):
+    Path("other.toml").write_text(Path("cluster.toml").read_text().replace('"job"', '"other"'))
+    user("up other.toml")
+    os.rename("outputs", "../theirs")
+    user("up")
+    shutil.rmtree("outputs")
+
+    shutil.copytree("../theirs", "outputs", copy_function=shutil.copyfile)
+
+    rows = user.json("results -r job trial eval")["rows"]
+    assert {(row["folder"], row["note"]) for row in rows} == {(None, "its outputs are gone")}
 
 
 def test_a_backup_does_not_stand_in_for_a_deleted_result(project, user):
@@ -157,17 +235,114 @@ def test_all_subcommands_find_a_folder_that_was_moved_along_with_outputs_to(
     assert project.jobs_run_by("up --stale") == []
 
 
+@pytest.mark.parametrize("has_state", [True, False])
+def test_results_and_accept_find_the_project_of_a_folder_that_was_moved_deeper(
+    project, user, has_state
+):
+    user("up")
+    if not has_state:
+        project.lose_state()
+    os.renames("outputs", "store/models")
+    project.fetch_to("store/models")
+    assert project.results() == current_in("store/models")
+    project.edit_comment()
+
+    assert "changed train.sh" in " ".join(user("accept --yes").split())
+
+    assert project.jobs_run_by("up --stale") == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "shared"),
+    [
+        ("cluster.toml", "cluster.toml", "outputs"),
+        ("cluster.toml", "renamed.toml", "outputs"),
+        ("outputs", "models", "models"),
+    ],
+)
 def test_a_project_does_not_resume_the_results_of_another_whose_folder_it_shares(
-    project, user, monkeypatch
+    project, user, monkeypatch, old, new, shared
 ):
     user("up")
     project.lose_state()
     shutil.copytree(".", "../other", ignore=shutil.ignore_patterns("outputs"))
+    os.rename(old, new)
     monkeypatch.chdir("../other")
 
-    project.fetch_to("../project/outputs")
+    project.fetch_to(f"../project/{shared}")
 
     assert project.jobs_run_by("up --resume") == ["eval", "trial1", "trial2"]
+
+
+def test_a_project_shows_its_own_results_in_a_folder_that_another_has_used_since(
+    project, user, monkeypatch
+):
+    project.fetch_to("../shared")
+    user("up")
+    shutil.copytree(".", "../other")
+    monkeypatch.chdir("../other")
+    write(Path("code"), {"train.sh": "echo other > model"})
+    user("up")
+
+    monkeypatch.chdir(project.folder)
+
+    folder, note = project.results()["trial-0"]
+    assert (Path(folder, "model").read_text(), note) == ("1\n", "")
+
+
+def test_another_shape_file_with_the_same_name_causes_no_warning(project, user):
+    project.fetch_to("first")
+    user("up")
+    shutil.copy("cluster.toml", "later.toml")
+    Path("later.toml").write_text(Path("later.toml").read_text().replace("first", "second"))
+    user("up later.toml")
+    project.lose_state()
+
+    assert "does not reuse" not in user("plan --resume")
+
+
+def test_a_program_that_resumes_is_warned_of_a_renamed_folder(project, user):
+    user("up")
+    os.rename("outputs", "models")
+
+    with logged("WARNING") as lines:
+        up("cluster.toml", resume=True).wait()
+
+    assert [text for text in lines if "not reuse the results in models/" in text]
+
+
+def test_a_result_whose_folder_was_restored_from_an_older_backup_is_stale(project, user):
+    user("up")
+    shutil.copytree("outputs", "../backup", copy_function=shutil.copyfile)
+    project.edit_comment()
+    user("up --stale")
+
+    shutil.rmtree("outputs")
+    assert set(project.results().values()) == {(None, "its outputs are gone")}
+    os.rename("../backup", "outputs")
+
+    assert all(note.startswith("stale: ") for _, note in project.results().values())
+    user("accept --yes")
+    assert project.jobs_run_by("up --stale") == []
+
+
+def test_a_later_step_gets_the_outputs_that_were_moved_while_the_run_was_up(project, user):
+    # given a step of which one task has ended
+    hold = user.folder / "hold"
+    hold.touch()
+    wait = f"while [ $x = 2 ] && [ -e {hold} ]; do sleep 0.05; done"
+    write(Path("code"), {"train.sh": f"{wait}; echo $x > model"})
+    user("up -d")
+    until(lambda: project.results()["trial-0"][0])
+
+    # when
+    rename_and_apply(project)
+    hold.unlink()
+
+    # then
+    user("wait")
+    assert Path("models/eval-0/score").read_text() == "1\n2\n"
+    assert project.results() == current_in("models")
 
 
 def test_accept_reaches_both_a_folder_and_the_copy_that_outputs_to_names(project, user):
@@ -204,6 +379,53 @@ def test_a_former_outputs_folder_that_is_copied_as_code_makes_no_result_stale(pr
         assert project.jobs_run_by("up --stale") == []
 
 
+def test_excluding_a_former_outputs_folder_from_the_copy_makes_no_result_stale(project, user):
+    project.copy = "."
+    project.fetch_to()
+    user("up")
+    project.fetch_to("models")
+    user("up --rerun eval")
+    file = Path("cluster.toml")
+
+    file.write_text(
+        file.read_text().replace("outputs =", 'copy_exclude = ["/outputs/"]\noutputs =')
+    )
+
+    assert project.results() == current_in("models")
+
+
+@pytest.mark.parametrize("folder", [".live", ".results", ".origins"])
+def test_an_edit_in_a_folder_that_is_only_named_like_ours_makes_results_stale(
+    project, user, folder
+):
+    write(Path("code"), {f"conf/{folder}/settings": "1"})
+    user("up")
+
+    write(Path("code"), {f"conf/{folder}/settings": "22"})
+
+    assert all(note.startswith("stale: ") for _, note in project.results().values())
+
+
+@pytest.mark.parametrize("lost", ["a file of the user's", "another run's results"])
+def test_deleting_an_outputs_folder_with_other_files_is_an_edit_of_the_code(project, user, lost):
+    # given jobs that got those files as code
+    project.copy = "."
+    project.fetch_to()
+    if lost == "another run's results":
+        Path("other.toml").write_text(Path("cluster.toml").read_text().replace('"job"', '"other"'))
+        user("up other.toml")
+        os.remove("other.toml")
+    else:
+        user("up")
+        Path("outputs/table").write_text("data")
+    project.fetch_to("models")
+    user("up --rerun eval")
+
+    shutil.rmtree("outputs")
+
+    assert project.results()["eval-0"][1].startswith("stale: ")
+
+
 def test_deleting_one_file_of_a_former_outputs_folder_is_still_an_edit_of_the_code(project, user):
     project.copy = "."
     project.fetch_to()
@@ -230,6 +452,16 @@ def rename_and_apply(project):
     project.user("apply --yes")
 
 
+def delete_and_keep_a_backup(_):
+    shutil.copytree("outputs", "models")
+    shutil.rmtree("outputs")
+
+
+def copy_and_edit(project):
+    shutil.copytree("outputs", "models")
+    project.fetch_to("models")
+
+
 def restore(_):
     os.rename("outputs", "../old")
     shutil.copytree("../old", "outputs", copy_function=shutil.copyfile)
@@ -242,6 +474,8 @@ def restore(_):
         (rename, "models"),
         (rename_and_edit, "models"),
         (rename_and_apply, "models"),
+        (delete_and_keep_a_backup, "models"),
+        (copy_and_edit, "models"),
         (restore, "outputs"),
     ],
 )
@@ -262,4 +496,6 @@ def test_a_live_run_finds_moved_results_as_it_does_once_it_has_ended(
         nodes = user.json("status")["nodes"]
         assert {os.path.dirname(os.path.relpath(node["outputs"])) for node in nodes} == {home}
         for line in "results", "status", "plan --stale":
-            assert ("were moved to models/" in " ".join(user(line).split())) == (change is rename)
+            assert ("not reuse the results in models/" in " ".join(user(line).split())) == (
+                change in (rename, delete_and_keep_a_backup)
+            )

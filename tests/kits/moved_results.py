@@ -198,6 +198,7 @@ class User:
         """The name of its file of records."""
         self._has_lost_records = False
         """Whether records of the last start were deleted, replaced or taken out of the project."""
+        self._lacks_end = False
         self._has_state = False
         self._version = 0
         self._accepted = {}
@@ -253,7 +254,7 @@ class User:
         Path("code/job.sh").write_text(SCRIPT.format(version=self._version, ran=self._ran))
 
     def accept(self):
-        if self._pid:
+        if self._pid or self._lacks_end:
             return False
         stale = {task for task, shown in self._shown.items() if shown.state == "stale"}
         accepted = set()
@@ -262,7 +263,7 @@ class User:
             accepted.update(each["nodes"])
         demand(accepted & {*self._shown} == stale, "`accept` disagrees", accepted, self._shown)
         tasks = read_answers()["`results`"].tasks
-        is_current = all(tasks[task].state == "current" for task in accepted)
+        is_current = all(tasks[task].state == "current" for task in accepted & stale)
         return demand(is_current, "an accepted result is not current", tasks)
 
     def up(self, flag, *detach):
@@ -347,8 +348,10 @@ class User:
             self._shown[task] = shown
         if not self._pid:
             # Without `--yes` and a terminal, `accept` only lists the results.
-            _, listed, _ = run("accept")
-            for task, shown in self._shown.items():
+            _, listed, errors = run("accept")
+            # A backup from before the run's end may be that of a run which is still up elsewhere.
+            self._lacks_end = self._has_lost_records and "have no end" in errors
+            for task, shown in () if self._lacks_end else self._shown.items():
                 is_same = (task in listed) == (shown.state == "stale")
                 demand(is_same, "`accept` disagrees", task, shown, listed)
 
@@ -363,7 +366,7 @@ class User:
             return False
         if shown == "none":
             return bool(self._pid) or not self._has_state
-        return (shown, planned) == ("stale", "none")
+        return bool(self._pid) or (shown, planned) == ("stale", "none")
 
     def _check_result(self, task, shown):
         """Check a result that is shown against its files and its origin."""

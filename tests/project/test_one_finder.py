@@ -18,6 +18,12 @@ USERS = {
     },
     # A folder that is given: by the user, or by the download that has just filled it.
     "records_beside": {"actors/cli/origin.py", "actors/ssh_controller/download.py"},
+    # The files that a start's own reconcilers have written, to continue or to keep them.
+    "records_written_by": {
+        "actors/control/run_dir/archive.py",
+        "actors/control/run_dir/recorded.py",
+        "actors/records/start_files.py",
+    },
     # The list of a project's runs.
     "find_project_records": {"actors/control/run_dir/recorded.py"},
     "searched_folders": {FINDER, "actors/control/run_dir/recorded.py"},

@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -39,8 +40,11 @@ def locate_run(
 
     `file` is the name of its shape file, and `named` has the folder of each group.
     """
-    active = _first_of_run(active_run_folders(), run, project)
-    folders = filter(None, (last_ended_run(run, project), active))
+    notes: list[StartRecord] = []
+    for folders in ended_runs(), active_run_folders():
+        starts = (read_start_record(f.store) for f in _folders_of_run(folders, run, project))
+        # Runs without a name share a number, and only their shape files tell them apart.
+        notes += islice((s for s in starts if s and (is_named or s.file == file)), 1)
     remote = (past for past in runs_on_controllers() if (past.name, past.project) == (run, project))
     fetched_to = (home for past in remote for home in past.outputs)
     return RunLocation(
@@ -49,7 +53,7 @@ def locate_run(
         is_named=is_named,
         file=file,
         named=named,
-        notes=[*filter(None, (read_start_record(folder.store) for folder in folders))],
+        notes=notes,
         shared=[*json.loads(os.environ.get(_SHARED, "[]")), *fetched_to],
     )
 
@@ -69,7 +73,7 @@ def share_folders(homes: Sequence[str]) -> None:
 
 def last_ended_run(name: str, project: str) -> RunFolder | None:
     """Return the archived folder of the project's latest ended run with this name, or None."""
-    return _first_of_run(ended_runs(), name, project)
+    return next(_folders_of_run(ended_runs(), name, project), None)
 
 
 def project_folder_of(run: RunRecord) -> str:
@@ -77,12 +81,11 @@ def project_folder_of(run: RunRecord) -> str:
     return run.directory if run.is_command else os.path.dirname(run.file)
 
 
-def _first_of_run(folders: Sequence[RunFolder], name: str, project: str) -> RunFolder | None:
+def _folders_of_run(folders: Sequence[RunFolder], name: str, project: str) -> Iterator[RunFolder]:
     for folder in folders:
         run = folder.record()
         if run and (run.label, project_folder_of(run)) == (name, project):
-            return folder
-    return None
+            yield folder
 
 
 def named_folders(project: str, file: str, recorded: Mapping[str, str]) -> dict[str, str]:
@@ -141,7 +144,9 @@ def _written_paths(text: bytes, suffix: str) -> dict[str, str]:
 
 
 def _is_path(text: str) -> bool:
-    return bool(text) and "\0" not in text
+    with suppress(UnicodeError):
+        return bool(text) and b"\0" not in os.fsencode(text)
+    return False
 
 
 def _value_at(tree: object, *keys: str) -> object:

@@ -71,4 +71,4 @@ def test_a_controller_does_not_resume_a_backup(laptop, up):
 
     runs, said = up("outputs", "h0")
 
-    assert runs == 2 and "were moved to backup/" in said
+    assert runs == 2 and "not reuse the results in backup/" in said

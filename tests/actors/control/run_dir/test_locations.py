@@ -6,7 +6,7 @@ import tomllib
 import pytest
 import yaml
 
-from cluster_reconciler.actors.control.run_dir.locations import named_folders
+from cluster_reconciler.actors.control.run_dir.locations import folders_named_in, named_folders
 from cluster_reconciler.actors.records.homes import record_folders_of_shape
 from cluster_reconciler.actors.shapes.shape_file import load
 
@@ -54,3 +54,10 @@ def test_a_broken_or_missing_shape_file_names_no_folder(tmp_path, text):
         (tmp_path / "shape.toml").write_text(text)
 
     assert named_folders(str(tmp_path), "shape.toml", {"a": ""}) == {}
+
+
+@pytest.mark.parametrize("path", ["\ud800", "a\0b", ""])
+def test_a_value_that_cannot_be_a_path_names_no_folder(tmp_path, path):
+    (tmp_path / "data.json").write_text(json.dumps({"groups": {"a": {"outputs_to": path}}}))
+
+    assert [*folders_named_in(str(tmp_path))] == []

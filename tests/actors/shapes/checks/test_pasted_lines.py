@@ -36,6 +36,7 @@ def notices(command, **keys):
         (f"x ${ID}", {"provider": "slurm"}),
         (f'x "runs/${{{ID}}}" ${ID}-1', {}),
         (f"x $(( ({ID} - 1) / 3 ))", {}),
+        (f"x --fold $(({ID} % 5))", {}),
         (f"x ${{rates[{ID}]}}", {"shell": "bash"}),
         (f'x "$(sed -n "${{{ID}}}p" list)"', {}),
         (f'. venv/bin/activate && x --note "it\'s" ${ID}', {}),
@@ -96,7 +97,13 @@ def test_nodes_that_share_a_host_and_name_their_gpus_get_a_notice(command, keys)
     assert "so all nodes on a host use the same ones" in notice
 
 
-@pytest.mark.parametrize("provider", ["docker", "kubernetes", "slurm"])
+def test_a_batch_job_that_picks_its_gpu_gets_a_notice_because_not_every_site_hides_the_others():
+    [notice] = notices(f"{DEVICES}=0 x", gpu=1, provider="slurm")
+
+    assert "overrides the GPUs that the scheduler assigns" in notice
+
+
+@pytest.mark.parametrize("provider", ["docker", "kubernetes"])
 def test_a_node_that_sees_only_its_own_gpus_gets_a_notice_only_for_a_number_beyond_them(provider):
     [notice] = notices(f"export {DEVICES}=1; x", gpu=1, provider=provider)
 
