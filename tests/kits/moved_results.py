@@ -337,8 +337,10 @@ class User:
             if shown.state != "none":
                 self._check_result(task, shown)
                 home = os.path.dirname(shown.folder)
-                is_warned = all(each.names(home) for each in (plan, *answers.values()))
-                if is_warned and not self._must_be_reused(home):
+                # The last start's record may be in another folder than the result's files.
+                homes = [home] if self._has_last_start(home) else FOLDERS
+                strays = (each for each in homes if not self._must_be_reused(each))
+                if any(all(one.names(at) for one in (plan, *answers.values())) for at in strays):
                     continue
             state = plan.tasks[task].state
             if self._may_differ(shown.state, state):
@@ -352,7 +354,8 @@ class User:
             # A backup from before the run's end may be that of a run which is still up elsewhere.
             self._lacks_end = self._has_lost_records and "have no end" in errors
             for task, shown in () if self._lacks_end else self._shown.items():
-                is_same = (task in listed) == (shown.state == "stale")
+                is_listed = bool(re.search(rf"^\S.*\b{task}\b|^{task}\b", listed, re.MULTILINE))
+                is_same = is_listed == (shown.state == "stale")
                 demand(is_same, "`accept` disagrees", task, shown, listed)
 
     def _may_differ(self, shown, planned):
