@@ -184,6 +184,48 @@ def test_one_of_two_folders_is_restored_in_a_clone(project, user):
     assert project.jobs_run_by("up --stale") == []
 
 
+def test_results_in_a_former_folder_do_not_hide_that_the_last_start_has_failed(project, user):
+    project.fetch_to("outputs", "reports")
+    user("up")
+    project.fetch_to("models", "reports")
+    write(Path("code"), {"train.sh": "false"})
+    Path("cluster.toml").write_text(
+        Path("cluster.toml").read_text().replace("matrix", "retries = 0\nmatrix")
+    )
+    user("up", code=5)
+    project.lose_state()
+
+    shutil.rmtree("models")
+
+    user("wait", code=5)
+    assert project.results()["trial-0"][0] is None
+
+
+def test_a_project_does_not_resume_a_shared_folder_whose_owner_has_moved_its_shape_file(
+    project, user, monkeypatch
+):
+    project.fetch_to("../shared")
+    user("up")
+    shutil.copytree(".", "../other")
+    os.renames("cluster.toml", "conf/cluster.toml")
+
+    monkeypatch.chdir("../other")
+
+    assert project.jobs_run_by("up --resume") == ["eval", "trial1", "trial2"]
+
+
+def test_a_folder_that_was_moved_up_is_resumed_although_another_project_is_above(project, user):
+    (user.folder / "pyproject.toml").touch()
+    project.fetch_to("results/first")
+    user("up")
+    project.lose_state()
+
+    os.rename("results/first", "models")
+    project.fetch_to("models")
+
+    assert project.jobs_run_by("up --stale") == []
+
+
 def test_the_outputs_of_another_run_are_not_shown_in_place_of_deleted_ones(project, user):
     Path("other.toml").write_text(Path("cluster.toml").read_text().replace('"job"', '"other"'))
     user("up other.toml")
@@ -417,7 +459,7 @@ def test_deleting_an_outputs_folder_with_other_files_is_an_edit_of_the_code(proj
         os.remove("other.toml")
     else:
         user("up")
-        Path("outputs/table").write_text("data")
+        write(Path("outputs"), {"split-1/table": "data"})
     project.fetch_to("models")
     user("up --rerun eval")
 

@@ -73,8 +73,13 @@ def test_a_job_is_stale_while_its_upstream_outputs_differ_from_those_it_used(use
     user("wait")
     assert stale(user) == {"prep-0": [], "train-0": []}
 
-    # when its outputs are removed, then only the first step is stale
+    # when its outputs are removed, then the first try's identical files count, as after the run
     shutil.rmtree("outputs/prep-0")
+    assert stale(user) == {"prep-0": [], "train-0": []}
+    assert "1 done" in user("plan --stale").partition("prep")[2].splitlines()[0]
+
+    # when those are removed too, then only the first step is stale
+    shutil.rmtree("outputs/earlier")
     assert stale(user) == {"prep-0": ["its outputs are gone"], "train-0": []}
 
 
