@@ -114,6 +114,18 @@ def test_a_nodes_own_join_is_refused_if_the_host_program_decides(log):
     assert (join.accepted, join.refusal) == (False, "host_decides")
 
 
+def test_a_report_that_arrives_after_a_drain_is_logged_but_is_no_event(log):
+    world = running()
+    world.cluster.drain()
+    events = [*world.cluster.events]
+
+    world.cluster.tell(msg.NodeObserved("w-0", 1, msg.NodeLost("it was stopped")))
+    world.cluster.step()
+
+    assert results(log, "NodeObserved")[-1][:2] == (False, "unknown_node")
+    assert [*world.cluster.events] == events
+
+
 def test_a_request_is_refused_after_its_sender_has_left_or_during_a_drain(log):
     world, reply = running(), Future()
     reply.cancel()
