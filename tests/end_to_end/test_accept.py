@@ -424,12 +424,12 @@ def test_results_are_found_and_accepted_in_a_renamed_outputs_folder(user):
     user("up")
     Path("outputs").rename("models")
     for command in "status", "results", "accept":
-        assert 'repeat their jobs; to keep them, set outputs_to = "models"' in user(command)
+        assert 'does not name; to keep them, set outputs_to = "models"' in user(command)
     edit("cluster.toml", "retries = 0", "retries = 0\noutputs_to = 'models'")
     append("code/plot.sh")
     assert stale(user) == ["trial-0", "trial-1"]
 
-    assert "were moved" not in user("accept --yes")
+    assert "does not reuse" not in user("accept --yes")
 
     folders = [Path(row["folder"]).resolve() for row in user.json("results")["rows"]]
     assert folders == [Path(f"models/trial-{number}").resolve() for number in (0, 1)]
@@ -565,7 +565,7 @@ def test_results_from_before_an_applied_move_still_count(user, monkeypatch, stat
         monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
     append("code/plot.sh")
 
-    assert "were moved" not in user("accept --yes")
+    assert "does not reuse" not in user("accept --yes")
 
     user("up --stale")
     assert (ran(user), stale(user)) == ([], [])
@@ -581,7 +581,7 @@ def test_a_backup_of_the_outputs_gets_no_acceptance(user, monkeypatch, of_eval):
     monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "other"))
     append("code/plot.sh")
 
-    assert "were moved" not in user("accept --yes")
+    assert "does not reuse" not in user("accept --yes")
 
     assert (stale(user), records.read_bytes()) == ([], before)
 

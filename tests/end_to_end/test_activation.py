@@ -236,7 +236,7 @@ def test_a_failure_names_the_way_to_build_a_purged_environment_anew(user, lost):
     # given an environment, which a failure of the job itself does not bring under suspicion
     write(user, w='command = "python -m absent"')
     said = " ".join(user("up", JOBS_FAILED).split())
-    assert 'install = "."' in said and "rm -rf" not in said
+    assert "add it to" in said and "rm -rf" not in said
 
     # when it loses a file
     next(user.folder.glob(f"far/**/environments/*/{lost}")).unlink()
