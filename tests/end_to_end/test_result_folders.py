@@ -480,6 +480,19 @@ def test_deleting_one_file_of_a_former_outputs_folder_is_still_an_edit_of_the_co
     assert all("stale" in note for _, note in project.results().values())
 
 
+def test_a_run_that_was_started_through_a_link_keeps_the_paths_of_its_results(project, user):
+    link = user.folder / "link"
+    link.symlink_to(project.folder)
+    user(f"up -d --keep {link}/cluster.toml")
+    user("wait")
+
+    live = user.json("status")["nodes"]
+    user("down")
+
+    for node in *live, *user.json("status")["nodes"]:
+        assert node["outputs"] == f"{link}/outputs/{node['node']}" and node["origin"]
+
+
 def rename(_):
     os.rename("outputs", "models")
 

@@ -23,7 +23,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 from cluster_reconciler.actors.control.run_dir.projects import SHAPE_SUFFIXES, parse_shape_text
 from cluster_reconciler.actors.records.finder import RunLocation
 from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.homes import record_folders_by_group
+from cluster_reconciler.actors.records.homes import absolute_path, record_folders_by_group
 from cluster_reconciler.actors.records.writer import read_start_record
 from cluster_reconciler.executors.origins import OUTPUTS_TO, names_in
 
@@ -100,7 +100,13 @@ def named_folders(project: str, file: str, recorded: Mapping[str, str]) -> dict[
             return {}
         written = _written_folders(text, Path(project, file))
         paths = {name: old and OUTPUTS_TO for name, old in recorded.items()} | written
-    return record_folders_by_group(paths, project) if any(paths.values()) else {}
+    if not any(paths.values()):
+        return {}
+    # Keep the recorded spelling of a folder, which may go through a link to the project.
+    before = (absolute_path(path, project) for path in recorded.values() if path)
+    spellings = {os.path.realpath(home): home for home in before}
+    homes = record_folders_by_group(paths, project)
+    return {group: spellings.get(os.path.realpath(home), home) for group, home in homes.items()}
 
 
 def folders_named_in(directory: str) -> Iterator[str]:
