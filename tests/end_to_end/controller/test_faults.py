@@ -153,6 +153,7 @@ def test_a_run_that_is_up_locally_is_not_also_started_on_a_controller(laptop, go
 
 def test_down_command_in_another_project_does_not_stop_the_run_on_the_controller(laptop, go):
     laptop("up", "-d")
+    until(lambda: "1 running" in laptop("status").stdout)
     laptop.write("../other/cluster.toml", JOB.format(go=go).replace("train", "other"))
 
     assert "nothing was changed" in laptop("down", cwd=laptop.project / "../other").stderr
