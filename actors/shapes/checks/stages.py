@@ -35,8 +35,7 @@ def groups_by_pipeline_step(groups: Sequence[RunNodeGroupSpec]) -> list[list[Run
 
     def runs_in_stage(stage: int, number: int) -> bool:
         """Return whether the group with index `number` is running during pipeline step `stage`."""
-        lifecycle = groups[number].boot.lifecycle
-        is_job = lifecycle is not None and lifecycle.is_job
+        is_job = groups[number].boot.is_job
         return stages[number] == stage if is_job else stages[number] <= stage
 
     return [[groups[n] for n in stages if runs_in_stage(s, n)] for s in sorted({*stages.values()})]
