@@ -33,6 +33,8 @@ class UnattendedBehaviour(Struct, frozen=True, gc=False):
     has_outputs: bool = False
     is_here: bool = False
     """Whether the command runs on the reconciler's computer."""
+    is_rented: bool = False
+    """Whether the machine costs money."""
 
 
 class NodeProgress(Enum):
@@ -105,6 +107,14 @@ def outlook_if_user_leaves(terms: UnattendedBehaviour, progress: NodeProgress) -
         )
     begins = SafeToLeave.LATER if progress is NodeProgress.IN_LINE else SafeToLeave.SOON
     return UnattendedOutlook(UnattendedFate.WAITS, max(begins, once_begun))
+
+
+def fates_of_rented_machines(terms: Iterable[UnattendedBehaviour]) -> list[UnattendedMachineFate]:
+    """Return what happens to the machines that cost money, which decides how long they are billed.
+
+    A free machine is left out even if it vanishes as a rented one does, as a Kubernetes pod may.
+    """
+    return [one.machine_end for one in terms if one.is_rented]
 
 
 def when_safe_to_leave(

@@ -44,7 +44,8 @@ def unattended_behaviour_of(
     finishes = job.is_job and finishes_jobs_unattended(provider)
     has_time = finishes or bool(job.is_job and job.time_limit and job.time_limit <= period)
     end = UnattendedMachineFate.KEEPS_FILES
-    if can.renting and can.is_paid:
+    is_rented = bool(can.renting and can.is_paid)
+    if is_rented:
         spec = first_node(group)
         end = (
             UnattendedMachineFate.BILLS
@@ -58,7 +59,7 @@ def unattended_behaviour_of(
         end = UnattendedMachineFate.VANISHES
     is_here = kind.runs_here(entry.settings if entry else {})
     return UnattendedBehaviour(
-        job.is_job, None if has_time else period, end, bool(job.outputs), is_here
+        job.is_job, None if has_time else period, end, bool(job.outputs), is_here, is_rented
     )
 
 
