@@ -20,6 +20,25 @@ from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.accounts import JobAccount
 
 
+def with_remaining_nodes_unknown(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
+    """Change "stopped" to "unknown" for the nodes that still have a machine in the state file.
+
+    A run saves its unfinished nodes as "stopped" when its shutdown begins.  If the shutdown does
+    not finish, their commands may still be running.
+    """
+    try:
+        stored = RunStore(store).read()
+    except StoreRefused:
+        return views
+    remaining = {attempt.node for attempt in stored.attempts} if stored else set()
+    return tuple(
+        replace(view, state="unknown")
+        if view.state == "stopped" and view.node in remaining
+        else view
+        for view in views
+    )
+
+
 def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
     """Update the node statuses `views` with the job results in the state file `store`."""
     try:

@@ -170,7 +170,13 @@ class StoredSource:
         "stopped" if the run has ended.
         """
         if results := self.results():
-            return results
+            if self.has_ended():
+                return results
+            from cluster_reconciler.actors.control.run_dir import killed  # noqa: PLC0415  # slow
+
+            nodes = killed.with_remaining_nodes_unknown(results.nodes, self._folder.store)
+            run = with_job_counts(results.run, nodes, groups=results.groups)
+            return replace(results, run=run, nodes=nodes)
         last = self._read_status_with_changes()
         info = self.info()
         if last is None:
