@@ -4,6 +4,7 @@ No sentence is copied here.  If a writer is a method of an object that needs a m
 keeper, the method runs with a mock as `self`.
 """
 
+import asyncio
 import math
 import os
 import signal
@@ -11,7 +12,7 @@ import socket
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -26,10 +27,17 @@ from cluster_reconciler.actors.runtime.errors import _remaining_machine_of
 from cluster_reconciler.actors.swarm.members import SwarmMembers
 from cluster_reconciler.actors.system.describe import describe
 from cluster_reconciler.actors.testing import words
+from cluster_reconciler.decider import checkpoints
 from cluster_reconciler.decider.folding.failures import fail_overdue_startup
-from cluster_reconciler.decider.folding.lives import _with_command_end
+from cluster_reconciler.decider.folding.lives import (
+    _charge_try_if_work_lost,
+    _with_command_end,
+)
 from cluster_reconciler.decider.folding.observe import _already_failed, expire
 from cluster_reconciler.decider.folding.results import _fold_lease_gone
+from cluster_reconciler.decider.life import Ending
+from cluster_reconciler.decider.lives.results import _conclude_if_finished
+from cluster_reconciler.decider.losses import _rerun_after_lost_outputs
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.node import directories
 from cluster_reconciler.executors.node.keeper.keeper import Keeper, Over
@@ -37,22 +45,25 @@ from cluster_reconciler.executors.node.keeper.logs import LogFile, Logs
 from cluster_reconciler.executors.node.keeper.presence import MachineKeepAlive
 from cluster_reconciler.executors.node.keeper.streams import FileTail, LineSplitter, SecretMask
 from cluster_reconciler.executors.node.reasons import exit_message, with_command_and_output
-from cluster_reconciler.executors.provider import Stream
+from cluster_reconciler.executors.provider import ProviderError, Stream
 from cluster_reconciler.executors.providers.common.reporter import KeeperReporter
 from cluster_reconciler.executors.providers.docker.supervisor.output import ContainerLogForwarder
 from cluster_reconciler.executors.providers.docker.supervisor.session import ContainerSession
 from cluster_reconciler.executors.providers.ec2.diagnosis import _check_offers
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue
 from cluster_reconciler.executors.providers.remote.agent.link import Link
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import queue_wait_status
 from cluster_reconciler.executors.providers.remote.machines.orders import MachineRequester
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Target
 from cluster_reconciler.executors.providers.slurm.jobs import Job
+from cluster_reconciler.executors.providers.ssh.source import SshHosts
 from cluster_reconciler.executors.providers.vast.machines import _diagnose
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapObserved,
     BootstrapStage,
+    EndCause,
     EndpointLookup,
     LeaseCreated,
     LifeEnd,
@@ -191,20 +202,20 @@ def swarm_timeout(*, is_disconnected):
     return loss.reason
 
 
-def _job_with_unfetched_outputs():
-    world = World(job(outputs=("model",)))
+def _world_with_unfetched_outputs():
+    world = World(job(outputs=("model",), retries=1))
     world.provider.script.fetch("g-0").play(refuses(CAUSE), None)
     world.exit("g-0")
-    return world.node("g-0")
+    return world
 
 
 def failed_fetch():
-    return _job_with_unfetched_outputs().retry.last_error
+    return _world_with_unfetched_outputs().node("g-0").retry.last_error
 
 
 def machine_left_for_outputs():
     # Clear the last error, which names the outputs too and would hide a rewording.
-    node = _job_with_unfetched_outputs()
+    node = _world_with_unfetched_outputs().node("g-0")
     node = replace(node, retry=replace(node.retry, last_error=None))
     return str(_remaining_machine_of("g-0", node, {}))
 
@@ -228,11 +239,26 @@ def failure_of_run(group):
     return world.status().failure
 
 
-def failure_of_gang_whose_retries_are_removed():
-    world = World(gang(retries=1))
+def verdict_of_unconcluded_gang():
+    world = World(gang(retries=0))
     world.exit("g-1", code=1)
-    world.change(gang(retries=0))
-    return world.status().failure
+    members = [(node, node.life) for node in world.cluster.state.nodes.values()]
+    (_, life), *_ = _conclude_if_finished(members, world.cluster.expanded, world.now)
+    return life.verdict
+
+
+def outputs_lost_with_machine():
+    world = _world_with_unfetched_outputs()
+    node = world.node("g-0")
+    situation = MagicMock(desired=world.cluster.expanded, now=world.now, retry=POLICY)
+    return _rerun_after_lost_outputs(situation, node, node, CAUSE).life.end.reason
+
+
+def work_lost_at_wall_time():
+    node = World(job()).node("g-0")
+    life = replace(node.life, end=Ending(EndCause.STOPPED, T0, CAUSE, expects_progress=True))
+    with patch.object(checkpoints, "why_work_is_lost", return_value=CAUSE):
+        return _charge_try_if_work_lost(node, life).life.end.reason
 
 
 def unknown_request():
@@ -391,6 +417,20 @@ def wait_for_rate_limit():
     return MachineRequester._reserve_offer_and_turn(requester, NODE, MagicMock(), math.inf)[1].what
 
 
+def stopped_remote_machine():
+    node = MagicMock(**{"link.up.is_set.return_value": False})
+    asyncio.run(RemoteNode.mark_machine_stopped(node))
+    return node.session.fail.call_args.args[0]
+
+
+def stopped_ssh_machine():
+    hosts = MagicMock(**{"_runner.endpoint.return_value": None})
+    hosts._is_node_alive.return_value = False
+    with pytest.raises(ProviderError) as raised:
+        SshHosts.lookup_endpoint(hosts, NODE, MagicMock())
+    return str(raised.value)
+
+
 def assigned_gpus():
     queue = MagicMock()
     queue._grants.find.return_value.uuids = ["GPU-0", "GPU-1"]
@@ -424,6 +464,5 @@ def broken_connection():
 
 
 def unsafe_state_folder():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(directories, "secure_state_folder", lambda _folder: (CAUSE, ""))
+    with patch.object(directories, "secure_state_folder", return_value=(CAUSE, "")):
         return directories.NodeDirectories.ownership_error(MagicMock(_default_folder="state"))

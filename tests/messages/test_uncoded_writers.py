@@ -99,7 +99,7 @@ CASES = {
         ),
         "withdrawn": (
             partial(write.overdue_call, not_run=True),
-            Like("^the provider could not .*: an earlier call (?!of|for|in)"),
+            Like("^the provider could not .*: an earlier call (?!.*attempt)"),
         ),
         "late report": (write.refusal_after_failure, f"it has failed already: {CAUSE}"),
         "waits to join": (write.wait_after, "the node to connect"),
@@ -135,6 +135,9 @@ CASES = {
         "no connection": (lambda: write.failed(write.no_connection()), TRANSIENT),
         "no answer": (lambda: write.retried(write.overdue_call(not_run=False)), TRANSIENT),
         "withdrawn": (lambda: write.retried(write.overdue_call(not_run=True)), TRANSIENT),
+        "stopped remote": (lambda: write.failed(write.stopped_remote_machine()), TRANSIENT),
+        "stopped on SSH": (lambda: write.failed(write.stopped_ssh_machine()), TRANSIENT),
+        "outputs lost": (lambda: write.failed(write.outputs_lost_with_machine()), TRANSIENT),
         "failed fetch": (lambda: write.retried(write.failed_fetch()), Step.FETCH_FAILED),
         "failed command": (lambda: write.failed(write.failed_command(1)), Step.OTHER),
     },
@@ -149,6 +152,7 @@ CASES = {
         "signal": (partial(describe_exit_code, -9), True),
         "killed container": (write.container_killed, True),
         "wall time": (write.wall_time_stop, True),
+        "lost work": (write.work_lost_at_wall_time, True),
         "preempted checks": (partial(write.preemption, "verifying"), True),
         "failed gang": (write.gang_stop, True),
         "setup": (partial(write.end_of_setup, EndCause.EXIT, CAUSE), True),
@@ -199,7 +203,7 @@ CASES = {
     uncoded.node_in_failure: {
         "job": (partial(write.failure_of_run, job(count=2, retries=0)), "g-1"),
         "gang": (partial(write.failure_of_run, gang(retries=0)), "g-1"),
-        "edited gang": (write.failure_of_gang_whose_retries_are_removed, "g-1"),
+        "unconcluded gang": (write.verdict_of_unconcluded_gang, "g-1"),
     },
     uncoded.is_kept_for_outputs: {
         "unfetched": (write.machine_left_for_outputs, True),
@@ -270,7 +274,7 @@ CASES = {
 }
 
 # The texts that reach a reader only from older releases.  Today's code sends a code or a field with
-# them, or no longer writes them.  Their wording is pinned by test_uncoded.py and tests/compat.
+# them, or no longer writes them.
 OLDER_READERS = {
     uncoded.cause_in_event,
     uncoded.is_old_dropped_lines_marker,
