@@ -26,7 +26,7 @@ from tests.kits.schedulers.queued_jobs import (
 )
 from tests.kits.schedulers.slurm_cluster import Slurm
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -386,6 +386,20 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
         alice.run("mv", "away", "lab")
         assert state == "FAILED"
         assert "is not an accessible folder" in results(alice, code=5)[0]["error"]
+
+
+def test_without_unattended_a_slurm_job_ends_soon_after_its_reconciler_is_killed(alice):
+    # given a reconciler with the idle timer, and no other timer that could end the job
+    group = '[groups.job]\nprovider = "cluster"\ncommand = "exec sleep 3600"\nrestart = "never"'
+    alice.write(group, f"lost_after = {NEVER_S}")
+    up = alice.start(PROGRAM, "up")
+    until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it runs")
+
+    # when
+    up.kill()
+
+    # then
+    until(lambda: not alice.machines(), "the job ends")
 
 
 def test_a_command_that_exits_0_just_as_its_slurm_job_is_cancelled_counts_as_failed(alice):

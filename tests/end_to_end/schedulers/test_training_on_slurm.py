@@ -14,8 +14,6 @@ from importlib.util import find_spec
 import pytest
 
 from tests.kits.schedulers.alice import alice_on
-from tests.kits.schedulers.queued_jobs import up_with
-from tests.kits.waiting import NEVER_S
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(900)]
 needs_lightning = pytest.mark.skipif(not find_spec("lightning"), reason="it needs lightning")
@@ -26,12 +24,6 @@ TORCHRUN = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nproc-per-
 FIRST_HOST = '$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed 1q)'
 TWO_HOSTS = 'sbatch = "--nodes=2 --ntasks-per-node=1"'
 GANG = "count = 2\ntogether = true"
-# An idle Slurm job ends ten seconds after its reconciler dies, and the gang then needs another job.
-# Lift that limit, because a busy host can take longer to start the next reconciler.
-KEEPS_IDLE_JOBS = f"""
-from cluster_reconciler.executors.providers.remote.agent import link
-link.HANG_UP_S = {NEVER_S}
-"""
 LAUNCHES = {
     "a gang with torchrun": (GANG, f"{TORCHRUN} train.py"),
     "a gang with srun and torchrun": (GANG, f"srun {TORCHRUN} train.py"),
@@ -84,7 +76,7 @@ def test_a_slurm_gang_runs_exactly_once_although_the_reconciler_is_killed_at_ran
     # when it is killed five times, unless the run ends before that
     for _ in range(5):
         earlier = len(alice.log.read_text())
-        up = alice.start(*up_with(KEEPS_IDLE_JOBS))
+        up = alice.up()
         alice.cluster.until(lambda earlier=earlier: "3 nodes" in alice.log.read_text()[earlier:])
         time.sleep(chance.uniform(0, 2) ** 2)
         up.kill()

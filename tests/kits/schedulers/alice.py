@@ -13,6 +13,7 @@ from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.box import HOME, INSIDE, PATH, UID, USER
 from tests.kits.schedulers.kubernetes_cluster import BIN, IMAGE, Kubernetes
 from tests.kits.schedulers.machine_clock import MachineClock
+from tests.kits.schedulers.queued_jobs import up_with
 from tests.kits.schedulers.slurm_cluster import CONFIG, Slurm
 
 CLUSTERS = {"slurm": Slurm, "kubernetes": Kubernetes}
@@ -84,8 +85,8 @@ class Alice(ExitStack):
         return self.run(PROGRAM, *line.split(), code=code)
 
     def up(self, *options):
-        """Starts `up` in the foreground."""
-        return self.start(PROGRAM, "up", *options)
+        """Starts `up` in the foreground, without the idle timer."""
+        return self.start(*up_with(), *options)
 
     def start(self, *words):
         """Start a reconciler with this command."""

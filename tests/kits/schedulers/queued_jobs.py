@@ -4,6 +4,7 @@ import json
 import sys
 
 from tests.kits.process.process_kit import paths_under
+from tests.kits.schedulers.idle_timer import LIFT_IDLE_TIMER
 from tests.kits.waiting import until
 
 SECRET = "hf_4fJk29xQz81LmPw0"
@@ -61,7 +62,7 @@ def results(alice, code=0):
     return alice.nodes()
 
 
-def up_with(patch):
-    """The words for an `up` in which this Python has run first."""
-    program = f"{patch}\nimport runpy; runpy.run_module('cluster_reconciler', run_name='__main__')"
-    return sys.executable, "-c", program, "up"
+def up_with(patch=""):
+    """The words for an `up` without the idle timer, in which this Python has run first."""
+    main = "import runpy; runpy.run_module('cluster_reconciler', run_name='__main__')"
+    return sys.executable, "-c", f"{LIFT_IDLE_TIMER}{patch}\n{main}", "up"

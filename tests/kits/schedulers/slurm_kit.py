@@ -13,6 +13,7 @@ import pytest
 
 from tests.kits.cli.in_process import printed_by
 from tests.kits.cli.process_kit import MODULE, Command
+from tests.kits.schedulers.idle_timer import LIFT_IDLE_TIMER
 from tests.kits.waiting import DEADLINE_S, until
 
 SERVICE = 'command = "echo pid $$; exec sleep 600"\nready.output = "pid"'
@@ -47,7 +48,12 @@ class Project:
         return said
 
     def start(self, *words, patch="", **env):
-        """Start a command that goes on, after the Python in `patch`.  Its output gets a folder."""
+        """Start a command that goes on, after the Python in `patch`.  Its output gets a folder.
+
+        It has no idle timer, unless `PYTHONPATH` selects an earlier release.
+        """
+        if "PYTHONPATH" not in env:
+            patch = LIFT_IDLE_TIMER + patch
         (own := self.folder / f"command-{len(self._commands)}").mkdir()
         go_there = f"{patch}\nimport os, runpy; os.chdir({str(self.folder)!r}); "
         program = "-c", f"{go_there}runpy.run_module({MODULE[1]!r}, run_name='__main__')"
