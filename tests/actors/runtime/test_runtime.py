@@ -216,7 +216,7 @@ def test_a_node_whose_machine_vanishes_is_replaced_even_after_earlier_machine_li
     provider = MemoryProvider()
     provider.script.list(skip=1).fail(SystemExit(3), times=2)
     with start(provider, count=2, lease_check=0.04) as cluster:
-        events = cluster.events()
+        events = cluster.events(past=True)
         warning = first(events, EventKind.WARNING).text
         assert "could not list its machines: SystemExit: 3" in warning
         cluster.wait_converged(timeout=DEADLINE_S)
