@@ -21,7 +21,7 @@ from cluster_reconciler.messages.accounts import JobAccount
 
 
 def with_remaining_nodes_unknown(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """Change "stopped" to "unknown" for the nodes that still have a machine in the state file.
+    """Change "stopped" to "unknown" for the nodes whose commands may run, by the state file.
 
     A run saves its unfinished nodes as "stopped" when its shutdown begins.  If the shutdown does
     not finish, their commands may still be running.
@@ -30,7 +30,8 @@ def with_remaining_nodes_unknown(views: tuple[NodeView, ...], store: Path) -> tu
         stored = RunStore(store).read()
     except StoreRefused:
         return views
-    remaining = {attempt.node for attempt in stored.attempts} if stored else set()
+    attempts = stored.attempts if stored else ()
+    remaining = {one.node for one in attempts if one.life is None or one.life.may_run}
     return tuple(
         replace(view, state="unknown")
         if view.state == "stopped" and view.node in remaining
