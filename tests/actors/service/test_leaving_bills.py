@@ -31,20 +31,23 @@ restart = "never"
 outputs = ["model.pt"]
 """
 RENTED = UnattendedBehaviour(True, None, UnattendedMachineFate.STOPS, is_rented=True)
+IDLE = SimpleNamespace(group="r.pool", provider="cloud", is_pool=True, lease_id="i-1")
+BILLED = ["machines bill until their timers stop them"]
 
 
 @pytest.mark.parametrize(
-    ("beside", "clauses"),
-    [([], []), ([RENTED], ["machines bill until their timers stop them"])],
-    ids=["alone", "beside a rented machine"],
+    ("beside", "idle", "clauses"),
+    [([], [], []), ([RENTED], [], BILLED), ([], [IDLE], BILLED)],
+    ids=["alone", "beside a rented machine", "beside an idle rented machine"],
 )
-def test_a_pod_that_would_lose_its_outputs_is_not_said_to_bill(tmp_path, beside, clauses):
+def test_a_pod_that_would_lose_its_outputs_is_not_said_to_bill(tmp_path, beside, idle, clauses):
     (tmp_path / "kubeconfig").write_text(yaml.safe_dump(KUBECONFIG))
     (tmp_path / "cluster.toml").write_text(SHAPE)
     file = load(str(tmp_path / "cluster.toml")).loaded
     with closing(KubernetesProvider(kubeconfig=tmp_path / "kubeconfig")) as provider:
         cluster = SimpleNamespace(internals=SimpleNamespace(providers=[provider], shape=file.shape))
         groups = _GroupUnattendedBehaviours(SimpleNamespace(cluster=cluster, file=file), [])
+    groups.by_group["r"] = {"cloud": RENTED}
     pod = groups.by_group["w"]["kubernetes"]
     cases = [
         words.UnattendedCase(["w-0"], terms, outlook_if_user_leaves(terms, NodeProgress.BEGUN))
@@ -52,4 +55,4 @@ def test_a_pod_that_would_lose_its_outputs_is_not_said_to_bill(tmp_path, beside,
     ]
 
     assert cases[0].outlook.loses_outputs
-    assert [*words.billing_clauses(groups.machine_fates_for_billing(cases, []))] == clauses
+    assert [*words.billing_clauses(groups.machine_fates_for_billing(cases, idle))] == clauses
