@@ -8,7 +8,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.job_ends import JobResultReporter
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store import first_state, writer
-from cluster_reconciler.actors.store.file import decode_state, encode_state
+from cluster_reconciler.actors.store.file import encode_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
@@ -16,6 +16,7 @@ from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.memory_world import CallKind
+from tests.kits.decider.lives_kit import decode_state
 from tests.proofs.simulation.offers import RUN
 from tests.proofs.simulation.world import SimulatedWorld
 
