@@ -38,7 +38,7 @@ from cluster_reconciler.decider.folding.results import _fold_lease_gone
 from cluster_reconciler.decider.life import Ending
 from cluster_reconciler.decider.lives.results import _conclude_if_finished
 from cluster_reconciler.decider.losses import _rerun_after_lost_outputs
-from cluster_reconciler.executors.machines import Machine
+from cluster_reconciler.executors.machines import Machine, Traits
 from cluster_reconciler.executors.node import directories
 from cluster_reconciler.executors.node.keeper.keeper import Keeper, Over
 from cluster_reconciler.executors.node.keeper.logs import LogFile, Logs
@@ -55,6 +55,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import queue_wait_status
 from cluster_reconciler.executors.providers.remote.machines.orders import MachineRequester
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Target
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.executors.providers.ssh.source import SshHosts
@@ -286,6 +287,14 @@ def keepers_stop(**settings):
     return over.value.reason
 
 
+def keepers_end_of_setup():
+    """Return the reason that a keeper records for a `setup` which has exceeded its time."""
+    keeper = MagicMock(_command=None, _reason=CAUSE, _spec={"folder": ""}, _software=None)
+    with patch(f"{Keeper.__module__}.record_end"):
+        Keeper._end_life(keeper, 1, Over("time_limit", CAUSE))
+    return keeper._end["reason"]
+
+
 def wall_time_stop():
     return keepers_stop(**{"_wall_time.is_near": True})
 
@@ -421,6 +430,12 @@ def stopped_remote_machine():
     node = MagicMock(**{"link.up.is_set.return_value": False})
     asyncio.run(RemoteNode.mark_machine_stopped(node))
     return node.session.fail.call_args.args[0]
+
+
+def stopped_cloud_machine():
+    records = MagicMock(**{"machines.traits": Traits()})
+    records.name_of = lambda machine: LeaseRecords.name_of(records, machine)
+    return LeaseRecords.why_stopped(records, MagicMock(id="i-1", gone_offer=None, cause=CAUSE))
 
 
 def stopped_ssh_machine():

@@ -20,6 +20,7 @@ from cluster_reconciler.actors.testing.words import JOINED, SESSION, op
 from cluster_reconciler.executors.kinds.slurm import _validate_slurm_name
 from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS
 from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK, UNATTENDED
+from cluster_reconciler.executors.node.keeper.command import LOST_A_PROCESS
 from cluster_reconciler.executors.node.machine import describe_exit_code
 from cluster_reconciler.executors.node.reasons import exit_message, keeper_gone_message
 from cluster_reconciler.executors.providers.common.first_process import cause_of_exit
@@ -136,6 +137,7 @@ CASES = {
         "no answer": (lambda: write.retried(write.overdue_call(not_run=False)), TRANSIENT),
         "withdrawn": (lambda: write.retried(write.overdue_call(not_run=True)), TRANSIENT),
         "stopped remote": (lambda: write.failed(write.stopped_remote_machine()), TRANSIENT),
+        "stopped in a cloud": (lambda: write.failed(write.stopped_cloud_machine()), TRANSIENT),
         "stopped on SSH": (lambda: write.failed(write.stopped_ssh_machine()), TRANSIENT),
         "outputs lost": (lambda: write.failed(write.outputs_lost_with_machine()), TRANSIENT),
         "failed fetch": (lambda: write.retried(write.failed_fetch()), Step.FETCH_FAILED),
@@ -156,11 +158,14 @@ CASES = {
         "preempted checks": (partial(write.preemption, "verifying"), True),
         "failed gang": (write.gang_stop, True),
         "setup": (partial(write.end_of_setup, EndCause.EXIT, CAUSE), True),
+        "keeper's setup": (write.keepers_end_of_setup, True),
+        "killed process": (lambda: LOST_A_PROCESS, True),
         "preemption": (write.preemption, False),
     },
     uncoded.is_unrequested_exit: {
         "exit": (partial(write.failed_command, 1), True),
         "signal": (partial(describe_exit_code, -9), True),
+        "killed process": (lambda: LOST_A_PROCESS, True),
         "wall time": (write.wall_time_stop, False),
     },
     uncoded.repeats_cause: {
