@@ -554,3 +554,63 @@ def test_a_live_run_finds_moved_results_as_it_does_once_it_has_ended(
             assert ("not reuse the results in models/" in " ".join(user(line).split())) == (
                 change in (rename, delete_and_keep_a_backup)
             )
+
+
+def only_edit(project):
+    project.fetch_to("models")
+
+
+def rename_deeper_and_edit(project):
+    os.renames("outputs", "results/first")
+    project.fetch_to("results/first")
+
+
+def begin_sweep(project, user):
+    """Starts two tasks that copy the project. Returns once the first has its result."""
+    project.copy = "."
+    project.fetch_to()
+    wait = f"while [ $x != 1 ] && [ ! -e {user.folder}/ends$x ]; do sleep 0.05; done"
+    write(Path(), {"train.sh": f"{wait}; echo $x > model"})
+    user("up -d")
+    until(lambda: project.results()["trial-0"][0])
+    until(lambda: "trial2" in (user.folder / "ran").read_text())
+
+
+def starts_of_second_task(user):
+    (user.folder / "ends2").touch()
+    user("wait")
+    return (user.folder / "ran").read_text().split().count("trial2")
+
+
+@pytest.mark.parametrize(
+    "change", [rename_and_edit, copy_and_edit, only_edit, rename_deeper_and_edit]
+)
+def test_the_own_results_of_a_live_run_are_no_edit_that_restarts_its_jobs(project, user, change):
+    begin_sweep(project, user)
+
+    change(project)
+    said = user("apply --yes")
+    until(lambda: any(Path("outputs").glob(".results/*.jsonl")))
+    said += user("status") + user("apply --yes")
+
+    assert "were edited" not in " ".join(said.split())
+    assert starts_of_second_task(user) == 1
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"outputs/settings.yaml": "lr: 1"},
+        {"other/.results/20260101T000000Z-0123abcd.jsonl": "", "other/trial-0/model": "1"},
+    ],
+    ids=["beside its results", "the results of another start"],
+)
+def test_files_that_a_live_run_has_not_written_are_still_an_edit(project, user, files):
+    begin_sweep(project, user)
+    only_edit(project)
+    user("apply --yes")
+
+    write(Path(), files)
+
+    assert "were edited" in " ".join(user("apply --yes").split())
+    assert starts_of_second_task(user) == 2

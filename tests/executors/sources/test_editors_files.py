@@ -73,16 +73,14 @@ def test_a_later_process_tells_finders_file_from_an_edit_by_the_snapshot(
     put(project / ".DS_Store", then)
     old = code.fingerprint_in(code.snapshot(project, tmp_path / "store.code"))
     monkeypatch.setattr(fingerprints, "_listings", {})
-    same_code = CodeHashEquivalence(
-        tmp_path / "store.code/same-code.json", is_resumed=True, writes=False
-    )
+    same_code = CodeHashEquivalence(tmp_path / "store", is_resumed=True, writes=False)
 
     put(project / ".DS_Store", now)
     put(project / "empty", "edit" if is_edited else "")
     latest = code.fingerprint(project)
 
     assert same_code.is_code_unchanged(old, latest, str(project)) != is_edited
-    assert same_code.paths_changed_between(old, latest) == ("empty",) * is_edited
+    assert same_code.paths_changed_between(old, latest, str(project)) == ("empty",) * is_edited
 
 
 @pytest.mark.parametrize("is_edited", [False, True])

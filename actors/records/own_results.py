@@ -1,0 +1,48 @@
+"""Recognizes a run's own results among the files of a `copy` folder.
+
+The copy leaves out only the present `outputs_to`.  A former outputs folder, or one that was moved
+or copied, lies among the code.  What the run has written there is no edit of that code.
+"""
+
+import os
+import re
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from cluster_reconciler.actors.records.writer import RecordFile, read_start_record
+from cluster_reconciler.executors.origins import BESIDE, EARLIER, LIVE, RESULTS
+from cluster_reconciler.executors.sources.named_inputs import parent_folders
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS, output_folder_name
+
+_RECORD_FOLDERS = RESULTS, BESIDE, LIVE
+
+
+def fetched_folders(groups: Iterable[str]) -> str:
+    """Return a pattern for the subfolders of `outputs_to` that hold the files of these groups."""
+    nodes = (rf"{re.escape(output_folder_name(group))}-\d+" for group in groups)
+    return f"({'|'.join([EARLIER, CHECKPOINTS, *nodes])})"
+
+
+def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[str]:
+    """Return those `paths` in `folder` that the run with the state file `store` has written.
+
+    An outputs folder is recognized by the record file of the run's present start.  So the results
+    of another run still count as code, and so do files that the user has put beside the results.
+    """
+    homes = {
+        path.partition(f"/{name}/")[0]
+        for name in _RECORD_FOLDERS
+        for path in paths
+        if f"/{name}/" in path
+    }
+    if not homes or (start := read_start_record(store)) is None:
+        return set()
+    fetched = fetched_folders(group.name for group in start.groups)
+    subfolders = "|".join([fetched, *map(re.escape, _RECORD_FOLDERS)])
+    own: set[str] = set()
+    for home in homes:
+        record = RecordFile(home, start.id).path
+        if record in paths or os.path.lexists(os.path.join(folder, record)):
+            own.update(filter(re.compile(rf"{re.escape(home)}/({subfolders})(/|\Z)").match, paths))
+            own.update(path for path in parent_folders(record) if path in paths)
+    return own
