@@ -14,8 +14,6 @@ from cluster_reconciler.executors.origins import BESIDE, EARLIER, LIVE, RESULTS
 from cluster_reconciler.executors.sources.named_inputs import parent_folders
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, output_folder_name
 
-_RECORD_FOLDERS = RESULTS, BESIDE, LIVE
-
 
 def fetched_folders(groups: Iterable[str]) -> str:
     """Return a pattern for the subfolders of `outputs_to` that hold the files of these groups."""
@@ -29,18 +27,12 @@ def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[s
     An outputs folder is recognized by the record file of the run's present start.  So the results
     of another run still count as code, and so do files that the user has put beside the results.
     """
-    homes = {
-        path.partition(f"/{name}/")[0]
-        for name in _RECORD_FOLDERS
-        for path in paths
-        if f"/{name}/" in path
-    }
-    if not homes or (start := read_start_record(store)) is None:
+    if not paths or (start := read_start_record(store)) is None:
         return set()
     fetched = fetched_folders(group.name for group in start.groups)
-    subfolders = "|".join([fetched, *map(re.escape, _RECORD_FOLDERS)])
+    subfolders = "|".join([fetched, *map(re.escape, (RESULTS, BESIDE, LIVE))])
     own: set[str] = set()
-    for home in homes:
+    for home in {parent for path in paths for parent in parent_folders(path)}:
         record = RecordFile(home, start.id).path
         if record in paths or os.path.lexists(os.path.join(folder, record)):
             own.update(filter(re.compile(rf"{re.escape(home)}/({subfolders})(/|\Z)").match, paths))
