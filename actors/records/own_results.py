@@ -15,12 +15,6 @@ from cluster_reconciler.executors.sources.named_inputs import parent_folders
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, output_folder_name
 
 
-def fetched_folders(groups: Iterable[str]) -> str:
-    """Return a pattern for the subfolders of `outputs_to` that hold the files of these groups."""
-    nodes = (rf"{re.escape(output_folder_name(group))}-\d+" for group in groups)
-    return f"({'|'.join([EARLIER, CHECKPOINTS, *nodes])})"
-
-
 def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[str]:
     """Return those `paths` in `folder` that the run with the state file `store` has written.
 
@@ -29,12 +23,22 @@ def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[s
     """
     if not paths or (start := read_start_record(store)) is None:
         return set()
-    fetched = fetched_folders(group.name for group in start.groups)
-    subfolders = "|".join([fetched, *map(re.escape, (RESULTS, BESIDE, LIVE))])
+    written = _written_paths(group.name for group in start.groups)
     own: set[str] = set()
     for home in {parent for path in paths for parent in parent_folders(path)}:
         record = RecordFile(home, start.id).path
         if record in paths or os.path.lexists(os.path.join(folder, record)):
-            own.update(filter(re.compile(rf"{re.escape(home)}/({subfolders})(/|\Z)").match, paths))
+            own.update(filter(re.compile(f"{re.escape(home)}/({written})").match, paths))
             own.update(path for path in parent_folders(record) if path in paths)
     return own
+
+
+def _written_paths(groups: Iterable[str]) -> str:
+    """Return a pattern for the paths in `outputs_to` that a run with these groups writes."""
+    node = rf"({'|'.join(re.escape(output_folder_name(group)) for group in groups)})-\d+"
+    folders = (
+        *map(re.escape, (RESULTS, BESIDE, LIVE)),
+        f"({CHECKPOINTS}/)?{node}",
+        f"{EARLIER}/{node}-[^/]+",
+    )
+    return rf"({'|'.join(folders)})(/|\Z)|({CHECKPOINTS}|{EARLIER})\Z"

@@ -587,6 +587,8 @@ def starts_of_second_task(user):
 )
 def test_the_own_results_of_a_live_run_are_no_edit_that_restarts_its_jobs(project, user, change):
     begin_sweep(project, user)
+    copies = "checkpoints/trial-1/20270101T000000Z-1", "earlier/trial-0-20270101-000000"
+    write(Path("outputs"), {f"{folder}/model": "0" for folder in copies})
 
     change(project)
     said = user("apply --yes")
@@ -601,9 +603,10 @@ def test_the_own_results_of_a_live_run_are_no_edit_that_restarts_its_jobs(projec
     "files",
     [
         {"outputs/settings.yaml": "lr: 1"},
+        {"outputs/checkpoints/pretrained.pt": "1"},
         {"other/.results/20260101T000000Z-0123abcd.jsonl": "", "other/trial-0/model": "1"},
     ],
-    ids=["beside its results", "the results of another start"],
+    ids=["beside its results", "beside its checkpoints", "the results of another start"],
 )
 def test_files_that_a_live_run_has_not_written_are_still_an_edit(project, user, files):
     begin_sweep(project, user)
