@@ -11,6 +11,7 @@ from cluster_reconciler.decider.leaving import (
     UnattendedFate,
     UnattendedMachineFate,
     UnattendedOutlook,
+    fates_of_rented_machines,
     must_stay_awake,
     outlook_if_user_leaves,
     when_safe_to_leave,
@@ -94,6 +95,13 @@ TERMS = {
 )
 def test_a_nodes_outlook_follows_from_its_terms_and_progress(terms, progress, outlook):
     assert outlook_if_user_leaves(TERMS[terms], progress) == outlook
+
+
+def test_only_the_fates_of_rented_machines_decide_the_bill():
+    pod = UnattendedBehaviour(True, None, UnattendedMachineFate.VANISHES)
+    rented = UnattendedBehaviour(True, None, UnattendedMachineFate.STOPS, is_rented=True)
+
+    assert fates_of_rented_machines([pod, rented]) == [UnattendedMachineFate.STOPS]
 
 
 def test_a_run_is_safe_when_its_last_node_is_or_when_it_ends():
