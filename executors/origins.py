@@ -30,6 +30,10 @@ SOFTWARE = f"{RESULTS}/software"
 """The subfolder of `outputs_to` with the lists of software to which those records refer."""
 LIVE = ".live"
 """The subfolder of `outputs_to` with copies of the summary files of running jobs."""
+INCOMPLETE, RESCUED = "incomplete", "rescued"
+"""The subfolders of `outputs_to` with partial downloads, and with files that no output names."""
+STAGED = ".fetching-"
+"""How the name of a download's temporary folder begins."""
 IDS_MAX = 20
 DIGEST_PREFIX = "sha256:"
 

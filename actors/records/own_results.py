@@ -9,8 +9,17 @@ import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from cluster_reconciler.actors.records.reader import read_records_file
 from cluster_reconciler.actors.records.writer import RecordFile, read_start_record
-from cluster_reconciler.executors.origins import BESIDE, EARLIER, LIVE, RESULTS
+from cluster_reconciler.executors.origins import (
+    BESIDE,
+    EARLIER,
+    INCOMPLETE,
+    LIVE,
+    RESCUED,
+    RESULTS,
+    STAGED,
+)
 from cluster_reconciler.executors.sources.named_inputs import parent_folders
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, output_folder_name
 
@@ -23,22 +32,30 @@ def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[s
     """
     if not paths or (start := read_start_record(store)) is None:
         return set()
-    written = _written_paths(group.name for group in start.groups)
     own: set[str] = set()
-    for home in {parent for path in paths for parent in parent_folders(path)}:
-        record = RecordFile(home, start.id).path
+    for home in {"", *(f"{parent}/" for path in paths for parent in parent_folders(path))}:
+        record = os.path.normpath(RecordFile(home or ".", start.id).path)
         if record in paths or os.path.lexists(os.path.join(folder, record)):
-            own.update(filter(re.compile(f"{re.escape(home)}/({written})").match, paths))
+            # A group that `apply` has removed is named only by the records of its jobs.
+            jobs = read_records_file(os.path.join(folder, record)).jobs.values()
+            groups = {group.name for group in start.groups} | {job.group for job in jobs}
+            written = written_paths_pattern(groups)
+            own.update(p for p in paths if p.startswith(home) and written.match(p, len(home)))
             own.update(path for path in parent_folders(record) if path in paths)
     return own
 
 
-def _written_paths(groups: Iterable[str]) -> str:
+def written_paths_pattern(groups: Iterable[str]) -> re.Pattern[str]:
     """Return a pattern for the paths in `outputs_to` that a run with these groups writes."""
     node = rf"({'|'.join(re.escape(output_folder_name(group)) for group in groups)})-\d+"
-    folders = (
-        *map(re.escape, (RESULTS, BESIDE, LIVE)),
-        f"({CHECKPOINTS}/)?{node}",
-        f"{EARLIER}/{node}-[^/]+",
+    subfolder = f"({CHECKPOINTS}|{INCOMPLETE}|{RESCUED})"
+    written = (
+        re.escape(RESULTS),
+        re.escape(LIVE),
+        f"({subfolder}/)?{node}",
+        f"({subfolder}/)?{EARLIER}/({INCOMPLETE}-)?{node}-[^/]+",
+        f"({subfolder}/)?({EARLIER}/)?{re.escape(BESIDE)}",
+        f"({subfolder}/)?{re.escape(STAGED)}[^/]+",
     )
-    return rf"({'|'.join(folders)})(/|\Z)|({CHECKPOINTS}|{EARLIER})\Z"
+    parents = f"{subfolder}|({subfolder}/)?{EARLIER}"
+    return re.compile(rf"({'|'.join(written)})(/|\Z)|({parents})\Z")

@@ -565,15 +565,23 @@ def rename_deeper_and_edit(project):
     project.fetch_to("results/first")
 
 
-def begin_sweep(project, user):
+def begin_sweep(project, user, outputs_to="", more=""):
     """Starts two tasks that copy the project. Returns once the first has its result."""
     project.copy = "."
-    project.fetch_to()
+    project.fetch_to(outputs_to)
+    Path("cluster.toml").write_text(Path("cluster.toml").read_text() + more)
     wait = f"while [ $x != 1 ] && [ ! -e {user.folder}/ends$x ]; do sleep 0.05; done"
     write(Path(), {"train.sh": f"{wait}; echo $x > model"})
     user("up -d")
     until(lambda: project.results()["trial-0"][0])
     until(lambda: "trial2" in (user.folder / "ran").read_text())
+
+
+def apply_twice(user, former="outputs"):
+    """The second `apply` also sees the records that the run has written again after the first."""
+    said = user("apply --yes")
+    until(lambda: any(Path(former).glob(".results/*.jsonl")))
+    return " ".join((said + user("status") + user("apply --yes")).split())
 
 
 def starts_of_second_task(user):
@@ -587,15 +595,43 @@ def starts_of_second_task(user):
 )
 def test_the_own_results_of_a_live_run_are_no_edit_that_restarts_its_jobs(project, user, change):
     begin_sweep(project, user)
-    copies = "checkpoints/trial-1/20270101T000000Z-1", "earlier/trial-0-20270101-000000"
+    copies = (
+        "checkpoints/trial-1/20270101T000000Z-1",
+        "earlier/trial-0-20270101-000000",
+        "earlier/incomplete-trial-0-20270101-000000",
+        "earlier/.origins",
+        "incomplete/trial-1",
+        "incomplete/earlier/trial-1-20270101-000000",
+        "rescued/trial-0",
+        ".fetching-trial-1-0123abcd/tree",
+    )
     write(Path("outputs"), {f"{folder}/model": "0" for folder in copies})
 
     change(project)
-    said = user("apply --yes")
-    until(lambda: any(Path("outputs").glob(".results/*.jsonl")))
-    said += user("status") + user("apply --yes")
 
-    assert "were edited" not in " ".join(said.split())
+    assert "were edited" not in apply_twice(user)
+    assert starts_of_second_task(user) == 1
+
+
+def test_the_results_of_a_removed_group_are_no_edit_that_restarts_jobs(project, user):
+    prepare = '[groups.prepare]\nrestart = "never"\noutputs = ["data"]\ncommand = "echo 1 > data"'
+    begin_sweep(project, user, more=prepare)
+    until(lambda: user.json("results prepare")["rows"][0]["folder"])
+    project.fetch_to()
+    user("apply --yes")
+
+    only_edit(project)
+
+    assert "were edited" not in apply_twice(user)
+    assert starts_of_second_task(user) == 1
+
+
+def test_results_beside_the_code_are_no_edit_when_outputs_to_changes(project, user):
+    begin_sweep(project, user, outputs_to=".")
+
+    only_edit(project)
+
+    assert "were edited" not in apply_twice(user, former=".")
     assert starts_of_second_task(user) == 1
 
 
@@ -617,3 +653,23 @@ def test_files_that_a_live_run_has_not_written_are_still_an_edit(project, user, 
 
     assert "were edited" in " ".join(user("apply --yes").split())
     assert starts_of_second_task(user) == 2
+
+
+@pytest.mark.parametrize("file", ["pretrained.pt", "checkpoints/pretrained.pt", "earlier/notes"])
+def test_deleting_a_users_file_with_a_former_outputs_folder_makes_results_stale(
+    project, user, file
+):
+    # given a job that got the file as code
+    begin_sweep(project, user)
+    only_edit(project)
+    user("apply --yes")
+    write(Path("outputs"), {file: "1"})
+    user("apply --yes")
+    assert starts_of_second_task(user) == 2
+    user("down")
+
+    # when
+    shutil.rmtree("outputs")
+
+    # then
+    assert project.results()["trial-1"][1].startswith(f"stale: outputs/{file}")

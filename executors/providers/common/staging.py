@@ -35,7 +35,7 @@ from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStre
 from cluster_reconciler.executors.node.trees.stream import DiskSpaceChecker, set_mode_and_mtime
 from cluster_reconciler.executors.support.synced import sync_files
 
-STAGED = ".fetching-"
+STAGED = origins.STAGED
 STALE_S = 24 * 3600
 """The seconds for which an interrupted download of outputs is kept so that it can be resumed.
 After that, the download of any other node may delete it.
