@@ -36,26 +36,35 @@ def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[s
     for home in {"", *(f"{parent}/" for path in paths for parent in parent_folders(path))}:
         record = os.path.normpath(RecordFile(home or ".", start.id).path)
         if record in paths or os.path.lexists(os.path.join(folder, record)):
-            # A group that `apply` has removed is named only by the records of its jobs.
             jobs = read_records_file(os.path.join(folder, record)).jobs.values()
-            groups = {group.name for group in start.groups} | {job.group for job in jobs}
-            written = written_paths_pattern(groups)
+            if home:
+                # A group that `apply` has removed is named only by the records of its jobs.
+                written = paths_written_by_groups(
+                    {group.name for group in start.groups} | {job.group for job in jobs}
+                )
+            else:
+                # Among the code, a name such as `gpt-2` may well be the user's.
+                written = _written_paths(re.escape(output_folder_name(job.node)) for job in jobs)
             own.update(p for p in paths if p.startswith(home) and written.match(p, len(home)))
-            own.update(path for path in parent_folders(record) if path in paths)
-    return own
+            own.add(record)
+    return {path for one in own for path in (one, *parent_folders(one)) if path in paths}
 
 
-def written_paths_pattern(groups: Iterable[str]) -> re.Pattern[str]:
-    """Return a pattern for the paths in `outputs_to` that a run with these groups writes."""
-    node = rf"({'|'.join(re.escape(output_folder_name(group)) for group in groups)})-\d+"
-    subfolder = f"({CHECKPOINTS}|{INCOMPLETE}|{RESCUED})"
+def paths_written_by_groups(groups: Iterable[str]) -> re.Pattern[str]:
+    """Return a pattern for the paths in `outputs_to` that any nodes of these groups fill."""
+    return _written_paths(rf"{re.escape(output_folder_name(group))}-\d+" for group in groups)
+
+
+def _written_paths(nodes: Iterable[str]) -> re.Pattern[str]:
+    """Return a pattern for a run's paths in `outputs_to`, given patterns for its nodes' folders."""
+    node = f"({'|'.join(set(nodes))})"
+    subfolder = f"(({CHECKPOINTS}|{INCOMPLETE}|{RESCUED})/)?"
     written = (
         re.escape(RESULTS),
         re.escape(LIVE),
-        f"({subfolder}/)?{node}",
-        f"({subfolder}/)?{EARLIER}/({INCOMPLETE}-)?{node}-[^/]+",
-        f"({subfolder}/)?({EARLIER}/)?{re.escape(BESIDE)}",
-        f"({subfolder}/)?{re.escape(STAGED)}[^/]+",
+        f"{subfolder}{node}",
+        f"{subfolder}{EARLIER}/({INCOMPLETE}-)?{node}-[^/]+",
+        f"{subfolder}({EARLIER}/)?{re.escape(BESIDE)}",
+        f"{subfolder}{re.escape(STAGED)}[^/]+",
     )
-    parents = f"{subfolder}|({subfolder}/)?{EARLIER}"
-    return re.compile(rf"({'|'.join(written)})(/|\Z)|({parents})\Z")
+    return re.compile(rf"({'|'.join(written)})(/|\Z)")

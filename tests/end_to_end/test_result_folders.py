@@ -635,6 +635,17 @@ def test_results_beside_the_code_are_no_edit_when_outputs_to_changes(project, us
     assert starts_of_second_task(user) == 1
 
 
+@pytest.mark.parametrize("file", ["trial-2024/settings.py", "trial-7", "rescued"])
+def test_code_that_is_named_like_the_results_beside_it_is_still_code(project, user, file):
+    write(Path(), {file: "1"})
+    begin_sweep(project, user, outputs_to=".")
+
+    write(Path(), {file: "22"})
+
+    assert "were edited" in " ".join(user("apply --yes").split())
+    assert starts_of_second_task(user) == 2
+
+
 @pytest.mark.parametrize(
     "files",
     [
