@@ -11,7 +11,9 @@ USERS = {
     # Reading the records of some folders.
     "read_records": {FINDER},
     # A run's own files: its notes in the state directory, and the records that wait there.
+    # `own_results.py` only asks which files among the code the run has written, and shows none.
     "read_records_file": {
+        "actors/records/own_results.py",
         "actors/records/reader.py",
         "actors/records/start_files.py",
         "actors/records/writer.py",
