@@ -37,17 +37,29 @@ def own_results_among(paths: Collection[str], folder: str, store: Path) -> set[s
         record = os.path.normpath(RecordFile(home or ".", start.id).path)
         if record in paths or os.path.lexists(os.path.join(folder, record)):
             jobs = read_records_file(os.path.join(folder, record)).jobs.values()
-            if home:
-                # A group that `apply` has removed is named only by the records of its jobs.
-                written = paths_written_by_groups(
-                    {group.name for group in start.groups} | {job.group for job in jobs}
-                )
-            else:
-                # Among the code, a name such as `gpt-2` may well be the user's.
-                written = _written_paths(re.escape(output_folder_name(job.node)) for job in jobs)
+            # A group that `apply` has removed is named only by the records of its jobs.
+            by_groups = paths_written_by_groups(
+                {group.name for group in start.groups} | {job.group for job in jobs}
+            )
+            # Among the code, a name such as `gpt-2` may well be the user's.
+            nodes = (re.escape(output_folder_name(job.node)) for job in jobs)
+            written = by_groups if home else _written_paths(nodes)
             own.update(p for p in paths if p.startswith(home) and written.match(p, len(home)))
             own.add(record)
+            # The copy leaves out the jobs' checkpoints, but not the folder that was made for them.
+            if any(map(by_groups.match, _paths_in_checkpoints(Path(folder, home)))):
+                own.add(home + CHECKPOINTS)
     return {path for one in own for path in (one, *parent_folders(one)) if path in paths}
+
+
+def _paths_in_checkpoints(outputs: Path) -> list[str]:
+    """Return the entries of `checkpoints/` in an outputs folder.  A link to a folder has none."""
+    checkpoints = outputs / CHECKPOINTS
+    try:
+        names = () if checkpoints.is_symlink() else os.listdir(checkpoints)
+    except OSError:
+        return []
+    return [f"{CHECKPOINTS}/{name}" for name in names]
 
 
 def paths_written_by_groups(groups: Iterable[str]) -> re.Pattern[str]:

@@ -565,11 +565,12 @@ def rename_deeper_and_edit(project):
     project.fetch_to("results/first")
 
 
-def begin_sweep(project, user, outputs_to="", more=""):
+def begin_sweep(project, user, outputs_to="", more="", trial_keys=""):
     """Starts two tasks that copy the project. Returns once the first has its result."""
     project.copy = "."
     project.fetch_to(outputs_to)
-    Path("cluster.toml").write_text(Path("cluster.toml").read_text() + more)
+    shape = Path("cluster.toml").read_text().replace("matrix", f"{trial_keys}\nmatrix")
+    Path("cluster.toml").write_text(shape + more)
     wait = f"while [ $x != 1 ] && [ ! -e {user.folder}/ends$x ]; do sleep 0.05; done"
     write(Path(), {"train.sh": f"{wait}; echo $x > model"})
     user("up -d")
@@ -635,7 +636,27 @@ def test_results_beside_the_code_are_no_edit_when_outputs_to_changes(project, us
     assert starts_of_second_task(user) == 1
 
 
-@pytest.mark.parametrize("file", ["trial-2024/settings.py", "trial-7", "rescued"])
+def test_the_first_checkpoint_beside_the_code_is_no_edit(project, user):
+    begin_sweep(project, user, outputs_to=".", trial_keys='checkpoints = "ckpt"')
+
+    write(Path(), {"checkpoints/trial-1/20270101T000000Z-1/ckpt/step": "1"})
+
+    assert "were edited" not in " ".join(user("apply --yes").split())
+    assert starts_of_second_task(user) == 1
+
+
+def test_a_folder_that_the_user_makes_for_checkpoints_is_an_edit(project, user):
+    begin_sweep(project, user, outputs_to=".")
+
+    os.mkdir("checkpoints")
+
+    assert "were edited" in " ".join(user("apply --yes").split())
+    assert starts_of_second_task(user) == 2
+
+
+@pytest.mark.parametrize(
+    "file", ["trial-2024/settings.py", "trial-7", "rescued", "checkpoints", "checkpoints/base.pt"]
+)
 def test_code_that_is_named_like_the_results_beside_it_is_still_code(project, user, file):
     write(Path(), {file: "1"})
     begin_sweep(project, user, outputs_to=".")
