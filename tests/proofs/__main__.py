@@ -122,11 +122,12 @@ PROOFS = {
         "tests.proofs.simulation --updates --seeds 2000 --first SEED --workers N",
     ),
     "release-traces": Proof(
-        "simulated lives that 0.7.0, 0.8.0, 0.9.0 and 0.10.0 have recorded replay as equal",
+        "simulated lives that the releases from 0.7.0 on have recorded replay as equal",
         """tests.proofs.release_traces --release 70417f11 --workers N
         tests.proofs.release_traces --release d88da291 --workers N
         tests.proofs.release_traces --release a26a2285 --workers N
-        tests.proofs.release_traces --release 35af908c --workers N""",
+        tests.proofs.release_traces --release 35af908c --workers N
+        tests.proofs.release_traces --release eccc0e8e --workers N""",
     ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",

@@ -20,7 +20,7 @@ from tests.kits.documents import HERE
 from tests.kits.releases import full_id_of, unpack
 from tests.proofs.command_line import parser_of
 
-RELEASES = ("70417f11", "d88da291", "a26a2285", "35af908c")
+RELEASES = ("70417f11", "d88da291", "a26a2285", "35af908c", "eccc0e8e")
 """The releases whose simulations `record.py` can run, the newest last."""
 SCRIPTS = Path(__file__).parent
 FEATURES = ("services", "jobs", "gangs", "pools", "checkpoints", "budgets", "lists", "takeovers")
