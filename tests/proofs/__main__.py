@@ -121,14 +121,6 @@ PROOFS = {
         "rolling updates of services that meet crashes, removals, takeovers and tight budgets",
         "tests.proofs.simulation --updates --seeds 2000 --first SEED --workers N",
     ),
-    "release-traces": Proof(
-        "simulated lives that the releases from 0.7.0 on have recorded replay as equal",
-        """tests.proofs.release_traces --release 70417f11 --workers N
-        tests.proofs.release_traces --release d88da291 --workers N
-        tests.proofs.release_traces --release a26a2285 --workers N
-        tests.proofs.release_traces --release 35af908c --workers N
-        tests.proofs.release_traces --release eccc0e8e --workers N""",
-    ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
         "tests.proofs.days --first SEED",

@@ -1,12 +1,11 @@
 """Records simulated lives: `python record.py FOLDER NUMBER...`.
 
-This script runs with the release on its path, so both `cluster_reconciler` and `tests` are the
-release's.  Each life gets a folder, with one trace for each process of the reconciler.
+This script runs with the recording commit on its path, so `cluster_reconciler` and `tests` both come
+from there.  Each life gets a folder, with one trace for each process of the reconciler.
 """
 
 import shutil
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
@@ -20,6 +19,7 @@ from tests.proofs.simulation.budget import draw_rented
 from tests.proofs.simulation.jobs.pools import draw_pooled
 from tests.proofs.simulation.jobs.schedule import Scenario, draw_jobs
 from tests.proofs.simulation.kills import with_kills
+from tests.proofs.simulation.lasting.schedule import draw_reusing, draw_service
 from tests.proofs.simulation.lists.schedule import draw_listed
 from tests.proofs.simulation.nights.schedule import draw_night
 from tests.proofs.simulation.schedule import draw
@@ -35,12 +35,10 @@ DRAWS = (
     draw_jobs,
     lambda seed: with_kills(draw_pooled(seed, draw_rented)),
     lambda seed: with_kills(draw(seed)),
+    draw_service,
+    draw_reusing,
 )
 """The kinds of lives, which take turns.  So the first lives are a sample of all kinds."""
-if find_spec("tests.proofs.simulation.lasting"):  # 0.7.0 had no lists for services or `reuse`.
-    from tests.proofs.simulation.lasting.schedule import draw_reusing, draw_service
-
-    DRAWS += draw_service, draw_reusing
 
 
 class Traces:
@@ -59,7 +57,7 @@ class Traces:
             policy=driver._retry,
             started_at=world.now,
             first_attempt=cluster.state.next_attempt_id,
-            paid=driver.paid if hasattr(driver, "paid") else driver.policies.budget.paid,
+            paid=driver.policies.budget.paid,
             host_judges=getattr(world, "host_judges", False),
             check_invariants=True,
             inherited=inherited,
@@ -102,7 +100,7 @@ def record(number, folder):
         outcome = running.run(life, running.Mode.LIVENESS)
     traces.close()
     if outcome.failure is not None:
-        sys.exit(f"life {number} fails in the release itself: {outcome.failure}")
+        sys.exit(f"life {number} fails in the recording commit itself: {outcome.failure}")
 
 
 def main(top, *numbers):

@@ -1,7 +1,7 @@
-"""Record simulated lives with a release, and replay them in full with the present code.
+"""Record simulated lives with the commit BEFORE, and replay them in full with AFTER.
 
 Every state, plan and effect must equal the recorded one.  A trace holds no events and no status, so
-`--events-of COMMIT` also replays with that commit, and compares those.  Needs the Git history.
+BEFORE replays the lives too, and those are compared as well.  Needs the Git history.
 """
 
 import gzip
@@ -20,11 +20,9 @@ from tests.kits.documents import HERE
 from tests.kits.releases import full_id_of, unpack
 from tests.proofs.command_line import parser_of
 
-RELEASES = ("70417f11", "d88da291", "a26a2285", "35af908c", "eccc0e8e")
-"""The releases whose simulations `record.py` can run, the newest last."""
 SCRIPTS = Path(__file__).parent
 FEATURES = ("services", "jobs", "gangs", "pools", "checkpoints", "budgets", "lists", "takeovers")
-FEATURES += ("moves", "refunds")
+FEATURES += ("moves",)
 DIFFERENCES_SHOWN = 5
 CONTEXT = 200
 """The characters that are shown on each side of a difference between two events or statuses."""
@@ -43,23 +41,19 @@ def run_script(name, path, folders, numbers, workers):
         list(pool.map(run, shares))
 
 
-def record_missing(commit, lives, numbers, workers):
-    missing = [number for number in numbers if not (lives / str(number)).exists()]
-    if not missing:
-        return
-    with tempfile.TemporaryDirectory() as scratch:
-        release = unpack(commit, Path(scratch))
-        tests = subprocess.check_output(["git", "-C", HERE, "archive", commit, "tests"])
-        subprocess.run(["tar", "-x", "-C", release], input=tests, check=True)
-        run_script("record.py", [release], [lives], missing, workers)
+def unpack_with_tests(commit, folder):
+    unpack(commit, folder)
+    tests = subprocess.check_output(["git", "-C", HERE, "archive", commit, "tests"])
+    subprocess.run(["tar", "-x", "-C", folder], input=tests, check=True)
+    return folder
 
 
-def replay_missing(commit, lives, results, numbers, workers):
-    missing = [number for number in numbers if not (results / f"{number}.json").exists()]
-    if not missing:
-        return
-    with tempfile.TemporaryDirectory() as scratch:
-        run_script("replay.py", [unpack(commit, Path(scratch))], [lives, results], missing, workers)
+def record_missing(build, lives, results, numbers, workers):
+    """Record and replay with `build` those lives that an earlier run has not left."""
+    unrecorded = [number for number in numbers if not (lives / str(number)).exists()]
+    run_script("record.py", [build], [lives], unrecorded, workers)
+    unreplayed = [number for number in numbers if not (results / f"{number}.json").exists()]
+    run_script("replay.py", [build], [lives, results], unreplayed, workers)
 
 
 def first_difference(ours, theirs):
@@ -82,12 +76,16 @@ def is_equal(what, differences):
     return not differences
 
 
-def prove(asked, folder, ours):
+def prove(asked, scratch):
     numbers = range(asked.first, asked.first + asked.lives)
-    lives = folder / asked.release
-    record_missing(asked.release, lives, numbers, asked.workers)
-    build = [asked.build.resolve()] if asked.build else []
-    run_script("replay.py", build, [lives, ours], numbers, asked.workers)
+    lives = (asked.folder or scratch) / full_id_of(asked.before)
+    ours, theirs = scratch / "replayed", lives / "replayed"
+    before = unpack_with_tests(asked.before, scratch / "before")
+    record_missing(before, lives, theirs, numbers, asked.workers)
+    after = unpack(asked.after, scratch / "after") if asked.after else asked.build
+    run_script(
+        "replay.py", [after.resolve()] if after else [], [lives, ours], numbers, asked.workers
+    )
 
     features, counts, differences = Counter(), Counter(), []
     for number in numbers:
@@ -95,40 +93,38 @@ def prove(asked, folder, ours):
         features.update(result["features"])
         counts.update(result["counts"])
         differences += result["differences"]
-    print(f"{len(numbers)} lives in {counts['traces']} traces, recorded with {asked.release}")
+    print(f"{len(numbers)} lives in {counts['traces']} traces, recorded with {asked.before}")
     print("lives with", ", ".join(f"{name}: {features[name]}" for name in FEATURES))
-    compared = ", ".join(f"{counts[name]} {name}" for name in ("messages", "plans", "effects"))
+    kinds = "messages", "states", "plans", "effects"
+    compared = ", ".join(f"{counts[name]} {name}" for name in kinds)
     verdicts = [is_equal(compared, differences)]
 
-    if asked.events_of:
-        theirs = lives / f"replayed-by-{full_id_of(asked.events_of)}"
-        replay_missing(asked.events_of, lives, theirs, numbers, asked.workers)
-        found = [first_difference(ours / f"{n}.gz", theirs / f"{n}.gz") for n in numbers]
-        compared = f"{counts['events']} events, {counts['statuses']} statuses"
-        verdicts.append(is_equal(f"{compared}, against {asked.events_of}", [*filter(None, found)]))
+    found = [first_difference(ours / f"{n}.gz", theirs / f"{n}.gz") for n in numbers]
+    compared = f"{counts['events']} events, {counts['statuses']} statuses"
+    verdicts.append(is_equal(compared, [*filter(None, found)]))
     return 0 if all(verdicts) else 1
 
 
 def main(arguments=None):
-    parser = parser_of(".release_traces", __doc__)
+    parser = parser_of(".same_decisions", __doc__)
     add = parser.add_argument
-    add("--release", choices=RELEASES, default=RELEASES[-1], help="record with this (the newest)")
+    add("before", metavar="BEFORE", help="the commit that records")
+    add("after", metavar="AFTER", nargs="?", help="the commit that replays (the installed code)")
     add("--lives", type=int, default=500, help="how many; any 12 in a row have all kinds (500)")
     add("--first", type=int, default=0, help="the number of the first life (0)")
-    add("--folder", type=Path, help="keep the traces and the replays of COMMIT here, for reuse")
-    add("--events-of", metavar="COMMIT", help="compare events and statuses with this commit's")
-    add("--build", type=Path, help="replay with the `cluster_reconciler` in this folder")
+    add("--folder", type=Path, help="keep what BEFORE has recorded here, for reuse")
+    add("--build", type=Path, help="without AFTER, use the `cluster_reconciler` in this folder")
     add("--workers", type=int, default=1, help="processes (1)")
     asked = parser.parse_args(arguments)
     if asked.lives < 1 or asked.workers < 1:
         parser.error("--lives and --workers must be 1 or more")
     if asked.build and not (asked.build / "cluster_reconciler").is_dir():
         parser.error(f"{asked.build} has no folder cluster_reconciler")
-    for commit in filter(None, (asked.release, asked.events_of)):
+    for commit in filter(None, (asked.before, asked.after)):
         if full_id_of(commit) is None:
             parser.error(f"the commit {commit} is missing; fetch the full history")
     with tempfile.TemporaryDirectory() as scratch:
-        return prove(asked, asked.folder or Path(scratch), Path(scratch, "replayed"))
+        return prove(asked, Path(scratch))
 
 
 if __name__ == "__main__":

@@ -38,15 +38,6 @@ def features_of(shape):
     return {name for name, is_used in uses.items() if is_used}
 
 
-def features_shown_by(event):
-    """Return what the event shows of the rules for lists.  A refund has no code of its own."""
-    shows = {
-        "moves": event.step == "moved",
-        "refunds": "another provider does better" in event.text,
-    }
-    return {name for name, is_shown in shows.items() if is_shown}
-
-
 class LifeReplay:
     """Replays the traces of one life, and collects what they yield."""
 
@@ -68,19 +59,21 @@ class LifeReplay:
             place = f"{path.name}, message {replay.sequence}"
             for event in replayed.events:
                 self._report(place, "events", event)
-                self.features |= features_shown_by(event)
+                if event.step == "moved":
+                    self.features.add("moves")
             if replay.messages % STATUS_EVERY == 0:
                 self._report(place, "statuses", replay.status)
         self._report(f"{path.name}, at its end", "statuses", replay.status)
         self.counts.update(
             traces=1,
-            messages=replay.compared,
+            messages=replay.messages,
+            states=replay.compared,
             plans=replay.plans_compared,
             effects=replay.effects_compared,
         )
         if replay.difference is not None:
             self.differences.append(f"{path}: {replay.difference}")
-        elif replay.torn or replay.altered_line or replay.compared != len(items):
+        elif replay.torn or replay.altered_line or replay.messages != len(items):
             self.differences.append(f"{path} is damaged; remove its folder to record it again")
 
     def _report(self, place, kind, value):

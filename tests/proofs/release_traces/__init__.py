@@ -1,1 +1,0 @@
-"""Traces that a release has recorded of its own simulations, replayed by the present code."""

@@ -1,0 +1,1 @@
+"""Shows that a refactoring changes no decision, by replaying the traces of an earlier commit."""
