@@ -309,10 +309,7 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     unwritten: tuple[str, ...] | UnsetType = UNSET
     """The required entries of `outputs` that exist, but hold no file that a try has written."""
     has_only_folders: bool | UnsetType = UNSET
-    """Says that nothing but empty folders has displaced `earlier`.
-
-    Up to version 0.8.0 it is never set, so those traces replay without the rule that reads it.
-    """
+    """Says that nothing but empty folders has displaced `earlier`."""
 
     @property
     def integrity(self) -> Integrity:

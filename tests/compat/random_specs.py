@@ -105,7 +105,7 @@ def conclusions(old, new):
         "format": state_format(new.boot),
         "options": boot_options(new.boot),
         "change": classify_spec_change(old, new),
-        "same work": [is_same_work(old, new), is_same_work(old, new, ignores_supervision=False)],
+        "same work": is_same_work(old, new),
     }
 
 

@@ -5,18 +5,13 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.testing.words import NO_JITTER, shape
-from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import (
     DesiredNodeShape,
-    EndCause,
     EndpointLookup,
     Lifecycle,
     NotFetched,
 )
 from tests.kits.decider.lives_kit import World, gang, job
-from tests.kits.decider.older_rules import follow_rules
-from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -162,20 +157,3 @@ def test_a_time_limit_restarts_a_gang_unless_all_of_it_has_succeeded(done, start
     world.run(5)
 
     assert [len(world.commands(f"g-{n}")) for n in range(2)] == [starts, starts]
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.7.0"])
-def test_a_trace_with_an_added_time_limit_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    world = SteppingWorld(shape(job(count=2)), retry=NO_JITTER)
-    follow_rules(world, ignores_supervision=is_new)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-    world.run(1)
-    world.provider.lives.end(world.identity("g-0"), EndCause.EXIT, "", 0)
-    world.run(5)
-
-    world.cluster.update_desired(replace(shape(job(count=2, **LIMITED)), generation=2))
-    world.run(5)
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, ignores_supervision=False)[0].difference is None) != is_new

@@ -3,8 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.testing.words import NO_JITTER, shape
-from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.losses import EXCUSES_MAX
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import (
@@ -21,9 +19,6 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.decider.broken.budget import Rented
 from tests.kits.decider.lives_kit import World, gang, job, service
-from tests.kits.decider.older_rules import follow_rules
-from tests.kits.decider.renting import RentingProvider
-from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -233,23 +228,6 @@ def test_a_preemption_notice_before_the_command_is_excused_like_a_taken_spot_mac
         world.run(60)
 
     assert (len(world.provider.ledger), world.node("g-0").life.runs) == (4, True)
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.10.0"])
-def test_a_trace_with_taken_spot_machines_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    def providers(now):
-        return [RentingProvider(now=now)]
-
-    world = SteppingWorld(shape(on_spot(job())), retry=NO_JITTER, providers=providers)
-    follow_rules(world, excuses_losses=is_new)
-    world.provider.script.lookup().play(vanished, None)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-
-    world.run(600)
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, excuses_losses=False)[0].difference is None) != is_new
 
 
 # -- free machines that keep ending ---------------------------------------------------------------

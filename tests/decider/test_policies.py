@@ -12,7 +12,6 @@ from cluster_reconciler.decider.consequences import account_for_machine_use
 from cluster_reconciler.decider.inheritance import Inherited, InheritedNode, inherited_state
 from cluster_reconciler.decider.notices import HostLeft, MatrixAbandoned
 from cluster_reconciler.decider.policies import Policies, PolicySteps, matrices
-from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.decider.revision import UNCHANGED
 from cluster_reconciler.messages import ShapeError, ShapeRefused
 from cluster_reconciler.messages.matrix import normalize_rows
@@ -98,19 +97,15 @@ def test_a_pools_machines_avoid_a_host_only_once_its_tasks_have_failed_there():
     assert hosts.hosts_to_avoid(machine, world.cluster.state) == {"a"}
 
 
-@pytest.mark.parametrize(("excuses", "expected"), [(True, 0), (False, 2)], ids=["today", "0.4.0"])
-def test_a_tasks_arrival_ends_its_machines_series_of_unusable_rentals(excuses, expected):
+def test_a_tasks_arrival_ends_its_machines_series_of_unusable_rentals():
     world = World(job(count=2, reuse=True, parallel=1, setup="prepare"))
     world.exit("g.pool-0")
     task = world.node("g-0")
     situation = situation_of(world).with_nodes([replace(world.node("g.pool-0"), failed_rentals=2)])
-    state = replace(situation.state, rules=Rules(excuses_rentals=excuses))
 
-    revision = account_for_machine_use(
-        situation._replace(state=state), replace(task, life=Life()), task
-    )
+    revision = account_for_machine_use(situation, replace(task, life=Life()), task)
 
-    assert revised(revision)["g.pool-0"].failed_rentals == expected
+    assert revised(revision)["g.pool-0"].failed_rentals == 0
 
 
 @pytest.mark.parametrize(

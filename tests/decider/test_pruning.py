@@ -30,7 +30,6 @@ from cluster_reconciler.messages.verdicts import (
     is_stale,
 )
 from tests.kits.decider.lives_kit import World, grid, job, shape
-from tests.kits.decider.older_rules import follow_rules
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -288,15 +287,6 @@ def test_no_edit_repeats_a_pruned_trial_that_the_user_has_cancelled(word):
     assert world.status("t-2").result == "cancelled"
     assert world.status("t-2").pruned == replace(CAUSE, cancelled=True)
     assert required_format_version(world.stored()) == 10
-
-
-def test_in_an_older_trace_cancel_does_not_change_a_pruned_trial():
-    world = pruned_sweep()
-    follow_rules(world, moves_workers=False)
-
-    world.order("cancel", "t-2")
-
-    assert world.status("t-2").pruned == CAUSE
 
 
 def test_a_pruned_trial_that_is_still_stopping_runs_again_after_an_edit():

@@ -1,10 +1,8 @@
 """A provider that answers with a machine that another node has."""
 
 import cluster_reconciler.messages as m
-from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, lease, op, shape
+from cluster_reconciler.actors.testing.words import group, lease, op, shape
 from cluster_reconciler.decider.folding.machine_owners import MachineOwners
-from cluster_reconciler.decider.release_rules import Rules
 from tests.kits.driver.driver_kit import Stepped, brief
 
 TAKEN = m.LeaseCreated(lease("m-1"))
@@ -74,15 +72,6 @@ def test_deleting_a_node_that_was_given_a_duplicate_machine_id_spares_the_other_
     [look] = c.advance(10)
     [destroy] = c.answer(look, TAKEN)
     assert destroy.command == m.DestroyLease(TAKEN.lease.handle)
-
-
-def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is_off():
-    driver = Driver(shape(group(count=2)), NO_JITTER, rules=Rules(check_machines=False))
-    for _ in range(2):
-        driver.handle(m.RunPass(), T0)
-    for node, attempt in (("g-0", 1), ("g-1", 2)):
-        driver.handle(m.ExecutorResult(node, op(attempt, 1), TAKEN), T0)
-    assert [node.record.lease for node in driver.state.nodes.values()] == [TAKEN.lease] * 2
 
 
 def test_the_check_for_duplicate_machine_ids_uses_bounded_memory():

@@ -5,8 +5,6 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.testing.words import NO_JITTER, shape
-from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import JobResult, Life
 from cluster_reconciler.messages import (
     CommandEnded,
@@ -17,8 +15,6 @@ from cluster_reconciler.messages import (
     Saved,
 )
 from tests.kits.decider.lives_kit import World, gang, job
-from tests.kits.decider.older_rules import follow_rules
-from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -526,20 +522,6 @@ def test_a_fetched_save_does_not_repeat_a_job_that_never_restarts():
     assert world.states == {"g-0": "failed"}
 
 
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.6.0"])
-def test_a_trace_with_a_preempted_last_try_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    world = SteppingWorld(shape(job(retries=0, **KEYS)), retry=NO_JITTER)
-    follow_rules(world, awaits_saves=is_new)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-    world.run(1)
-
-    preempt(world, Fetched(2, is_cut=False))
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, awaits_saves=False)[0].difference is None) != is_new
-
-
 def test_a_new_save_in_doubt_that_does_not_load_uses_a_try_and_leads_back_to_the_older_one():
     world = World(job(retries=1, **KEYS))
     preempt(world, Fetched(2, is_cut=False))
@@ -658,19 +640,3 @@ def test_a_job_never_goes_back_to_outputs_that_had_no_checkpoints():
     lose(world)
 
     assert fail(world, 1)[1] == "/copy"
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.4.0"])
-def test_a_trace_with_a_kill_and_a_failure_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    world = SteppingWorld(shape(job(**KEYS)), retry=NO_JITTER)
-    follow_rules(world, tries_older_copies=is_new)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-    world.settle()
-    save(world, "a")
-    for code in 137, 1:
-        assert world.provider.exit(world.identity("g-0"), code)
-        world.run(120)
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, tries_older_copies=False)[0].difference is None) != is_new

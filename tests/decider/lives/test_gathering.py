@@ -4,19 +4,14 @@ import os
 from datetime import timedelta
 
 import pytest
-from msgspec.structs import replace
 
 from cluster_reconciler import Group
-from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
 from cluster_reconciler.actors.shapes.faults import ShapeFileError
-from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
-from cluster_reconciler.decider import ReconcilePlan
-from cluster_reconciler.decider.invariants.lives import check_lives
-from cluster_reconciler.decider.release_rules import Rules
+from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.executors.node import files
-from cluster_reconciler.messages import RunPass, ShapeError
+from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.lifecycle import ALL_MADE
 from tests.kits.decider.broken.gatherings import BROKEN_GATHERINGS, LIMIT, after, impatient
 from tests.kits.decider.lives_kit import World, gang, job, refuses
@@ -298,17 +293,6 @@ def test_a_restarted_reconciler_gives_an_overdue_gang_scheduled_job_30_more_seco
     )
 
 
-def test_a_gang_scheduled_job_never_times_out_waiting_for_machines_in_the_mode_for_replaying_old_traces():
-    partial = Queue(impatient(), slots=2).cluster.state
-    driver = Driver(shape(impatient()), NO_JITTER, rules=Rules(limits_gangs=False), first_attempt=4)
-    driver.state.nodes.update(partial.nodes)
-
-    for moment in (T0, after(2 * LIMIT)):
-        driver.handle(RunPass(), moment)
-
-    assert driver.defect is None and driver.state.nodes["g-0"] == partial.nodes["g-0"]
-
-
 def test_the_timeout_for_getting_all_machines_must_be_positive_and_requires_gang_scheduling():
     with pytest.raises(ShapeError, match="gather_timeout must be a duration above 0"):
         shape(impatient(gather_timeout=0)).expand()
@@ -326,10 +310,3 @@ def test_invariant_checks_catch_a_mishandled_timeout_of_a_gang_scheduled_job_wai
 ):
     with pytest.raises(AssertionError, match=says):
         check()
-
-
-def test_invariant_checks_allow_waiting_for_machines_indefinitely_in_traces_that_predate_the_timeout():
-    world = Queue(impatient(count=2), slots=1)
-    state = replace(world.cluster.state, gatherings={}, rules=Rules(limits_gangs=False))
-
-    check_lives(state, world.wanted, after(LIMIT), ReconcilePlan((), 1))

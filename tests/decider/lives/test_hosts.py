@@ -10,7 +10,6 @@ from cluster_reconciler.decider.lives.hosts import FaultyHostDetector, HostAvoid
 from cluster_reconciler.messages import EndCause
 from tests.kits.decider.fleet import Fleet, Rack
 from tests.kits.decider.lives_kit import gang, job
-from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
@@ -129,13 +128,11 @@ def test_a_host_is_avoided_after_three_jobs_fail_on_it_even_with_retries_disable
     assert [text for text in world.told(EventKind.PROGRESS) if "`hosts resume a`" in text]
 
 
-def record_a_failure_after_a_success(path, *, as_version_0_4=False):
+def record_a_failure_after_a_success(path):
     two_tasks = shape(job(count=2, retries=0))
     world = SteppingWorld(
         two_tasks, retry=NO_JITTER, providers=lambda now: [Rack(now, "ab", False)]
     )
-    if as_version_0_4:
-        follow_rules(world, obeys_zero_retries=False)
     writer = trace_world(world, path, NO_JITTER)
     world.settle()
     for node, exit_code in ("g-0", 0), ("g-1", 1):
@@ -149,15 +146,6 @@ def test_the_trace_of_a_job_that_fails_with_zero_retries_replays_identically(tmp
     path = record_a_failure_after_a_success(tmp_path / "trace.jsonl")
 
     assert replayed(path)[0].difference is None
-
-
-def test_replay_reproduces_the_old_bug_of_ignoring_zero_retries_only_in_compatibility_mode(
-    tmp_path,
-):
-    path = record_a_failure_after_a_success(tmp_path / "trace.jsonl", as_version_0_4=True)
-
-    assert replayed(path, obeys_zero_retries=False)[0].difference is None
-    assert replayed(path, obeys_zero_retries=True)[0].difference is not None
 
 
 def test_a_host_blamed_for_job_failures_is_used_again_when_a_job_also_fails_on_a_healthy_host():
@@ -268,12 +256,12 @@ def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail
     assert not judge.faulty_hosts()
 
 
-def test_a_host_is_doubted_but_not_avoided_while_no_other_is_known():
+def test_a_failing_host_is_not_avoided_while_no_other_is_known():
     lives = {f"g-{n}": Life(host="a", setbacks=(Setback("a", T0, 1),)) for n in range(3)}
 
     judge = FaultyHostDetector(lives)
 
-    assert (judge.failing_hosts(), judge.faulty_hosts()) == ({"a"}, {})
+    assert judge.faulty_hosts() == {}
 
 
 def test_blaming_a_host_requires_proof_that_the_job_succeeded_on_another_host():

@@ -7,12 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import required_format_version
-from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
-from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes, UpdateDesired
+from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes
 from tests.kits.decider.lives_kit import World, gang, grid, job, service
-from tests.kits.decider.older_rules import follow_rules
-from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -346,19 +343,3 @@ def test_a_cancelled_gang_gets_the_latest_code_even_if_a_member_had_exited():
     world.order("start", "g")
 
     assert {session.life.code for session in world.running.values()} == {"new"}
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.4.0"])
-def test_a_trace_that_adds_back_a_row_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    rows = partial(grid, outputs=("o",))
-    world = SteppingWorld(replace(shape(rows(*"ab")), code={"g": "old"}), retry=NO_JITTER)
-    follow_rules(world, renews_returning_code=is_new)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-    world.settle()
-    for values in "b", "ab":
-        world.cluster.tell(UpdateDesired(shape(rows(*values), generation=NEXT_GENERATION)))
-        world.settle()
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, renews_returning_code=False)[0].difference is None) != is_new

@@ -13,7 +13,6 @@ from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import jobs_with_old_settings
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape
 from cluster_reconciler.messages.shape import ShapeError
-from tests.kits.decider.older_rules import follow_rules
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.trace.replay_kit import replayed, trace_world
 
@@ -306,26 +305,19 @@ def test_under_random_edits_and_failures_a_task_keeps_one_version_and_succeeds_o
         assert versions == versions[:1] * (count + 1)
 
 
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.7.0"])
-def test_a_trace_with_such_an_edit_replays_by_the_rule_of_its_version(tmp_path, is_new):
+def test_a_task_keeps_its_settings_through_an_edit_of_the_list_and_the_trace_replays(tmp_path):
     world = Several(trials("desk"), desk=1, lab=1)
-    follow_rules(world, pins_in_lists=is_new)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.run(5)
     apply_no_restart(world, trials("desk", command="new"))
 
     world.change(trials("desk lab", command="new"))
     world.run(60)
-    if is_new:
-        apply_no_restart(world, trials("desk lab", command="newest"))
-    else:
-        with pytest.raises(ShapeError, match="has a list of providers"):
-            apply_no_restart(world, trials("desk lab", command="newest"))
+    apply_no_restart(world, trials("desk lab", command="newest"))
     writer.close()
 
-    assert (len(starts(world, "g-0")) == 1) == is_new
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, pins_in_lists=False)[0].difference is None) != is_new
+    assert len(starts(world, "g-0")) == 1
+    assert replayed(path)[0].difference is None
 
 
 def test_a_task_that_has_failed_everywhere_is_not_tried_again_with_its_old_command():

@@ -2,16 +2,11 @@
 
 import pytest
 
-from cluster_reconciler.actors.testing.words import NO_JITTER, shape
-from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.provider import MachineOff
 from cluster_reconciler.messages import EndCause, LifeEnd, NodeLost, NodeObserved
 from cluster_reconciler.messages.money import KEEPS_DISK, RENTALS_MAX, Budget
 from tests.kits.decider.broken.budget import Rented
 from tests.kits.decider.lives_kit import World, job
-from tests.kits.decider.older_rules import follow_rules
-from tests.kits.decider.renting import RentingProvider
-from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -72,22 +67,6 @@ def test_a_setup_that_fails_by_itself_costs_a_try():
     world.run(120)
 
     assert world.states == {"g-0": "failed"}
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.4.0"])
-def test_a_trace_with_a_lost_setup_replays_by_the_rule_of_its_version(tmp_path, is_new):
-    wanted = shape(job(setup="prepare"))
-    world = SteppingWorld(wanted, retry=NO_JITTER, providers=lambda now: [RentingProvider(now=now)])
-    follow_rules(world, excuses_rentals=is_new)
-    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
-    world.run(1)
-
-    report_loss(world, "g-0")
-    world.run(60)
-    writer.close()
-
-    assert (replayed(path)[0].difference is None) == is_new
-    assert (replayed(path, excuses_rentals=False)[0].difference is None) != is_new
 
 
 def end_setups(world):

@@ -18,7 +18,6 @@ from tests.kits.decider.listed_services import (
     running,
     workers,
 )
-from tests.kits.decider.older_rules import follow_rules
 
 pytestmark = pytest.mark.slow
 
@@ -376,18 +375,6 @@ def test_a_restart_on_new_machines_returns_to_the_repaired_lab_before_the_stay_e
     world.run(MINUTE)
 
     assert world.places == {"lab": 1}
-
-
-def test_older_rules_move_back_and_count_nothing():
-    world = broken_on("lab", workers(1, "lab", entry("spot", 1, stay=MINUTE)), lab=0)
-    follow_rules(world, moves_workers=False)
-    world.run(10)
-    world.at["lab"].slots = 1
-
-    world.run(5 * MINUTE)
-
-    life = world.node("g-0").life
-    assert (providers_of(world), life.false_starts, life.move_back) == (["lab"], (), None)
 
 
 @pytest.mark.parametrize("unlucky", ["g-0", "g-1"])

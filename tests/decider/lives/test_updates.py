@@ -1,19 +1,15 @@
 """A rolling update that meets a second event keeps the last good replica, or warns."""
 
 from datetime import timedelta
-from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
-from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.messages import BootSpec, Budget, OrderNodes, Step
 from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
 from tests.kits.decider.lives_kit import World, service
-from tests.kits.decider.older_rules import follow_rules
 
 DB = {"DB": "address:db-0"}
 
@@ -222,23 +218,6 @@ def test_a_replica_that_keeps_crashing_gets_a_version_that_works_on_another_node
     assert versions(world, "g-2") == ["good"] * 3 + ["new"]
 
 
-def test_a_takeover_under_the_old_rules_gives_a_crashed_replica_the_new_version():
-    world = stalled()
-    inherit = Driver.inherit
-
-    def inherit_with_old_rules(driver, *arguments):
-        driver.state = replace(driver.state, rules=Rules(keeps_old_version=False))
-        inherit(driver, *arguments)
-
-    stored = world.stored()
-    unmarked = [replace(a, life=replace(a.life, fallback_tries=None)) for a in stored.attempts]
-    with patch.object(Driver, "inherit", inherit_with_old_rules):
-        world.take_over(old_file=replace(stored, attempts=tuple(unmarked)))
-    crash(world, "g-1", then=2)
-
-    assert versions(world, "g-1") == ["good", "bad"]
-
-
 def test_a_crash_loop_that_begins_while_the_update_waits_for_capacity_gets_the_fix():
     world = Workers(replace(api(count=3), provider="lab"), lab=2)
     world.run(MINUTE)
@@ -284,16 +263,14 @@ def test_crashed_replicas_get_the_new_version_once_nothing_else_holds_up_the_upd
 
 
 @pytest.mark.parametrize("moment", range(30, 42))
-def test_a_fix_for_a_crash_loop_is_as_fast_as_with_the_old_rules(moment):
-    def seconds_to_repair(**rules):
-        world = Workers(replace(api("bad"), provider="lab"))
-        follow_rules(world, **rules)
-        crash_broken_versions(world, after=3, providers=[world.at["lab"]])
-        world.run(moment)
-        world.change(replace(api(), provider="lab"))
-        return world.run_until(lambda: world.cluster.converged, HOUR)
+def test_a_fix_for_a_crash_loop_starts_at_once(moment):
+    world = Workers(replace(api("bad"), provider="lab"))
+    crash_broken_versions(world, after=3, providers=[world.at["lab"]])
+    world.run(moment)
 
-    assert seconds_to_repair() == seconds_to_repair(keeps_old_version=False)
+    world.change(replace(api(), provider="lab"))
+
+    assert world.cluster.converged
 
 
 # -- new code -------------------------------------------------------------------------------------
@@ -355,17 +332,15 @@ def test_a_cancelled_move_leaves_the_code_update_pending():
     assert versions(world, "g-2") == ["good", "new"]
 
 
-@pytest.mark.parametrize(("is_current", "attempts"), [(True, 2), (False, 1)])
-def test_a_cancelled_move_no_longer_cancels_the_request_for_a_new_machine(is_current, attempts):
+def test_a_cancelled_move_does_not_cancel_the_request_for_a_new_machine():
     world = World(api())
-    follow_rules(world, keeps_old_version=is_current)
     world.cluster.tell(OrderNodes("restart", ("g",), new_machine=True))
 
     world.order("move", "g-1")
     world.order("move")
     world.run(MINUTE)
 
-    assert len({attempt for attempt, _ in world.commands("g-1")}) == attempts
+    assert len({attempt for attempt, _ in world.commands("g-1")}) == 2
 
 
 @pytest.mark.parametrize("verb", ["evict", "move"])

@@ -9,7 +9,6 @@ from cluster_reconciler import decider as d
 from cluster_reconciler.actors.testing import words
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.decider.invariants.plan import check_actions
-from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.decider.transitions import apply
 from cluster_reconciler.messages import BootSpec
 from tests.kits.decider.lives_kit import World
@@ -40,7 +39,8 @@ def planned_without(rule):
     world = World(plain("head"), plain("w", env=HEAD))
     state = deleting(world.node("head-0"), world.node("w-0"))
     if rule == "the order":
-        plan = d.reconcile(replace(state, rules=Rules(orders_stops=False)), NO_NODES, T0)
+        # Plan for the head as if its client did not exist.
+        plan = checked_plan(deleting(world.node("head-0")))
     else:
         plan, state = checked_plan(state), replace(state, ordered_until=T0 + timedelta(seconds=5))
     check_actions(state, NO_NODES, T0, plan)
