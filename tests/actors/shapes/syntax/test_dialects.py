@@ -1,45 +1,39 @@
 """Texts that parsers and editors do not read alike."""
 
-import sys
-
 import pytest
 
-from cluster_reconciler.actors.shapes.syntax.newer_toml import newer_syntax_warnings
-from tests.kits.cli.shape_file_kit import read
+from cluster_reconciler.actors.control.run_dir.projects import parse_shape_text
+from tests.kits.cli.shape_file_kit import places, read
+
+TOML_1_1 = r"""name = "newer"
+[groups.w]
+command = "env"
+env = {
+  FIRST = "\x31",  # a comment with a }
+  LETTER = "\x41",
+}
+"""
 
 
-@pytest.mark.parametrize(
-    ("text", "column", "words"),
-    [
-        ("x-a = {\n b = 1,\n c = 2\n}", 7, "a line break in { }"),
-        ("x-a = { b = 1, }", 14, "a comma before }"),
-        (r'x-a = "\e[m"', 8, r"write \u001b"),
-        (r'x-a = """\x41"""', 10, r"write \u0041"),
-        ("x-a = 2026-01-01T07:30+01:00", 18, "without seconds"),
-    ],
-)
-def test_toml_1_1_syntax_is_reported_with_its_column(text, column, words):
-    [(at, warning)] = newer_syntax_warnings(text)
-    loading = read(f"{text}\n[groups.w]")
+def test_a_shape_file_may_use_toml_1_1():
+    loading = read(TOML_1_1)
+    unchecked = parse_shape_text(TOML_1_1.encode(), ".toml")
 
-    assert (at + 1, words in warning) == (column, True)
-    if sys.version_info >= (3, 15):
-        assert [(each.column, each.text) for each in loading.cautions] == [(column, warning)]
-    else:
-        assert loading.faults
+    assert (loading.faults, loading.cautions) == ((), ())
+    assert unchecked["groups"]["w"]["env"] == {"FIRST": "1", "LETTER": "A"}
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "a = { b = [\n1,\n] }",
-        'a = { b = """\n,}""" } # {\n',
-        r"""a = ['\e', "\\e", "07:30"]""",
-        "a = 2026-01-01T07:30:00+01:00",
-    ],
-)
-def test_toml_1_0_syntax_is_not_flagged_as_needing_a_newer_toml_version(text):
-    assert list(newer_syntax_warnings(text)) == []
+def test_a_wrong_key_in_an_inline_table_of_several_lines_is_reported_on_its_line():
+    text = f"{TOML_1_1}ready = {{\n  port = 80,\n  timeout = 'soon',\n}}\ncont = 1\n"
+
+    assert places(text) == ["10: groups.w.ready.timeout", "12: groups.w.cont"]
+
+
+def test_a_list_at_the_start_of_a_line_is_not_taken_for_a_table():
+    text = 'x-pairs = [\n  ["a", "b"],\n  [1, 2],\n["c"]]\n[groups.w]\ncont = 1\n'
+
+    assert places(text) == ["6: groups.w.cont"]
+    assert len(places('["a", ["b", "c"], 1]', "json")) == 1
 
 
 @pytest.mark.parametrize("odd", ["\u2028", "\u2029", "\x85"])
