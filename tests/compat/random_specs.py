@@ -13,7 +13,6 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime import arguments
-from cluster_reconciler.actors.store import file
 from cluster_reconciler.executors.providers.digest import digest_of, life_digest
 from cluster_reconciler.messages import (
     BootSpec,
@@ -29,7 +28,6 @@ from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import command_digest
 from cluster_reconciler.messages.spec_changes import classify_spec_change, is_same_work
 
-state_format = getattr(file, "required_state_format", None) or file._format_version_for_boot
 boot_options = (
     getattr(arguments, "required_boot_options", None) or arguments.optional_boot_setting_names
 )
@@ -102,7 +100,6 @@ def conclusions(old, new):
     session = BootstrapSessionSpec(1, "a-0", "lease", HostEndpoint("a"), new.boot, new.swarm_join)
     return {
         "digests": [digest_of(new), life_digest(session), command_digest(new.boot, "")],
-        "format": state_format(new.boot),
         "options": boot_options(new.boot),
         "change": classify_spec_change(old, new),
         "same work": is_same_work(old, new),

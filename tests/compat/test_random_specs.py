@@ -18,6 +18,6 @@ def test_digests_formats_and_the_effects_of_edits_equal_those_of_a26a2285(tmp_pa
     released = place.python(*words, build=released_build(COMMITS["a26a2285"])).splitlines()
     present = place.python(*words).splitlines()
 
-    assert {json.loads(line)["format"] for line in released} == {*range(1, 11)}
+    assert len(released) == 5000
     for number, (then, now) in enumerate(zip(released, present, strict=True)):
         assert json.loads(now) == json.loads(then), f"edit {number}"

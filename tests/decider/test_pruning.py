@@ -6,7 +6,6 @@ from math import inf, nan
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.decider.lives.overtaken import without_pruning
 from cluster_reconciler.decider.orders import shapes
 from cluster_reconciler.decider.plan import expand_shape
@@ -153,7 +152,6 @@ def test_a_run_succeeds_without_a_pruned_trial_which_keeps_its_outputs(is_killed
     assert (pruned.result, pruned.pruned, pruned.outputs) == ("cancelled", CAUSE, "/results/t-2")
     assert pruned.verdict == "pruned at step 10: loss 0.5, rank 3 of 3"
     assert world.status().finished and world.status().failure is None
-    assert required_format_version(world.stored()) == 9
 
 
 @pytest.mark.parametrize(
@@ -191,30 +189,6 @@ def test_a_pruned_trial_that_is_started_again_is_exempt_and_the_user_can_still_c
     assert world.states["t-2"] == "running"
     world.order("cancel", "t-2")
     assert (world.status("t-2").result, world.status("t-2").pruned) == ("cancelled", None)
-
-
-@pytest.mark.parametrize(
-    ("keys", "version"),
-    [
-        ({"after": 2.0}, 9),
-        ({"after": 0.5}, 10),
-        ({"after": 1, "within": ("x",)}, 10),
-        ({"after": 1, "step": "step"}, 10),
-        ({"after": 1, "last_step": 3}, 10),
-    ],
-)
-def test_only_the_newer_settings_need_a_newer_state_file(keys, version):
-    assert (
-        required_format_version(World(trials(Prune(minimize="loss", **keys))).stored()) == version
-    )
-
-
-def test_a_trial_pruned_at_a_fraction_needs_the_newer_state_file_whatever_the_settings():
-    world = World(trials())
-
-    send(world, replace(order_for(world), pruned=replace(CAUSE, step=0.5)))
-
-    assert required_format_version(world.stored()) == 10
 
 
 def test_an_edit_of_prune_restarts_nothing():
@@ -286,7 +260,6 @@ def test_no_edit_repeats_a_pruned_trial_that_the_user_has_cancelled(word):
     assert sorted(world.running) == ["t-0", "t-1"]
     assert world.status("t-2").result == "cancelled"
     assert world.status("t-2").pruned == replace(CAUSE, cancelled=True)
-    assert required_format_version(world.stored()) == 10
 
 
 def test_a_pruned_trial_that_is_still_stopping_runs_again_after_an_edit():

@@ -6,8 +6,7 @@ import pytest
 
 from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.faults import ShapeFileError
-from cluster_reconciler.actors.store.file import Stored, required_format_version
-from cluster_reconciler.messages import BootSpec, ClusterShape
+from cluster_reconciler.messages import BootSpec
 from cluster_reconciler.messages.boot import boot_setting_errors
 from tests.kits.file_trees import write
 from tests.kits.waiting import until
@@ -96,10 +95,3 @@ def test_excluding_the_build_file_of_an_installed_package_is_refused(tmp_path):
 
     with pytest.raises(ShapeFileError, match="copy_exclude leaves out"):
         Group("t", command="true", copy=tmp_path, install=".", copy_exclude=["*.toml"])
-
-
-@pytest.mark.parametrize("restart", ["never", "always"])
-def test_a_group_with_the_key_is_stored_so_that_earlier_releases_refuse_it(tmp_path, restart):
-    group = Group("t", command="true", restart=restart, copy=tmp_path, copy_exclude=["notes"])
-
-    assert required_format_version(Stored(ClusterShape(0, 1, (group,)))) == 10

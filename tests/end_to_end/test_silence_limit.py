@@ -6,8 +6,6 @@ import pytest
 
 from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.store.file import Stored, required_format_version
-from cluster_reconciler.messages import ClusterShape
 from tests.kits.control.fixtures import user
 from tests.kits.waiting import until
 
@@ -58,8 +56,7 @@ def test_a_service_and_a_bad_time_are_refused(tmp_path, keys, advice):
     assert advice in str(fault)
 
 
-def test_a_group_with_the_key_is_stored_so_that_earlier_releases_refuse_it():
+def test_a_group_in_python_takes_the_limit_as_a_duration():
     group = Group("t", command="true", restart="never", silence_limit="20m")
 
     assert group.boot.lifecycle.silence_limit == timedelta(minutes=20)
-    assert required_format_version(Stored(ClusterShape(0, 1, (group,)))) == 9

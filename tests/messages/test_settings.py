@@ -8,11 +8,7 @@ from msgspec.structs import fields, replace
 from cluster_reconciler import Group
 from cluster_reconciler.actors.store.file import VERSION
 from cluster_reconciler.messages import BootSpec, Lifecycle, ProviderMount, ReadyCheck
-from cluster_reconciler.messages.boot import (
-    DURATION_FIELDS,
-    required_boot_options,
-    required_state_format,
-)
+from cluster_reconciler.messages.boot import DURATION_FIELDS, required_boot_options
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import Settings, command_digest
@@ -25,17 +21,11 @@ def test_each_field_has_one_row():
     assert sorted(SETTINGS) == sorted(BootSpec.__struct_fields__ + Lifecycle.__struct_fields__)
 
 
-def test_a_new_field_inside_a_setting_is_noticed():
-    """It needs `LaterValues` in the row of its setting, or else an older release would ignore it."""
-    known = {ReadyCheck: 9, ProviderMount: 4, Prune: 6, MatrixFiles: 4}
+def test_a_new_setting_or_a_new_field_inside_one_is_noticed():
+    """The last release would ignore it, unless the state file has a newer `VERSION` by now."""
+    known = {BootSpec: 17, Lifecycle: 30, ReadyCheck: 9, ProviderMount: 4, Prune: 6, MatrixFiles: 4}
 
-    assert {table: len(table.__struct_fields__) for table in known} == known
-
-
-def test_this_build_can_read_the_format_of_each_setting():
-    rows = (row for setting in SETTINGS.values() for row in (setting, *setting.later))
-
-    assert max(row.state_format for row in rows) <= VERSION
+    assert ({table: len(table.__struct_fields__) for table in known}, VERSION) == (known, 11)
 
 
 def test_a_service_gets_a_lifecycle_only_for_a_setting_that_is_not_auxiliary():
@@ -73,26 +63,19 @@ def test_each_setting_that_repeats_a_job_also_makes_the_result_of_an_ended_run_s
 
 
 @pytest.mark.parametrize(
-    ("boot", "state_format", "options"),
+    ("boot", "options"),
     [
-        (BootSpec(start_swactor_command="serve"), 1, []),
-        (BootSpec(lifecycle=Lifecycle()), 2, []),
-        (BootSpec(lifecycle=Lifecycle(row_files=[])), 2, []),
-        (BootSpec(ready=ReadyCheck(http="http://localhost/")), 3, ["ready.http"]),
-        (BootSpec(lifecycle=Lifecycle(inputs={"a": "/a"}, row_files=("b",))), 8, ["inputs"]),
-        (BootSpec(lifecycle=Lifecycle(require_outputs=True)), 8, []),
-        (
-            BootSpec(lifecycle=Lifecycle(require_outputs="written")),
-            9,
-            ['require_outputs = "written"'],
-        ),
-        (BootSpec(lifecycle=Lifecycle(prune=Prune(after=1))), 9, []),
-        (BootSpec(lifecycle=Lifecycle(prune=Prune(after=0.5))), 10, []),
-        (BootSpec(copy_exclude=("a",)), 10, ["copy_exclude"]),
-        (BootSpec(copy_exclude=("a",), lifecycle=JOB), 10, []),
+        (BootSpec(start_swactor_command="serve"), []),
+        (BootSpec(lifecycle=Lifecycle()), []),
+        (BootSpec(lifecycle=Lifecycle(row_files=[])), []),
+        (BootSpec(ready=ReadyCheck(http="http://localhost/")), ["ready.http"]),
+        (BootSpec(lifecycle=Lifecycle(inputs={"a": "/a"}, row_files=("b",))), ["inputs"]),
+        (BootSpec(lifecycle=Lifecycle(require_outputs=True)), []),
+        (BootSpec(lifecycle=Lifecycle(require_outputs="written")), ['require_outputs = "written"']),
+        (BootSpec(lifecycle=Lifecycle(prune=Prune(after=1))), []),
+        (BootSpec(copy_exclude=("a",)), ["copy_exclude"]),
+        (BootSpec(copy_exclude=("a",), lifecycle=JOB), []),
     ],
 )
-def test_settings_need_the_newest_of_their_formats_and_all_of_their_options(
-    boot, state_format, options
-):
-    assert (required_state_format(boot), required_boot_options(boot)) == (state_format, options)
+def test_settings_need_all_of_their_options(boot, options):
+    assert required_boot_options(boot) == options

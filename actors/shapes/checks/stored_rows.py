@@ -51,6 +51,7 @@ def _stored_groups(file: str) -> Iterator[dict[str, Any]]:
             # Skip a damaged `run.json`.  Any subcommand that needs that file reports the damage.
             with suppress(OSError, ValueError, LookupError, AttributeError, TypeError):
                 record = json.loads(store.with_name("run.json").read_bytes())
+                # Releases up to 0.11.0 nested the record.
                 record = record.get("record", record)
                 if os.path.samefile(record["file"], file):
                     yield from record["files"][record["file"]]["shape"]["groups"]

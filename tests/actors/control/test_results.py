@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, Group, all_results, connect
+from cluster_reconciler import Group, all_results, connect
 from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.results import result_lines
 from cluster_reconciler.actors.cli.running.result_table import (
@@ -30,7 +30,6 @@ from cluster_reconciler.actors.numbers import files
 from cluster_reconciler.actors.records.live import LiveCopyLabel, write_live_copy_label
 from cluster_reconciler.actors.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.shape import first_node
@@ -545,7 +544,6 @@ def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_t
 
     assert after.boot.lifecycle.outputs == ("model", "m.json")
     assert classify_spec_change(first_node(before), first_node(after)) is SpecChange.IN_PLACE
-    assert required_format_version(Stored(ClusterShape(0, 1, (after,)))) == 2
 
 
 @pytest.mark.parametrize(

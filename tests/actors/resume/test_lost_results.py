@@ -1,6 +1,5 @@
 """A sweep whose reconciler was killed, and whose files are behind, damaged or missing."""
 
-import json
 import os
 import shutil
 import signal
@@ -102,20 +101,6 @@ def test_status_command_shows_the_latest_job_results_when_a_dead_reconciler_left
     assert found == [("succeeded", 0, True)] * 2 + [("unknown", None, False)]
     assert status["run"]["succeeded"] == 2
     assert "store.json" not in user("up -d")
-
-
-def test_a_run_using_newer_features_appears_to_older_releases_as_needing_an_upgrade(user):
-    user("up -d")
-    folder = find_run(None)
-    assert json.loads((folder.path / "run.json").read_text())["name"] == "job"
-
-    user.write(more='[groups.t]\nrestart = "never"\ncommand = "sleep 300"')
-    user("apply --yes")
-
-    seen = json.loads((folder.path / "run.json").read_text())
-    assert (seen["version"], seen["name"], seen["files"]) == (1, "job (needs upgrade)", {})
-    assert seen["background"] and tuple(seen["places"]) == folder.record().places
-    assert folder.record().name == folder.origin().name == "job"
 
 
 def test_a_succeeded_job_does_not_rerun_when_an_outdated_state_file_shows_it_running(user):

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, ShapeRefused
 from cluster_reconciler.actors.service.stored_run import _skipped_node_indexes
-from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.actors.testing.world import SteppingWorld
 
 
@@ -133,15 +132,6 @@ def test_a_service_that_becomes_a_gang_loses_its_gaps():
     world.cluster.update_desired(workers(2, together=True))
 
     assert machines(world).keys() == {"w-0", "w-1"}
-
-
-@pytest.mark.parametrize(("node", "is_newer"), [("w-0", True), ("w-2", False)])
-def test_only_a_gap_needs_a_newer_store(node, is_newer):
-    world = settled(workers(3))
-
-    world.cluster.remove_nodes(node)
-
-    assert (required_format_version(Stored(world.cluster.shape)) == 7) is is_newer
 
 
 def test_the_last_status_shows_the_gaps_if_the_store_is_lost():

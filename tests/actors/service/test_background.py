@@ -197,7 +197,7 @@ def test_the_setting_to_finish_jobs_without_a_reconciler_is_saved_with_the_run_a
     _, start = stored.prepare_start(loaded, None if in_file else "finish", print, background=True)
 
     record = stored.folder.record()
-    assert (record.version, record.finishes_jobs, record.unattended) == (3, True, 3600)
+    assert (record.finishes_jobs, record.unattended) == (True, 3600)
     for each in (start, stored.config_for_cleanup()):
         with closing(each.make_provider("process")) as provider:
             assert (provider.finishes_jobs, provider.unattended.total_seconds()) == (True, 3600)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.service.notify.delivery import secret_masker
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.control.customer import shop
@@ -66,7 +65,6 @@ def test_a_queued_task_that_may_run_on_this_computer_needs_it_to_stay_on(user, s
     leaving = user.json("status")["leaving"]
 
     assert (leaving["safe"], leaving["wait"]) == ("at_end", ["t-1"])
-    assert find_run(None).record().version == 5
     user("down")
 
 

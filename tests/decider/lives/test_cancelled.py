@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.messages import OrderNodes
 from tests.kits.decider.lives_kit import World, gang, grid, job, service
 
@@ -133,15 +132,6 @@ def test_a_new_matrix_does_not_inherit_the_cancellation_of_a_job_with_the_same_n
     world.change(trials())
 
     assert {*world.states.values()} == {"running"}
-
-
-def test_only_a_store_with_a_cancelled_job_is_refused_by_older_releases():
-    world = World(trials())
-    assert required_format_version(world.stored()) == 5
-
-    world.order("cancel", "t-1")
-
-    assert required_format_version(world.stored()) == 6
 
 
 def test_naming_a_service_cancels_nothing():

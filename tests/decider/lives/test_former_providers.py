@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.messages import NEXT_GENERATION, OrderNodes
 from tests.kits.decider.lives_kit import job
@@ -49,7 +48,6 @@ def test_results_and_running_tasks_outlast_an_edit_of_the_list_and_its_undoing(e
 
     world.change(trials(*edit.split()), best)
     world.work()
-    assert required_format_version(world.stored()) == 8
     world.change(trials("desk", "lab"), best)
     world.work()
 

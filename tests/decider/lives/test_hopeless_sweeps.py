@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.lives.presumed import is_rerun_decided
 from cluster_reconciler.messages import CommandEnded, EndCause, Fetched, Lifecycle, LifeEnd
@@ -68,14 +67,13 @@ def test_a_failure_for_lack_of_outputs_outlasts_the_key():
 
     world.change(job(outputs=("a",)))
 
-    assert (states(world), required_format_version(world.stored())) == ("failed", 8)
+    assert states(world) == "failed"
 
 
 @pytest.mark.parametrize(
-    ("key", "state", "noted", "version"),
-    [(True, "succeeded", ("a",), 8), ("written", "failed", (), 9)],
+    ("key", "state", "noted"), [(True, "succeeded", ("a",)), ("written", "failed", ())]
 )
-def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted, version):
+def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted):
     world = World(job(outputs=("a",)))
     world.provider.fetch_outputs = lambda *_: Fetched(1, unwritten=("a",))
     world.change(job(outputs=("a",), require_outputs=key))
@@ -84,7 +82,7 @@ def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted, ve
     world.take_over(down=600)
 
     assert (states(world), world.status("g-0").unwritten_outputs) == (state, noted)
-    assert (len(world.commands()), required_format_version(world.stored())) == (1, version)
+    assert len(world.commands()) == 1
 
 
 def test_adding_the_keys_restarts_nothing():
@@ -96,7 +94,6 @@ def test_adding_the_keys_restarts_nothing():
 
     assert states(world) == "succeeded succeeded"
     assert len(world.provider.lives.started) == len(world.told(EventKind.SUCCEEDED)) == 2
-    assert required_format_version(world.stored()) == 8
 
 
 @pytest.mark.parametrize("reuse", [False, True])

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
@@ -309,7 +308,7 @@ def test_tasks_finish_on_the_machines_of_a_removed_entry_and_their_results_count
     world.change(reusing(5, DESK))
 
     assert world.finish() == {"desk": 3, "spot": 2}
-    assert (world.live, required_format_version(world.stored())) == (set(), 8)
+    assert world.live == set()
 
 
 def test_a_lower_parallel_gives_machines_back_as_their_tasks_end():
@@ -409,7 +408,6 @@ def test_the_trace_replays_to_the_same_state(tmp_path):
 def test_a_takeover_keeps_the_machines_and_repeats_no_task(after):
     world = Pools(reusing(7, DESK, entry("spot", 2, wait=1)), boot=30)
     world.run(after)
-    assert required_format_version(world.stored()) == 9
 
     world.take_over()
     world.finish()

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes
 from tests.kits.decider.lives_kit import World, gang, grid, job, service
@@ -146,7 +145,6 @@ def test_each_job_keeps_its_own_version_through_several_edits():
     apply_no_restart(world, grid(*"abc", command="newer"))
 
     assert commands(world, 3) == ["run", "new", "newer"]
-    assert required_format_version(world.stored()) == 6
 
 
 def test_a_job_that_keeps_its_command_gets_more_retries_and_outputs_and_loses_no_output():

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.versions import CodeVersionComparer
 from cluster_reconciler.actors.service.changes.no_restart import reverted_jobs
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import jobs_with_old_settings
@@ -101,7 +100,6 @@ def test_begun_tasks_finish_as_they_began_and_the_others_get_the_edit(before, af
     running = {name: starts(world, name) for name in (*world.on("desk"), *world.on("lab"))}
 
     apply_no_restart(world, trials(after, "abcd", command="new"), "second")
-    assert required_format_version(world.stored()) == 9
     world.work()
     world.change(trials(after, "abcd", command="new"))
     world.work()

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import failover_text
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.messages import EndCause, OrderNodes, Room
 from tests.kits.decider.listed_services import (
     HOUR,
@@ -61,12 +60,12 @@ def test_without_the_key_nothing_is_rented_and_status_names_the_key():
     assert shown(world) == ""
 
     world.run(10 * MINUTE)
-    assert (world.rentals, required_format_version(world.stored())) == (0, 9)
+    assert world.rentals == 0
     assert "`failover = true` for spot in the provider list" in shown(world)
 
     world.change(workers(1, "lab", SPOT))
     world.run(10 * MINUTE)
-    assert (world.places, required_format_version(world.stored())) == ({"spot": 1}, 10)
+    assert world.places == {"spot": 1}
 
 
 def test_the_wait_counts_from_the_first_failure_also_through_a_takeover():

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.store.first_state import is_rental_budget_spent
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
@@ -184,7 +183,6 @@ def test_removing_the_last_list_after_the_budget_stops_no_free_work_even_at_a_ta
     world.run(2 * HOUR)
 
     world.change(job(count=2), budget=total(1))
-    assert required_format_version(world.stored()) == 8
     world.take_over()
     world.run(HOUR)
 

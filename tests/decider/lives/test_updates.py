@@ -5,7 +5,6 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.messages import BootSpec, Budget, OrderNodes, Step
 from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
@@ -117,13 +116,13 @@ def test_a_restart_in_place_keeps_the_request_for_new_code_in_the_state_file():
     world = World(api(), code={"g": "good"})
     world.order("update", "g", code={"g": "new"})
     crash(world, "g-1", then=2)
-    assert required_format_version(world.stored()) == 11
+    assert any(entry.life.owes_restart for entry in world.stored().attempts)
 
     world.take_over()
     world.run(MINUTE)
 
     assert versions(world, "g-1") == ["good", "good", "new"]
-    assert required_format_version(world.stored()) < 11
+    assert not any(entry.life.owes_restart for entry in world.stored().attempts)
 
 
 def test_an_undo_leaves_the_good_replica_running():
@@ -388,7 +387,7 @@ def test_reverting_the_code_leaves_the_good_replica_running():
     world.run(MINUTE)
 
     assert (versions(world, "g-1"), world.cluster.converged) == (["good"] * 2, True)
-    assert required_format_version(world.stored()) < 11
+    assert not any(entry.life.owes_restart for entry in world.stored().attempts)
 
 
 # -- money ----------------------------------------------------------------------------------------

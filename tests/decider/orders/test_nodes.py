@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider.notices import Ordered
 from cluster_reconciler.decider.orders.nodes import (
@@ -136,17 +135,3 @@ def test_a_kept_node_loses_its_pending_replacement_unless_its_code_is_old(code, 
 def test_a_request_for_new_machines_is_refused_for_a_job():
     with pytest.raises(ShapeError, match="only for services, and g-0 belongs to a job"):
         apply_node_request(situation_of(World(job())), NEW_MACHINES)
-
-
-def test_only_a_restart_on_new_machines_is_stored_so_that_earlier_releases_refuse_it():
-    situation = situation_of(World(service()))
-
-    plain, replacing = (
-        after(situation, "restart", "g"),
-        apply_node_request(situation, NEW_MACHINES).offer.desired,
-    )
-
-    assert [required_format_version(Stored(desired.shape)) for desired in (plain, replacing)] == [
-        2,
-        10,
-    ]

@@ -86,7 +86,7 @@ def test_logs_of_an_ended_run_are_readable_even_if_its_run_json_file_is_damaged_
     # Earlier releases stored no commands.
     record = Path(ended_service["folder"], "run.json")
     stored = json.loads(record.read_text())
-    del stored.get("record", stored)["commands"]
+    del stored["commands"]
 
     for text in json.dumps(stored), "{":
         record.write_text(text)

@@ -2,14 +2,16 @@
 
 import json
 import os
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
+import msgspec
 import pytest
 
 from cluster_reconciler import Cluster, StartFailed, connect, list_runs
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir import archive, archiving
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
+from tests.kits.waiting import until
 
 LAST_WORDS = "trap 'echo saved; exit' TERM; echo up; sleep 300 & wait"
 
@@ -57,6 +59,34 @@ def test_ended_runs_are_pruned_by_count_size_and_age(user, monkeypatch, limit, v
         archiving.archive_run_folder(folder)
 
     assert "".join(map(archive.run_id_from_folder, archive.ended_runs())) == kept
+
+
+@pytest.mark.process
+def test_even_the_plainest_run_is_stored_in_the_present_formats(user):
+    user.write(count=1, command="true", more='restart = "never"\noutputs = ["out"]')
+
+    user("up -d --keep")
+
+    folder = find_run(None)
+    until(lambda: [*user.folder.glob("outputs/.results/*.jsonl")])
+    [records] = user.folder.glob("outputs/.results/*.jsonl")
+    record = json.loads((folder.path / "run.json").read_text())
+    assert (record["version"], record["name"], "record" in record) == (6, "job", False)
+    assert json.loads(folder.store.read_text())["version"] == 11
+    user("down")
+    assert {json.loads(line)["version"] for line in records.read_text().splitlines()} == {4}
+
+
+@pytest.mark.parametrize(("version", "is_read"), [(2, True), (6, True), (99, False)])
+def test_a_nested_record_is_read_unless_its_format_is_newer(tmp_path, version, is_read):
+    folder = RunFolder(tmp_path)
+    record = RunRecord(version, "job", 7, "a", "a", True, 60.0, datetime.now(UTC), (), {}, {})
+    dummy = {"version": 1, "name": "job (needs upgrade)", "record": record}
+
+    folder.write("run.json", msgspec.json.encode(dummy))
+
+    assert (folder.record(), folder.origin().name) == (record if is_read else None, "job")
+    assert (folder.newer_format_error() is None) == is_read
 
 
 @pytest.mark.process

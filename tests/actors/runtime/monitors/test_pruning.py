@@ -1,7 +1,6 @@
 """Which numbers get a trial pruned.  The nodes are simulated, and their summaries real."""
 
 import itertools
-import json
 import random
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -473,13 +472,12 @@ def test_a_note_says_why_no_trial_has_lost(sweep, within, cause):
     assert cause in note
 
 
-@pytest.mark.parametrize(("rung", "version"), [(1, 1), (0.5, 4)])
-def test_only_a_fractional_rung_needs_a_newer_record(sweep, rung, version):
+@pytest.mark.parametrize("rung", [1, 0.5])
+def test_a_record_keeps_whole_and_fractional_rungs(sweep, rung):
     sweep.edit(0, rungs=Rungs("basis", {rung: 0.5, 2: None}))
 
     line = encode_record(sweep.records[0])
 
-    assert json.loads(line)["version"] == version
     assert repr(decode_record(line).rungs) == repr(sweep.records[0].rungs)
 
 

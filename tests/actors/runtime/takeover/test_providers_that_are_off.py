@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, RetryPolicy, StartFailed
 from cluster_reconciler.actors.runtime.takeover import first_contact, from_store
-from cluster_reconciler.actors.store.file import RunStore, required_format_version
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.messages import BootSpec, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.group import ListedProvider
 from tests.kits.decider import several_providers
@@ -182,7 +182,6 @@ def test_a_takeover_keeps_the_time_since_which_tasks_have_waited(run):
     run.start_and_leave_both_at_work(count=3)
 
     assert abs(store.read().waits_since["t"] - earlier) < timedelta(minutes=1)
-    assert required_format_version(stored) == 8
 
 
 def test_an_order_that_was_never_sent_leaves_no_bill():

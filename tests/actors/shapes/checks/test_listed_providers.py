@@ -16,7 +16,6 @@ from cluster_reconciler.actors.runtime.arguments import check_provider_features
 from cluster_reconciler.actors.service.python_shape import shape_file_text, to_shape_file_data
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load, load_shape
-from cluster_reconciler.actors.store.file import Stored, required_format_version
 from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
@@ -245,7 +244,7 @@ def test_with_reuse_each_entry_has_a_pool_unless_its_kind_ignores_that(is_in_pyt
     counts = {pool.group_id: pool.count for pool in group.pools}
     assert counts == {"t.pool@lab": 6, "t.pool@spot": 6, "t.pool@demand": 4}
     assert {pool.idle_timeout for pool in group.pools} == {timedelta(minutes=5)}
-    assert (notices_of(found), required_format_version(Stored(shape))) == ([], 9)
+    assert notices_of(found) == []
 
 
 def test_a_group_in_python_has_a_pool_at_each_entry():
@@ -370,9 +369,3 @@ def test_a_failover_that_does_nothing_gets_one_warning(words):
 
     assert (words in caution.text, caution.line) == (True, line)
     assert loading(text_of(WITH_KEY)).cautions == ()
-
-
-def test_a_store_with_the_key_is_refused_by_releases_that_would_drop_it():
-    shapes = (loading(text_of(providers)).loaded.shape for providers in (TWO, WITH_KEY))
-
-    assert [required_format_version(Stored(shape)) for shape in shapes] == [8, 9]

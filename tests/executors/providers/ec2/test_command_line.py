@@ -92,20 +92,6 @@ def test_a_node_waits_and_says_why_once_ec2_has_ended_a_launch_in_every_zone(pro
     assert project.run("down")[0] == 0
 
 
-@pytest.mark.parametrize(("encrypted", "versions"), [("true", (6, 11)), ("false", (2, 2))])
-def test_older_releases_leave_a_run_with_encrypted_disks_alone(project, encrypted, versions):
-    project.cloud.no_capacity = {"m5.large"}
-    project.write(f"[groups.w]\nrestart = 'on-failure'\ncommand = 'true'\nencrypted = {encrypted}")
-
-    project.up()
-
-    project.until(lambda: "every offer" in project.said(), "it waits")
-    [record] = Path(os.environ["XDG_STATE_HOME"]).glob("**/run.json")
-    store = json.loads(record.with_name("store.json").read_text())
-    assert (json.loads(record.read_text())["record"]["version"], store["version"]) == versions
-    assert project.run("down")[0] == 0
-
-
 def test_a_stopped_ec2_instance_is_restarted_to_recover_the_jobs_checkpoint(project):
     project.write(
         "[groups.w]\nrestart = 'on-failure'\noutputs = ['step']\ncommand = "

@@ -5,10 +5,9 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Group, ShapeFileError
-from cluster_reconciler.actors.store.file import Stored, encode_state
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import Containment
-from cluster_reconciler.messages import BootSpec, ClusterShape, ReadyCheck
+from cluster_reconciler.messages import BootSpec, ReadyCheck
 from tests.kits.process.process_kit import Ground
 from tests.kits.process.servers import IN_ORDER, master_in, record_in
 from tests.kits.waiting import NEVER, until
@@ -139,10 +138,7 @@ def test_an_invalid_stop_signal_is_rejected(name):
 
 
 @pytest.mark.parametrize("keys", [{"stop_signal": "INT"}, {"ready": {"http": "http://localhost"}}])
-def test_a_group_with_a_stop_signal_or_an_http_readiness_check_is_stored_as_state_file_version_3(
-    keys,
-):
+def test_a_stop_signal_or_an_http_readiness_check_changes_the_digest(keys):
     group = Group("g", count=1, command="nginx", **keys)
 
-    assert encode_state(Stored(ClusterShape(groups=(group,)))).startswith(b'{"version":3,')
     assert digest_of(group.boot) != digest_of(BootSpec(start_swactor_command="nginx"))
