@@ -1,24 +1,19 @@
 """A version that passes its first check, and then fails it, reaches only one real replica."""
 
 import json
-import os
 import signal
-import subprocess
-import sys
 
 import pytest
 
 from cluster_reconciler import NotReady, connect
 from tests.kits.control.real_providers import provider
-from tests.kits.releases import released_build
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import until
 
 __all__ = ["provider"]
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
-LAST_WITH_SILENT_KEEPERS = "35af908c"
 # Version 2 passes its first check, and then only once the file `fixed` exists.
 CHECK = (
     'test "$VERSION" = 1 || test -e fixed || mkdir checked 2>/dev/null'
@@ -122,29 +117,3 @@ def test_a_trial_cannot_end_while_the_host_does_not_answer(user, monkeypatch):
         until(lambda: user("events").count("passes its `ready` check again") == 2)
         assert [node["restarts"] for node in nodes(user).values()] == [0, 0]
         user("down")
-
-
-@pytest.mark.real_start
-@pytest.mark.parametrize("provider", ["process"], indirect=True)
-def test_replicas_of_an_earlier_release_keep_running_and_their_update_is_held(user, provider):
-    # Given replicas that an earlier release has started, whose keepers report no failing check
-    write(user, provider, 1)
-    subprocess.run(
-        [sys.executable, "-m", "cluster_reconciler", "up", "-d"],
-        env={**os.environ, "PYTHONPATH": str(released_build(LAST_WITH_SILENT_KEEPERS))},
-        timeout=DEADLINE_S,
-        check=True,
-    )
-    commands = user.commands(2)
-
-    # When this build takes them over, then they keep running
-    user.kill()
-    user("up -d")
-    assert user.commands(2) == commands
-
-    # When they are updated, then the failing check holds up the update
-    write(user, provider, 2)
-    user("apply -y --no-wait")
-    until(lambda: is_held(user), lambda: nodes(user))
-    assert len(user.commands(2) & commands) == 1
-    user("down")

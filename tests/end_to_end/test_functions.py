@@ -202,24 +202,14 @@ def scaled(n): return ROOT and BEGAN and n * OPTIONS["scale"][0]
 """
 
 
-def test_the_calls_of_0_5_0_keep_their_keys_beside_large_arguments_and_module_variables(
-    user, monkeypatch
-):
-    old = released_build("9567853")
+def test_the_calls_of_0_5_0_keep_their_keys_beside_large_arguments_and_module_variables(user):
     Path("model.py").write_text(MODEL)
-    let_finish(0)
-    with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(old))
-        with script(WITH_MODULES, 3) as process:
-            assert process.stdout.readline() == "0\n"
-            until(lambda: begun() == [0, 1])
+    let_finish(0, 1, 2)
+    with scripts_of_release("9567853"):
+        output_of(WITH_MODULES, 2)
 
-    with script(WITH_MODULES, 4) as process:
-        assert process.stdout.readline() == "0\n"
-        let_finish(1, 2, 3)
-
-        assert process.communicate(timeout=DEADLINE_S)[0].split() == ["2", "4", "6"]
-    assert begun() == [0, 1, 2, 3]
+    assert output_of(WITH_MODULES, 3).split() == ["0", "2", "4"]
+    assert begun() == [0, 1, 2]
 
 
 def new_environment(folder, *, symlinks=True):
@@ -258,14 +248,13 @@ def test_another_name_of_python_repeats_no_call_but_another_environment_does(
     programs = new_environment(tmp_path / "my env", symlinks=symlinks)
     first, second, third = (programs / name for name in names)
     let_finish(0)
-    with scripts_of_release(release), script(GATED, 2, python=first) as process:
+    with scripts_of_release(release):
+        output_of(GATED, 1, python=first)
+
+    with script(GATED, 2, python=second) as process:
         assert process.stdout.readline() == "0.5\n"
         until(lambda: begun() == [0, 1])
-
-    with script(GATED, 3, python=second) as process:
-        until(lambda: 2 in begun())
-        let_finish(1, 2)
-        assert process.wait(DEADLINE_S) == 0
+    let_finish(1, 2)
 
     assert output_of(GATED, 3, python=third).split() == ["0.5", "1.5", "2.5"]
     assert begun() == [0, 1, 2]

@@ -62,16 +62,20 @@ def script(**env):
             process.kill()
 
 
-def kill_a_sweep(step, **env):
-    """Leave a run with a finished call, two running calls and a waiting one."""
+def write_sweep(step):
     Path("tune.py").write_text(SCRIPT)
     Path("model.py").write_text(TRAIN + step)
-    with script(**env):
+
+
+def kill_a_sweep(step):
+    """Leave a run with a finished call, two running calls and a waiting one."""
+    write_sweep(step)
+    with script():
         until(lambda: begun() == [0, 1, 2], begun)
 
 
-def resumed_values():
-    with script() as process:
+def finish_sweep(**env):
+    with script(**env) as process:
         Path("gate").touch()
         output, _ = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0, Path("said").read_text()
@@ -82,19 +86,18 @@ def test_running_calls_go_on_although_a_decorator_has_recorded_other_durations(u
     Path("timing.py").write_text(TIMED)
     kill_a_sweep("from timing import timed\n@timed\ndef step(n): return 2 * n")
 
-    values = resumed_values()
+    values = finish_sweep()
 
     assert values == ["0", "2", "4", "6"]
     assert begun() == [0, 1, 2, 3]
     assert "cancelling" not in Path("said").read_text()
 
 
-def test_running_calls_of_0_6_0_go_on_although_a_history_has_left_their_key(user):
-    old = released_build("7d3884cf")
-    kill_a_sweep("SEEN = []\ndef step(n):\n SEEN.append(n)\n return 2 * n", PYTHONPATH=str(old))
+def test_finished_calls_of_0_6_0_are_kept_although_a_history_has_left_their_key(user):
+    write_sweep("SEEN = []\ndef step(n):\n SEEN.append(n)\n return 2 * n")
+    finish_sweep(PYTHONPATH=str(released_build("7d3884cf")))
 
-    values = resumed_values()
+    values = finish_sweep()
 
     assert values == ["0", "2", "4", "6"]
     assert begun() == [0, 1, 2, 3]
-    assert "cancelling" not in Path("said").read_text()

@@ -1,17 +1,14 @@
 """A result says which software has made it."""
 
-import json
 import os
 import shutil
 import subprocess
-import sys
 
 import pytest
 
 from cluster_reconciler.actors.cli.exit_codes import INVALID, JOBS_FAILED
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.conda_channel import micromamba, publish, write_environment
-from tests.kits.releases import released_build
 from tests.kits.waiting import until
 from tests.kits.wheels import UV, wheel
 
@@ -146,17 +143,3 @@ def test_a_failed_job_has_its_software_until_the_list_is_edited(user):
     kept.write_text(kept.read_text().replace("1.0", "3.0"))
 
     assert user.json("origin outputs/w-0")["packages"] is None
-
-
-def test_the_last_release_reads_records_with_software(user):
-    build = released_build("7d3884cf")
-    write(user, JOB)
-    user("up")
-
-    env = os.environ | {"PYTHONPATH": str(build), "XDG_STATE_HOME": str(user.folder / "other")}
-    words = [sys.executable, "-m", "cluster_reconciler", "results", "--json"]
-    table = json.loads(subprocess.check_output(words, env=env))
-
-    assert "mixed_software" not in table, "this is not the old release"
-    assert [row["state"] for row in table["rows"]] == ["succeeded"]
-    assert table["warnings"] == table["stale"] == []

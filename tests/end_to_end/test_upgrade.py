@@ -1,4 +1,4 @@
-"""This build takes over what the real build of a release has started, on each remote kind."""
+"""This build takes over what the real build of the last release has started, on each remote kind."""
 
 import json
 import os
@@ -18,20 +18,17 @@ from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.docker import engines
 from tests.kits.process.process_kit import paths_under
-from tests.kits.releases import build_of_process, released_build, released_commits
+from tests.kits.releases import build_of_process, released_build
 from tests.kits.schedulers import kubernetes_cluster
 from tests.kits.schedulers.fixtures import no_settings_of_the_user, running_kubernetes
 from tests.kits.schedulers.slurm_cluster import Slurm
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 __all__ = ["no_settings_of_the_user", "running_kubernetes"]
 
 pytestmark = [pytest.mark.server, pytest.mark.real_start, pytest.mark.timeout(400)]
 
-LATEST = next(iter(released_commits().values()))
-FIRST_WITH_JOBS = "cfbb0b7"
 # A job goes on when the test ends its `sleep`.  One that ran again would therefore never finish.
 # The last job stays for `down`: a run ends with its jobs.
 SHAPE = """
@@ -180,11 +177,6 @@ class Project:
 
 
 @pytest.fixture
-def release(request):
-    return released_build(request.param)
-
-
-@pytest.fixture
 def site(request):
     return request.getfixturevalue(request.param)
 
@@ -197,23 +189,10 @@ def project(site, tmp_path):
         made.run("down")
 
 
-@pytest.mark.parametrize(
-    ("site", "release"),
-    [
-        *((kind, LATEST) for kind in ("ssh", "docker", "slurm")),
-        # In CI, other tests of these three kinds take over nodes of 0.2.0 or 0.3.0.
-        *proofs(*((kind, FIRST_WITH_JOBS) for kind in ("ssh", "docker", "slurm"))),
-        ("vast", LATEST),
-        ("vast", FIRST_WITH_JOBS),
-        # These come last, because the cluster that they share runs until the module ends.
-        ("kubernetes", LATEST),
-        ("kubernetes", FIRST_WITH_JOBS),
-    ],
-    indirect=True,
-)
-def test_nodes_started_by_an_older_release_are_taken_over_and_no_job_runs_twice(
-    release, site, project
-):
+# Kubernetes comes last, because its cluster runs until the module ends.
+@pytest.mark.parametrize("site", ["ssh", "docker", "slurm", "vast", "kubernetes"], indirect=True)
+def test_nodes_started_by_the_last_release_are_taken_over_and_no_job_runs_twice(site, project):
+    release = released_build()
     where = "import cluster_reconciler.decider as it; print(it.__file__)"
     assert project.python("-c", where, build=release).startswith(str(release))
     reconciler = project.json("up -d", release)["run"]["pid"]

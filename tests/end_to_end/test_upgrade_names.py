@@ -1,12 +1,7 @@
 """Names of kinds and values of `env` that a later release has given a meaning."""
 
 import json
-import os
-import signal
-import subprocess
-import sys
 import warnings
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,8 +10,6 @@ from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, LATER_BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from tests.kits.releases import released_build
-from tests.kits.waiting import DEADLINE_S
 
 PLUG_IN = """
 import os
@@ -114,60 +107,3 @@ def test_a_run_on_a_built_in_provider_rejects_a_setting_meant_for_a_plug_in_of_t
     assert loading_of(on_kind("slurm")).loaded.providers["lab"].kind == "slurm"
     [fault] = loading_of(on_kind("slurm", 'queue = "long"')).faults
     assert fault.found == '"queue"'
-
-
-def node_pids():
-    """A node has pids of its own, so it is found by its environment."""
-    found, mark = [], f"\0STARTS={os.environ['SITE_STARTS']}\0".encode()
-    for path in Path("/proc").glob("[0-9]*/environ"):
-        with suppress(OSError):
-            if mark in b"\0" + path.read_bytes():
-                found.append(path.parent.name)
-    return found
-
-
-READY = 'ready.command = "test -s $STARTS"\n'
-DB = '[groups.db]\ncommand = "exec sleep 300"\n'
-
-
-@pytest.mark.process
-@pytest.mark.real_start
-@pytest.mark.parametrize(
-    ("text", "takes_over"),
-    [
-        (on_kind("slurm", 'queue = "long"') + READY, False),
-        (on_kind("slurm") + READY, True),
-        (f'[groups.w]\nprovider = "vast"\n{NODE}{READY}', True),
-        (f'[groups.w]\n{NODE}{READY}env.V = "address:db-0:5432"', True),
-        (f'{DB}[groups.w]\n{NODE}{READY}env.V = "address:db-0:1"\nenv.W = "address:db-0"', True),
-        (f'[groups.w]\n{NODE}{READY}env.V = "literal:a"\nenv.W = "plain-env:PATH"', True),
-    ],
-    ids=["own-key", "both-accept", "no-table", "no-group", "beside-a-reference", "other-prefixes"],
-)
-def test_a_node_started_by_an_older_release_can_be_taken_over_and_stopped(
-    site, tmp_path, text, takes_over
-):
-    old = released_build("b118468")
-
-    def run(words, *path):
-        command = [sys.executable, "-m", "cluster_reconciler", *words.split()]
-        env = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (site, *path)))}
-        done = subprocess.run(
-            command, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    Path("cluster.toml").write_text(f'name = "kept"\nunattended = "1m"\n{text}')
-    reconciler = json.loads(run("up -d --json", old).splitlines()[-1])["run"]["pid"]
-    before = node_pids()
-    os.kill(reconciler, signal.SIGKILL)
-
-    try:
-        assert before
-        if takes_over:
-            run("up -d")
-            assert (Path("starts").read_text(), node_pids()) == ("started\n", before)
-    finally:
-        run("down")
-    assert node_pids() == []

@@ -24,17 +24,23 @@ def released_commits():
     return commits
 
 
-def released_build(commit, repository=HERE):
-    """Return the folder for PYTHONPATH.  All tests share it and its bytecode, so none may edit it.
+LAST_VERSION, LAST_RELEASE = next(iter(released_commits().items()))
 
-    Without the commit the test is skipped, but in CI it fails.
-    """
+
+def require_commit(commit, repository=HERE):
+    """Return the full id of a commit.  If it is missing, skip the test, but in CI fail it."""
     full_id = full_id_of(commit, repository)
     if full_id is None:
         why = f"the commit {commit} is not in this clone; fetch the full history"
         if os.environ.get("CI") or os.environ.get("REQUIRE_SERVICES"):
             pytest.fail(why)
         pytest.skip(why)
+    return full_id
+
+
+def released_build(commit=LAST_RELEASE, repository=HERE):
+    """Return the folder for PYTHONPATH.  All tests share it, so none may edit it."""
+    full_id = require_commit(commit, repository)
     builds = repository / "build" / "releases"
     builds.mkdir(parents=True, exist_ok=True)
     with (builds / "lock").open("w") as lock:

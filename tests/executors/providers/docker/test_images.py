@@ -55,12 +55,12 @@ def pids(engine):
     return sorted(pid for top in tops for pid, words in top if words == "sleep 1000")
 
 
-def test_apply_command_moves_containers_started_by_an_older_release_to_a_rebuilt_image(
+def test_apply_command_moves_containers_started_by_the_last_release_to_a_rebuilt_image(
     user,  # noqa: F811
     engine,
     tmp_path,
 ):
-    old = released_build("b118468")
+    old = released_build()
     build(engine, 1)
     write(engine, f"[groups.web]\ncount = 2\n{SERVICE}")
     words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]

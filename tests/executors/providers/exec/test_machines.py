@@ -331,14 +331,15 @@ import os, sys, cluster_reconciler
 from cluster_reconciler.executors.conformance.trial import Subject, Trial
 trial = Trial(Subject(lambda: getattr(cluster_reconciler, {kind!r})(**{settings!r})))
 trial.run, trial.word = {run}, {word!r}
-trial.joined(trial.start(trial.machine(boot=trial.boot({command!r})), {{"TOKEN": "old"}}))
+lease = trial.create(boot=trial.boot_spec_or_skip({command!r}))
+trial.wait_until_joined(trial.start(lease, {{"TOKEN": "old"}}))
 trial.provider.close()
 """
 
 
 @pytest.mark.server
 @pytest.mark.parametrize("name", ["ProcessProvider", "SshProvider", "DockerProvider"])
-def test_exec_and_cp_work_on_a_node_started_by_the_previous_release(name, lab, engine, tmp_path):
+def test_exec_and_cp_work_on_a_node_started_by_the_last_release(name, lab, engine, tmp_path):
     settings = {"unattended": 60} | {
         "SshProvider": {"hosts": [lab.host().name], "ssh_config": str(lab.config)},
         "DockerProvider": {"host": engine.host, "image": IMAGE, "network": "host"},
@@ -347,7 +348,7 @@ def test_exec_and_cp_work_on_a_node_started_by_the_previous_release(name, lab, e
     with trial_of(partial(getattr(cluster_reconciler, name), **settings)) as trial:
         given = {"kind": name, "settings": settings, "run": trial.run, "word": trial.word}
         program = _EARLIER.format(**given, command=command)
-        old = released_build("b118468")
+        old = released_build()
         subprocess.run([sys.executable, "-c", program], cwd=old, check=True)
         [listed] = trial.listed_leases(identity := trial.identity())
         node = Node.__new__(Node)

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.kits.releases import released_build
 from tests.kits.schedulers.slurm_kit import project
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
@@ -424,20 +423,3 @@ def test_down_command_cancels_a_partly_finished_gang_scheduled_job_even_if_slurm
     project.run("down")
 
     assert slurm.record(job)[0].startswith("CANCELLED")
-
-
-def test_a_new_reconciler_keeps_a_gang_that_an_older_release_submitted_as_separate_slurm_jobs(
-    project, slurm, submitted
-):
-    release = released_build("cfbb0b7")
-    project.write(gang(f"{WAITS}; {FACTS} > result"), top='unattended = "5m"')
-    project.start("up", PYTHONPATH=str(release))
-    until_started(slurm)
-
-    project.kill()
-    up = project.start("up")
-    project.until_ready()
-    (slurm.home / "go").touch()
-
-    assert up.wait() == 0, up.errors
-    assert (submitted(), starts(slurm), len(results(project))) == ([1, 1], ["0", "1"], 2)

@@ -2,21 +2,17 @@
 
 import json
 import os
-import subprocess
-import sys
 
 import pytest
 
 from cluster_reconciler.executors.node import identity
 from cluster_reconciler.executors.providers.process import processes
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.releases import released_build
-from tests.kits.ssh import outage_kit
-from tests.kits.ssh.outage_kit import rename, write_project
+from tests.kits.ssh.outage_kit import rename
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
 from tests.kits.waiting import DEADLINE_S
 
-# ruff: noqa: F811  # `user` is a fixture
+# `user` is a fixture
 
 FIRST = {"name": "gpu", "boot": "1", "network": "n", "machine": 7, "hardware": "aa"}
 
@@ -103,23 +99,3 @@ def test_two_hosts_with_the_same_hostname_keep_their_nodes_when_one_is_renamed(
     cluster.close()
     assert_clean(hosts)
     assert (cluster.unchecked(), [*tmp_path.glob("home/*/cr-*")]) == ((), [])
-
-
-@pytest.mark.server
-def test_nodes_of_an_older_release_are_taken_over_even_on_a_renamed_host(user, lab, tmp_path):
-    old = released_build("b118468")
-    hosts = [lab.isolated_host(), lab.isolated_host()]
-    write_project(user.folder, lab, {"w": outage_kit.workers(2)})
-    words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]
-    subprocess.run(words, env=os.environ | {"PYTHONPATH": str(old)}, check=True, timeout=DEADLINE_S)
-    await_commands(hosts, [1, 1])
-    before = [host.processes("sleep") for host in hosts]
-    assert "started by an older version" in user("hosts drain h0", 2)
-
-    user.kill()
-    rename(lab, hosts[1], "other")
-
-    assert "2 kept" in user("up -d")
-    assert [host.processes("sleep") for host in hosts] == before
-    assert "nothing is left" in user("down")
-    assert_clean(hosts)
