@@ -33,7 +33,6 @@ from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.actors.ssh_controller.requests import Secrets
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.kind import Kind
 from cluster_reconciler.executors.kinds.paths import (
     is_absolute_or_from_home,
     resolve_from_shape_file,
@@ -285,16 +284,12 @@ class _UploadNeeds(Struct):
         """Add the provider's files and libraries.  Raises RequestRefused."""
         self.data.add(entry.settings.get("ssh_config", ""))
         kind = kinds.kind_of(entry.kind)
-        self._add_extras(kind)
+        self.extras.update(kind.extras)
         _refuse_local_credentials(name, entry, self.host, self.written.is_on_controller)
         if kind.rents:
             self.clouds.add(entry.kind)
         if entry.kind not in kinds.BUILT_IN:
             self._add_plug_in(entry.kind.removeprefix(kinds.PLUG_IN))
-
-    def _add_extras(self, kind: Kind) -> None:
-        """Add the kind's extras, except "ssh", which only replaces a missing `ssh` program."""
-        self.extras |= kind.extras.keys() - {"ssh"}
 
     def _add_plug_in(self, kind: str) -> None:
         """Add the plug-in as code if it is beside the shape file, and else as a library."""
@@ -304,7 +299,7 @@ class _UploadNeeds(Struct):
         # Install the libraries of all built-in providers on the controller.  A plug-in may import
         # them without declaring them as dependencies.
         for built_in in kinds.built_in_kinds().values():
-            self._add_extras(built_in)
+            self.extras.update(built_in.extras)
         if PathFinder.find_spec(module, [folder]):
             self.code.add(folder)
         else:

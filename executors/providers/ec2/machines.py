@@ -43,6 +43,7 @@ from cluster_reconciler.executors.providers.ec2.keys import (
     InstanceRecord,
     parse_host_key,
 )
+from cluster_reconciler.executors.providers.extras import require_openssh
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
 from cluster_reconciler.messages.money import parse_price_or_zero
@@ -115,6 +116,8 @@ class Ec2Machines:
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:
         """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
+        require_openssh("ssh")
+        require_openssh("ssh-keygen")
         self._api = AwsApi(region, profile)
         self._keys = Ec2KeyStore()
         self._catalog = InstanceCatalog(self._api)

@@ -259,6 +259,36 @@ def test_doctor_command_shows_the_install_command_for_a_missing_optional_package
     assert "-m pip install not_installed" in run_verb("doctor").out
 
 
+@pytest.mark.parametrize(
+    ("kind", "keys", "missing"),
+    [
+        ("ssh", 'hosts = ["a.invalid"]', "ssh"),
+        ("vast", 'url = "http://127.0.0.1:1", api_key = "a", image = "a"', "ssh"),
+        ("vast", 'url = "http://127.0.0.1:1", api_key = "a", image = "a"', "ssh-keygen"),
+        ("ec2", 'region = "us-east-1", instance_type = "t3.micro"', "ssh"),
+        ("ec2", 'region = "us-east-1", instance_type = "t3.micro"', "ssh-keygen"),
+    ],
+    ids=["ssh", "vast", "vast-keygen", "ec2", "ec2-keygen"],
+)
+def test_a_missing_openssh_program_is_reported_by_doctor_and_validate_and_stops_up(
+    kind, keys, missing, monkeypatch, tmp_path
+):
+    if missing != "ssh":
+        (tmp_path / "ssh").touch(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
+    group = f'[groups.w]\nprovider = "{kind}"\ncommand = "true"'
+    Path("cluster.toml").write_text(f"providers.{kind} = {{ {keys} }}\n{group}")
+    cause = f"`{missing}` is not installed, or not on the PATH"
+
+    checked, refused = run_verb("validate"), report("up", "--once")
+
+    assert [text for text in problems() if cause in text] == [f"error program: {cause}"]
+    assert checked.code == 0 and f"warning: {cause}" in checked.out
+    assert refused["exit_code"] == 2 and f"{cause}; install OpenSSH's client" in refused["error"]
+
+
 def test_doctor_command_suggests_uv_when_pip_is_not_installed(monkeypatch):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
     monkeypatch.setitem(sys.modules, "pip", None)

@@ -28,7 +28,7 @@ from tests.kits.forks import client
 NOT_PRELOADED = (
     # Importing these has an effect, or reads the variables of the process.
     *("__main__", "cli.program", "front", "hydra_plugins", "executors.node"),
-    *("providers.ec2", "ssh_fallback"),
+    "providers.ec2",
     # These are rarely needed, and would make each fork dearer.
     *("bench", "conformance", "testing", "web", "dashboard"),
 )

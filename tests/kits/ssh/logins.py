@@ -1,7 +1,6 @@
 """A single login, without a cluster."""
 
 import asyncio
-import threading
 
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
@@ -15,14 +14,8 @@ def refusal(address, config):
 
 def said_by(dialer):
     async def log_in():
-        before = set(threading.enumerate())
-        try:
-            async with dialer.run("true"):
-                pass
-        finally:  # asyncssh does not wait for its ProxyCommand, whose end needs this loop.
-            for thread in set(threading.enumerate()) - before:
-                if "waitpid" in thread.name:
-                    await asyncio.to_thread(thread.join, 10)
+        async with dialer.run("true"):
+            pass
 
     try:
         asyncio.run(log_in())

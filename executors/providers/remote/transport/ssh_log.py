@@ -19,7 +19,6 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
 from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginNeeded
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import Hop
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
-    NEW_KEY,
     refused_host_key_fault,
 )
 from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
@@ -42,20 +41,21 @@ _NOISE_LINES = re.compile(
 """Matches the lines of `ssh` that do not help to explain a failure."""
 _NO_SESSION = r"^(?:channel \d+: open failed: .*|exec request failed on channel \d+)"
 _OLD_ALGORITHM = r"no mutual signature algorithm|Skipping \S+ key .* not in PubkeyAccepted"
+_NEW_KEY = "ask the host's administrator for a new one"
 _KEY_FAULTS = {
-    r"^Host key .* revoked by file (.*)": "is revoked by RevokedHostKeys {}; " + NEW_KEY,
+    r"^Host key .* revoked by file (.*)": "is revoked by RevokedHostKeys {}; " + _NEW_KEY,
     r"^Error checking host key .* in revoked keys file (.*)": (
         "cannot be checked against RevokedHostKeys {}; repair that file"
     ),
-    r"host key for .* is marked as (revoked)": "is {} by @revoked in known_hosts; " + NEW_KEY,
-    r"^Bad server host key: (.*)": "is refused ({}); check RequiredRSASize, or " + NEW_KEY,
-    r"^Certificate invalid: (.*)": "has a certificate that is refused ({}); " + NEW_KEY,
+    r"host key for .* is marked as (revoked)": "is {} by @revoked in known_hosts; " + _NEW_KEY,
+    r"^Bad server host key: (.*)": "is refused ({}); check RequiredRSASize, or " + _NEW_KEY,
+    r"^Certificate invalid: (.*)": "has a certificate that is refused ({}); " + _NEW_KEY,
     r"^Certificate signed with (disallowed) algorithm": (
         "has a certificate signed with an algorithm that CASignatureAlgorithms excludes; "
-        "allow it there, or " + NEW_KEY
+        "allow it there, or " + _NEW_KEY
     ),
     r"no matching host key type found. Their offer: (.*)": (
-        "is of type {}, which HostKeyAlgorithms excludes; allow it there, or " + NEW_KEY
+        "is of type {}, which HostKeyAlgorithms excludes; allow it there, or " + _NEW_KEY
     ),
 }
 

@@ -161,7 +161,11 @@ def _ssh_option_args(
         *_supported_options(hop, _FORCED_OPTIONS).items(),
         *_options_for_overridden_home(hop),
     ]
-    options.append(("Ciphers", ",".join(hop.target.sort_ciphers(hop.get("ciphers").split(",")))))
+    ciphers = hop.get("ciphers").split(",")
+    if hop.target.is_bulk:
+        # Prefer AES-GCM for a large transfer, because it needs the least CPU.
+        ciphers.sort(key=lambda name: "-gcm@" not in name)
+    options.append(("Ciphers", ",".join(ciphers)))
     if jumps:
         # Use ProxyCommand, because ProxyJump does not pass our options on: the login to a jump host
         # could prompt, or accept any host key.

@@ -123,23 +123,15 @@ def test_a_plug_in_that_fails_to_load_exits_2_with_a_single_line_error(
     assert "open-sesame" not in out + errors
 
 
-@pytest.mark.parametrize(
-    ("kind", "package", "keys"),
-    [("ssh", "asyncssh", 'hosts = ["a.invalid"]'), ("docker", "docker", 'image = "a"')],
-)
 def test_a_providers_missing_optional_package_is_reported_with_its_install_command(
-    given, capsys, monkeypatch, kind, package, keys
+    given, capsys, monkeypatch
 ):
-    given("", keys, kind)
-    monkeypatch.setitem(sys.modules, package, None)
-    monkeypatch.setenv("PATH", "/nowhere")
+    given("", 'image = "a"', "docker")
+    monkeypatch.setitem(sys.modules, "docker", None)
     assert main(["validate"]) == 0
-    assert (
-        f"warning: {'`ssh`' if kind == 'ssh' else package} is not installed"
-        in capsys.readouterr().out
-    )
+    assert "warning: docker is not installed" in capsys.readouterr().out
     assert main(["up", "--once", "--json"]) == 2
-    assert f"pip install {package}" in json.loads(capsys.readouterr().out)["error"]
+    assert "pip install docker" in json.loads(capsys.readouterr().out)["error"]
 
 
 def test_secrets_are_masked_in_errors_from_a_provider_plugins_optional_methods():

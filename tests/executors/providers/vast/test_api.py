@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import asyncssh
 import pytest
 from msgspec.structs import replace
 
@@ -234,6 +235,18 @@ def test_a_missing_ssh_key_prevents_listing_vast_offers_but_not_destroying_a_mac
 
     assert "set ssh_key" in str(error_of(provider.list_offers, ANY))
     assert provider.destroy_namesake(str(rental.id)) and rental.ended
+    provider.close()
+
+
+@pytest.mark.process
+def test_an_ssh_key_that_needs_converting_prevents_renting_even_with_its_public_key(fake, tmp_path):
+    key = asyncssh.generate_private_key("ssh-ed25519")
+    (tmp_path / "der").touch(0o600)
+    key.write_private_key(tmp_path / "der", "pkcs8-der")
+    key.write_public_key(tmp_path / "der.pub")
+    provider = VastProvider(ssh_key=tmp_path / "der", **fake.settings())
+
+    assert "convert it" in str(error_of(provider.list_offers, ANY))
     provider.close()
 
 

@@ -1,4 +1,4 @@
-"""A provider's key file may have any form that a library reads.  A key that fails is named."""
+"""A provider's key file may have any mode and whitespace.  A key that fails is named."""
 
 import tempfile
 
@@ -6,6 +6,8 @@ import asyncssh
 import pytest
 
 from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.executors.providers.common import key_pairs
+from tests.kits.documents import blocks, shell
 from tests.kits.ssh.configurations import lock
 from tests.kits.ssh.logins import refusal
 
@@ -40,9 +42,8 @@ def own_key(lab):
         lambda key: key.chmod(0o644),
         rewritten(bytes.strip),
         rewritten(lambda data: b"\n" + data.replace(b"\n", b"\r\n")),
-        exported("pkcs8-pem"),
     ],
-    ids=["0644", "no newline", "CRLF", "PKCS#8"],
+    ids=["0644", "no newline", "CRLF"],
 )
 def test_ssh_login_works_with_an_unusually_formatted_key_file_and_leaves_the_file_unchanged(
     lab, own_key, change, tmp_path, monkeypatch
@@ -75,6 +76,35 @@ def test_a_login_error_gives_the_path_of_an_ssh_key_that_is_missing_damaged_or_p
     said = as_a_cloud(lab)
 
     assert said.startswith(f"the key {own_key} {cause}") and "abandon" not in said
+
+
+def test_a_key_that_an_earlier_release_generated_with_asyncssh_is_kept_and_logs_in(lab, own_key):
+    generated = asyncssh.generate_private_key("ssh-ed25519")
+    own_key.write_bytes(generated.export_private_key())
+    (lab.folder / "key.pub").write_bytes(generated.export_public_key())
+
+    key_pairs.ensure_private_key(own_key)
+
+    assert key_pairs.public_key(own_key) == generated.export_public_key().decode().strip()
+    assert as_a_cloud(lab) == ""
+
+
+def test_a_der_key_is_refused_with_advice_and_logs_in_after_the_manuals_conversion(lab, own_key):
+    exported("pkcs8-der")(own_key)
+    page = "docs/reference/machines/ssh.md"
+    [command] = [text for text in blocks(page, "console") if "asyncssh" in text]
+    assert f"{page}#converting-a-key" in as_a_cloud(lab)
+
+    old = own_key.rename(lab.folder / "old")
+    shell(command.removeprefix("$ ").replace("NEW", str(own_key)).replace("OLD", str(old)))
+
+    assert as_a_cloud(lab) == ""
+
+
+def test_a_putty_key_is_refused_with_the_command_that_converts_it(lab, own_key):
+    own_key.write_text("PuTTY-User-Key-File-3: ssh-ed25519\nEncryption: none\n")
+
+    assert f"`puttygen {own_key} -O private-openssh -o NEW`" in as_a_cloud(lab)
 
 
 def test_an_identity_file_that_openssh_cannot_read_gets_advice_to_convert_the_key(lab):
