@@ -195,3 +195,34 @@ def test_a_replay_difference_is_shown_with_preceding_messages_and_node_history(l
     assert "op(2,1) failed after" in led_to_it[-1]
     assert found.before[-1].sequence == found.difference.sequence
     assert {entry.message for entry in found.story} >= {"RunPass", "ExecutorResult"}
+
+
+def as_older_format(log):
+    """Rewrite the trace as format 2, with checksums of the state that no replay would compute."""
+    header, *lines = map(msgspec.json.decode, lines_of(log))
+    for line in lines:
+        line["digest"] = "00000000"
+        for node in filter(None, line.get("nodes", {}).values()):
+            node[-1] += 1
+        for answer in line.get("answers", ()):
+            answer["effect"] = 1
+        if "plan" in line:
+            line["plan"]["actions_sum"] += 1
+    log.write_bytes(sealed(map(msgspec.json.encode, [header | {"version": 2}, *lines])))
+
+
+def test_a_trace_of_an_older_format_replays_without_its_checksums_and_says_so(log):
+    as_older_format(log)
+
+    said = replay(log)
+
+    assert (said.code, said.err) == (0, "")
+    assert f"{len(lines_of(log)) - 1} messages; the trace has an older format" in said.out
+
+
+def test_a_trace_of_an_older_format_is_still_compared_by_the_main_fields_of_its_nodes(log):
+    as_older_format(log)
+
+    number, found = changed(log, "change", "nodes.g-0.0", 7)
+
+    assert (found.difference.line, found.difference.field) == (number, "attempt")

@@ -27,7 +27,7 @@ from cluster_reconciler.actors.trace.format import (
     SubmitAnswer,
     TraceLine,
 )
-from cluster_reconciler.decider import ClusterState, Dispatch, ReconcilePlan
+from cluster_reconciler.decider import ClusterState, Dispatch, ManagedNode, ReconcilePlan
 from cluster_reconciler.decider.state import Absence
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect, Trigger
 from tests.kits.decider.decider_words import ready
@@ -203,6 +203,13 @@ def test_the_state_digest_changes_when_a_node_or_cluster_field_changes(count):
     ]
     digests = {found, *(state_checksums(other, set(nodes))[0] for other in others)}
     assert len(digests) == 1 + len(others)
+
+
+@pytest.mark.parametrize(
+    "field", sorted({*ManagedNode.__struct_fields__} - {"record", "pending", "retry", "progress"})
+)
+def test_the_checksum_of_a_node_covers_each_of_its_fields(field):
+    assert line_of(with_node(**{field: "other"}), NODE).digest != line_of(STATE, NODE).digest
 
 
 def test_equal_node_settings_give_the_same_state_checksum_whether_or_not_it_is_cached(monkeypatch):

@@ -75,28 +75,6 @@ def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
     assert (quick.difference, quick.state) == (None, full.state)
 
 
-def test_a_trace_from_a_release_without_a_limit_on_concurrent_repairs_replays_identically(tmp_path):
-    # given a run without a limit for repairs, in which six nodes are lost at once
-    every = replace(group(count=6), repair_share=1.0)
-    run = Recording(tmp_path / "life.jsonl", shape(every))
-    first = run.begin()
-    run.settle(first)
-    run.tell(UpdateDesired(shape(every, generation=2)))
-    destroys = run.tell(
-        *(NodeObserved(e.node, e.operation.attempt, NodeLost("gone")) for e in first)
-    )
-    assert len(destroys) == 6
-    path = run.close()
-
-    # when its file has no word of that limit, as older versions wrote it
-    path.write_bytes(path.read_bytes().replace(b',"repair_share":1.0', b""))
-
-    header, *items = read_trace(path)
-    replay = Replay(header)
-    assert len(list(replay.run(items))) == replay.compared > 20
-    assert replay.difference is None
-
-
 def test_a_trace_containing_every_message_type_replays_identically(tmp_path):
     path, dice, policy = tmp_path / "life.jsonl", random.Random(4), RetryPolicy(jitter=0.5, seed=9)
     world = SteppingWorld(shape(group(count=4)), retry=policy)

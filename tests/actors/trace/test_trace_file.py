@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from cluster_reconciler.actors.system.mailbox import Delivery
 from cluster_reconciler.actors.trace import writer
 from cluster_reconciler.actors.trace.checksums import state_checksums
 from cluster_reconciler.actors.trace.format import (
@@ -130,10 +130,10 @@ def test_the_trace_reader_returns_the_header_and_messages_that_were_written(path
 
 def test_a_trace_line_is_read_back_with_every_field_unchanged(path):
     traced = begin(path, Trigger())
-    traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
+    traced.add(LOST, replace(handled(2), raised="odd"))
     traced.close()
     _, _, line = read_trace(path)
-    assert line == TraceLine(2, NOW, "driver", LOST, (), "0a1b2c3d", raised="odd")
+    assert line == TraceLine(2, NOW, "driver", LOST, (), "18cd84cd", raised="odd")
 
 
 def test_the_trace_is_flushed_while_it_is_still_open(path):
@@ -285,7 +285,9 @@ def test_a_truncated_trace_is_readable_up_to_the_cut(path):
 
 def test_an_unsupported_trace_format_is_refused_with_both_version_numbers(path):
     path.write_bytes(b'{"type":"header","version":99,"something":"new"}\n')
-    with pytest.raises(TraceVersionError, match="format 99, this program reads format 2") as raised:
+    with pytest.raises(
+        TraceVersionError, match="format 99, this program reads formats 2 to 3"
+    ) as raised:
         list(read_trace(path))
     assert (raised.value.found, raised.value.expected) == (99, TRACE_VERSION)
 

@@ -72,8 +72,8 @@ def test_trace_and_replay_refuse_a_file_that_is_not_a_trace(tmp_path, content, e
     ("damage", "error"),
     [
         (
-            lambda lines: [lines[0].replace(b'"version":2', b'"version":9'), *lines[1:]],
-            (" is a trace of format 9, this program reads format 2; read it with the version of "
+            lambda lines: [lines[0].replace(b'"version":3', b'"version":9'), *lines[1:]],
+            (" is a trace of format 9, this program reads formats 2 to 3; read it with the version of "
             "cluster-reconciler that wrote it (its first line says)"),
         ),
         (lambda lines: [*lines[:3], b"{}\n", *lines[4:]],

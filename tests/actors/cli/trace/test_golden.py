@@ -94,7 +94,7 @@ def test_trace_json_lines_match_the_documented_schema(log):
     said = trace(log, "--json")
     header, *entries = said.out.splitlines()
     decoded = msgspec.json.decode(header, type=HeaderEntry)
-    assert (decoded.run_id, decoded.nodes, decoded.seed, decoded.format) == (7, 2, 11, 2)
+    assert (decoded.run_id, decoded.nodes, decoded.seed, decoded.format) == (7, 2, 11, 3)
     assert (said.code, said.err) == (0, "")
     told = [msgspec.json.decode(line, type=Entry, strict=True) for line in entries]
     assert len(told) + 1 == len(log.read_bytes().splitlines())

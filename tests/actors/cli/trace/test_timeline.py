@@ -179,10 +179,10 @@ def test_a_timeline_has_no_commands_or_variables(log):
 def test_a_trace_of_a_release_is_drawn_with_its_inherited_nodes_and_final_counts(released, log):
     shutil.copy(released, log)
     inherited = next(read_trace(log)).inherited
+    ran, _ = replayed(log, quick=True)
 
-    picture = draw(log)
+    picture = draw(log, code=1 if ran.difference else 0)
 
-    ran, _ = replayed(log)
     assert picture.counters["desired"][-1][1] == ran.status.counts.wanted
     assert picture.counters["ready"][-1][1] == ran.status.counts.ready
     at_start = {one.track for one in picture.drawn if one.begin == 0}
