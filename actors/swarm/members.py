@@ -2,8 +2,8 @@
 
 - Only an attempt with a ticket may join, until it is retired.
 - A member is one session of one attempt.  `Joined` is reported at its first hello.  `Lost` is
-  reported when it leaves, when its process has ended, after the grace without a heartbeat, and
-  after the reconnect grace without a connection.  A retired attempt is not reported as lost.
+  reported when it leaves, after the grace without a heartbeat, and after the reconnect grace
+  without a connection.  A retired attempt is not reported as lost.
 - With `timeout`, a member is only suspected when its grace period ends, because the network may be
   at fault.  It may come back, and is lost when the timeout is over too.  A member that is silent on
   an open local connection is hung, and is lost at once unless most others are silent too.
@@ -268,13 +268,6 @@ class SwarmMembers:
         if identity is not None:
             member = self._members[identity]
             member.connection, member.disconnected_at = None, now
-
-    def handle_process_exit(self, identity: AttemptIdentity, reason: str) -> Lost | None:
-        """Remove a node whose process has exited, and return the `Lost` event to publish.
-
-        Return None if the node has not joined the swarm, or was already removed.
-        """
-        return self._declare_lost(identity, reason) if identity in self._members else None
 
     def reset_timeouts(self, now: datetime) -> None:
         """Reset every node's heartbeat timeout, as if each had been heard from at `now`.

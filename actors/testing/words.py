@@ -4,7 +4,6 @@ The defaults are group `g` of run 7 with one worker on provider `memory`.  Times
 after `T0`.
 """
 
-from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
@@ -153,24 +152,3 @@ def planned(c: SteppingCluster) -> list[NodeAction]:
 def brief(effects: list[PlannedEffect]) -> list[tuple[OperationId, type]]:
     """Return the id and type of each provider call, for short assertions."""
     return [(effect.operation, type(effect.command)) for effect in effects]
-
-
-class Submitting:
-    """A test double that passes each requested provider call to a callback instead of running
-    it.
-    """
-
-    def __init__(self, act: Callable[[PlannedEffect], None]) -> None:
-        self.act = act
-
-    def submit(self, effect: PlannedEffect) -> None:
-        """Pass the requested provider call to the test's callback, `self.act`."""
-        self.act(effect)
-
-
-def closed_queue(_effect: PlannedEffect) -> None:
-    """Raise RuntimeError, as an executor does when it is given work after it was closed.
-
-    Use `Submitting(closed_queue)` as the executor in a test.
-    """
-    raise RuntimeError("queue closed")

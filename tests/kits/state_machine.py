@@ -11,6 +11,7 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
 from tests.kits.decider.decider_words import group, shape
 from tests.kits.driver.planning_counts import Compared, compared_by, planning_of
+from tests.kits.internals import attempt_count
 from tests.proofs.common import stays_silent
 
 NODES = st.sampled_from(("a-0", "a-1", "a-2", "b-0"))
@@ -179,7 +180,7 @@ class Cluster(stateful.RuleBasedStateMachine):
         stays_silent(world, 3_600)
         self.desire(0, 0, "x")
         world.run_until(self._is_home, within=HOME_WITHIN)
-        assert (provider.world.size, world.executors.attempt_count) == (0, 0)
+        assert (provider.world.size, attempt_count(world.executors)) == (0, 0)
 
     def _is_home(self):
         """Converged in truth. The swarm and the listings tell of each machine that is missing, and

@@ -15,6 +15,7 @@ from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from tests.kits.decider.decider_words import group, shape
 from tests.kits.driver.planning_counts import compared_by, planning_of
+from tests.kits.internals import drop_wake_timer
 
 
 class Unwatched(SteppingWorld):
@@ -39,7 +40,7 @@ class Unwatched(SteppingWorld):
         own timer is lost, so that only the tick makes a cycle."""
         for number in range(count):
             if number % 2 == 0:
-                self.cluster.drop_wake_timer()
+                drop_wake_timer(self.cluster)
             self.sleep(31)
 
     def want(self, *what):

@@ -3,10 +3,10 @@
 from datetime import timedelta
 
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.testing.words import JOINED, Submitting, at, group, op, shape
+from cluster_reconciler.actors.testing.words import JOINED, at, group, op, shape
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import LeaseAbsent, StartBootstrap
-from tests.kits.driver.driver_kit import Stepped, texts
+from tests.kits.driver.driver_kit import Stepped, Submitting, texts
 
 
 class Raises(Submitting):

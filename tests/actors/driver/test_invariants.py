@@ -6,6 +6,7 @@ from cluster_reconciler import messages as m
 from cluster_reconciler.actors.testing.cluster import InvariantBroken
 from cluster_reconciler.actors.testing.words import G0, LEASED, op, version
 from tests.kits.driver.driver_kit import Stepped, World, brief
+from tests.kits.internals import drop_wake_timer
 
 
 @pytest.mark.parametrize("cause", [m.Trigger(), m.SafetyTick(), m.DeadlineDue()])
@@ -13,7 +14,7 @@ def test_a_cycle_makes_the_same_plan_whichever_message_has_caused_it(cause):
     world = World()
     world.script.create("g-0").refuse("sold out")
     world.settle()
-    assert world.cluster.drop_wake_timer()
+    assert drop_wake_timer(world.cluster)
     world.cluster.sleep(1)
     assert world.cluster.drive() == []
 

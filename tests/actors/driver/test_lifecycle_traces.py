@@ -11,6 +11,7 @@ import os
 import pytest
 
 from tests.kits.driver.random_life import Life, told
+from tests.kits.internals import attempt_count
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -38,7 +39,7 @@ def test_a_simulated_cluster_recovers_from_random_faults_without_leaking_machine
         wanted = len(world.wanted.nodes)
         assert cluster.state.next_attempt_id - before <= 2 * max(known, wanted) + 2
         assert world.live == {world.identity(node) for node in world.ready}
-        assert world.executors.attempt_count == wanted
+        assert attempt_count(world.executors) == wanted
 
 
 @pytest.mark.slow

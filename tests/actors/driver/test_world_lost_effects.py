@@ -11,6 +11,7 @@ from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.executors.providers.memory import CallKind
 from cluster_reconciler.messages import NodeIntent
 from tests.kits.driver.driver_kit import World, texts
+from tests.kits.internals import attempt_count, operation_count
 
 
 def leases(world):
@@ -157,7 +158,7 @@ def test_scaling_to_zero_removes_both_ready_nodes_and_nodes_that_are_still_start
     world.run(40)
     assert (world.live, world.cluster.converged) == (frozenset(), True)
     assert world.cluster.state.nodes == {}
-    assert (world.executors.attempt_count, world.executors.operation_count) == (0, 0)
+    assert (attempt_count(world.executors), operation_count(world.executors)) == (0, 0)
 
 
 @pytest.mark.parametrize("late_reply", [False, True])

@@ -12,6 +12,7 @@ from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.providers.memory import CallKind
 from cluster_reconciler.messages import ClusterShape, NodeIntent, ProviderLimits
 from tests.kits.driver.driver_kit import World, texts
+from tests.kits.internals import forget_events
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -117,7 +118,7 @@ def test_a_converged_cluster_runs_only_periodic_check_cycles_and_calls_no_provid
     world.settle()
     assert world.cluster.converged
     world.provider.world.forget()
-    world.cluster.forget_events()
+    forget_events(world.cluster)
     passes = world.cluster.passes
     world.run(600)
     assert (world.cluster.passes - passes, world.calls(), world.cluster.events) == (20, (), ())

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.driver.driver_kit import World
 from tests.kits.driver.random_life import Life, told
+from tests.kits.internals import forget_events
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -104,7 +105,7 @@ def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_
         def check_status(message, cluster=life.world.cluster, witness=witness, found=found):
             witness.hear(message)
             witness.follow(cluster.events)
-            cluster.forget_events()
+            forget_events(cluster)
             status = cluster.status()
             stages.update(node.stage for node in status.nodes)
             at_rest = cluster.depth == 0 and not cluster.queued

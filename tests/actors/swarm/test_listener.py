@@ -99,16 +99,6 @@ def test_a_reconnecting_node_replaces_its_old_connection_and_is_not_reported_as_
     assert (listener.is_alive(NODE), world.told) == (True, [JOINED])
 
 
-def test_the_heartbeat_listener_reports_a_node_as_lost_as_soon_as_it_is_told_that_its_process_died(
-    world,
-):
-    listener = world.listen()
-    connected = world.join()
-    listener.process_dead(NODE, "killed by signal 9; last line: bye")
-    assert world.wait_told(2)[1] == ("lost", NODE, "killed by signal 9; last line: bye")
-    assert (receive(connected)["type"], listener.is_alive(NODE)) == ("refused", False)
-
-
 def test_the_heartbeat_listener_disconnects_a_removed_node_and_does_not_let_it_reconnect(
     world,
 ):
@@ -279,6 +269,5 @@ def test_closing_the_heartbeat_listener_frees_its_port_and_all_its_file_descript
         listener.close(DEADLINE)
     with socket.socket() as probe:
         assert probe.connect_ex(("127.0.0.1", port)) != 0
-    listener.process_dead(NODE, "late")
     listener.retire(NODE)
     assert baseline.new_files() == []

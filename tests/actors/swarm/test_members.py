@@ -48,7 +48,6 @@ def members():
     assert "is not known here" in members.hello(1).reason
     members.expect(NODE)
     assert not members.is_alive(NODE)
-    assert members.handle_process_exit(NODE, "never joined") is None
     assert members.hello(1) == JoinAcceptance(Joined(NODE, 5, "me"), None)
     return members
 
@@ -61,28 +60,13 @@ def test_a_node_is_reported_lost_once_and_exactly_when_its_heartbeat_grace_perio
     assert members.check_timeouts(heard + GRACE - MOMENT) == []
     assert members.is_alive(NODE)
     assert members.check_timeouts(heard + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 1)]
-    later = (
-        members.check_timeouts(heard + 2 * GRACE),
-        members.handle_leave(1, ""),
-        members.handle_process_exit(NODE, ""),
-    )
-    assert (later, members.is_alive(NODE)) == (([], None, None), False)
+    later = members.check_timeouts(heard + 2 * GRACE), members.handle_leave(1, "")
+    assert (later, members.is_alive(NODE)) == (([], None), False)
 
 
-@pytest.mark.parametrize(
-    ("end", "reason"),
-    [
-        (lambda members: members.handle_leave(1, "exit 3"), "exit 3"),
-        (lambda members: members.handle_leave(1, ""), "it left"),
-        (
-            lambda members: members.handle_process_exit(NODE, "killed by signal 9"),
-            "killed by signal 9",
-        ),
-    ],
-    ids=["leave", "leave without a reason", "death"],
-)
-def test_a_node_that_has_left_or_died_can_rejoin_only_with_a_newer_session_id(members, end, reason):
-    assert end(members) == Lost(NODE, reason, 1)
+@pytest.mark.parametrize(("given", "reason"), [("exit 3", "exit 3"), ("", "it left")])
+def test_a_node_that_has_left_can_rejoin_only_with_a_newer_session_id(members, given, reason):
+    assert members.handle_leave(1, given) == Lost(NODE, reason, 1)
     assert not members.is_alive(NODE)
     ended = f"session 5 of run 7, node worker-0, attempt 1 has ended: {reason}"
     assert members.hello(2) == JoinRefusal(ended)
@@ -132,7 +116,7 @@ def test_a_deliberately_stopped_node_is_not_reported_lost_and_only_its_replaceme
 ):
     assert (members.retire(NODE), members.retire(NODE)) == (1, None)
     assert (members.is_alive(NODE), members.check_timeouts(START + GRACE)) == (False, [])
-    assert members.handle_process_exit(NODE, "late") is None
+    assert members.handle_leave(1, "late") is None
     for old in (NODE, attempt(0)):
         members.expect(old)
         assert "is over: its token is stale" in members.hello(2, old).reason
@@ -185,7 +169,7 @@ def test_heartbeat_tracking_keeps_only_one_record_for_a_node_replaced_thousands_
 STEPS = st.one_of(
     st.tuples(st.just("admit"), st.integers(0, 2), st.integers(1, 3), st.booleans()),
     st.tuples(st.sampled_from(["heard", "left", "cut"]), st.integers(0, 40)),
-    st.tuples(st.sampled_from(["dead", "retire"]), st.integers(0, 2)),
+    st.tuples(st.just("retire"), st.integers(0, 2)),
     st.tuples(st.just("wait"), st.integers(0, 6)),
 )
 
@@ -219,8 +203,6 @@ def test_heartbeat_tracking_never_reports_the_same_node_process_as_joined_twice_
                 lose(members.handle_leave(connection, ""))
             case ("cut", connection):
                 members.record_disconnect(connection, now)
-            case ("dead", who):
-                lose(members.handle_process_exit(nodes[who], "dead"))
             case ("retire", who):
                 members.retire(nodes[who])
                 alive.discard(nodes[who])

@@ -6,8 +6,8 @@ import pytest
 
 from cluster_reconciler.actors import DriverDied
 from cluster_reconciler.actors.testing.cluster import InvariantBroken
-from cluster_reconciler.actors.testing.words import T0, Submitting, group, shape
-from tests.kits.driver.driver_kit import Stepped
+from cluster_reconciler.actors.testing.words import T0, group, shape
+from tests.kits.driver.driver_kit import Stepped, Submitting
 
 CHECKS = "cluster_reconciler.decider.invariants"
 

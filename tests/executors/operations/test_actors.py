@@ -5,6 +5,7 @@ import pytest
 from cluster_reconciler.executors.operations.executor import Worker
 from cluster_reconciler.messages import EffectError, ExecutorResult, LeaseDestroyed
 from tests.kits.executors_kit import DESTROY, FOUND, Rig, create, effect
+from tests.kits.internals import attempt_count, operation_count
 from tests.kits.log_kit import logged
 
 
@@ -196,8 +197,8 @@ def test_executors_leak_no_operation_records_after_creating_and_destroying_500_m
     for attempt in range(1, 501):
         rig.executors.submit(create(1, attempt))
         rig.executors.submit(effect(2, DESTROY, attempt))
-        most = max(most, rig.executors.operation_count)
+        most = max(most, operation_count(rig.executors))
         rig.executors.retire(attempt)
     assert (len(rig.answers), most) == (1000, 2)
-    assert (rig.executors.attempt_count, rig.executors.operation_count) == (0, 0)
+    assert (attempt_count(rig.executors), operation_count(rig.executors)) == (0, 0)
     assert rig.executors._retired.range_count == 1

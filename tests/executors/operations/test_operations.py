@@ -26,6 +26,7 @@ from tests.kits.executors_kit import (
     create,
     effect,
 )
+from tests.kits.internals import attempt_count, operation_count
 from tests.kits.log_kit import logged
 from tests.kits.waiting import DEADLINE_S
 
@@ -136,7 +137,7 @@ def test_executors_forget_a_finished_node_attempt_and_refuse_further_operations_
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
         assert refuses(rig, create(2, attempt), f"attempt {attempt} is retired")
-    assert (rig.executors.attempt_count, rig.executors.operation_count) == (0, 0)
+    assert (attempt_count(rig.executors), operation_count(rig.executors)) == (0, 0)
 
 
 def test_an_executor_shut_down_during_a_provider_call_still_delivers_the_result(rig):
@@ -144,12 +145,12 @@ def test_an_executor_shut_down_during_a_provider_call_still_delivers_the_result(
 
     def retire():
         rig.executors.retire(1)
-        kept.append((rig.executors.attempt_count, len(rig.executors.running)))
+        kept.append((attempt_count(rig.executors), len(rig.executors.running)))
 
     rig.during(rig.script.create(), retire)
     with logged() as lines:
         rig.submit(create(1))
-    assert (kept, rig.executors.attempt_count, rig.sequences, lines) == ([(1, 1)], 0, [1], [])
+    assert (kept, attempt_count(rig.executors), rig.sequences, lines) == ([(1, 1)], 0, [1], [])
 
 
 def test_closing_executors_waits_for_running_operations_until_the_timeout(rig):
@@ -209,7 +210,7 @@ def test_an_executor_that_crashes_while_shutting_down_is_not_leaked(rig):
 
     rig.during(rig.script.create(), retire_and_die)
     assert rig.run(create(1)) == KILLED
-    assert rig.executors.attempt_count == 0
+    assert attempt_count(rig.executors) == 0
 
 
 def test_failing_to_deliver_a_provider_calls_result_is_logged_and_blocks_no_later_call():
@@ -280,7 +281,7 @@ def test_queued_provider_calls_never_run_after_the_nodes_attempt_ends_or_the_exe
     context.lost("gone")
     assert (rig.sequences, len(rig.observed)) == ([1, 2], heard)
     assert refuses(rig, create(4), why)
-    assert rig.executors.attempt_count == ("closed" in why)
+    assert attempt_count(rig.executors) == ("closed" in why)
 
 
 def test_a_nodes_text_is_redacted_using_only_its_own_secrets(rig):

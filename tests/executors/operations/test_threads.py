@@ -13,6 +13,7 @@ from cluster_reconciler.messages import Disposition, EffectError, LeaseCreated
 from tests.kits.baseline import Baseline
 from tests.kits.executors_kit import Rig
 from tests.kits.executors_kit import create as create_on
+from tests.kits.internals import attempt_count
 from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER, until
 
 
@@ -104,7 +105,7 @@ def test_no_threads_are_left_after_a_hundred_executors_are_used_and_retired(thre
         threads.answer_to(create(1, attempt))
         threads.executors.retire(attempt)
     baseline.wait_for_new_threads_to_end()
-    until(lambda: threads.executors.attempt_count == 0, "no attempts")
+    until(lambda: attempt_count(threads.executors) == 0, "no attempts")
 
 
 def test_closing_executors_returns_the_operations_that_are_still_running(threads):

@@ -10,6 +10,7 @@ import pytest
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
+from tests.kits.internals import attempt_count, operation_count
 
 
 def world_of(count=1, settle=0, retry=NO_JITTER):
@@ -32,7 +33,7 @@ def test_a_killed_executor_neither_duplicates_its_machine_nor_delays_other_nodes
     remove_all(world)
     world.settle()
     assert (world.provider.world.live, world.cluster.state.nodes) == (frozenset(), {})
-    assert (world.executors.attempt_count, world.executors.operation_count) == (0, 0)
+    assert (attempt_count(world.executors), operation_count(world.executors)) == (0, 0)
 
 
 def test_scaling_to_zero_after_a_lost_create_reply_finds_and_destroys_the_machine():
@@ -64,5 +65,5 @@ def test_repeated_start_failures_leak_no_machines_or_executor_records():
     world.provider.script.start().fail_later(times=None)
     world.run_until(lambda: world.cluster.state.next_attempt_id >= 50, within=60)
     assert len(world.provider.world.live) <= 1
-    assert world.executors.attempt_count <= 1
-    assert world.executors.operation_count <= 32
+    assert attempt_count(world.executors) <= 1
+    assert operation_count(world.executors) <= 32

@@ -5,8 +5,17 @@ from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 
-Submitting, brief, closed_queue = words.Submitting, words.brief, words.closed_queue
-lease, version = words.lease, words.version
+brief, lease, version = words.brief, words.lease, words.version
+
+
+class Submitting:
+    """An executor that passes each effect to `act` instead of running it."""
+
+    def __init__(self, act):
+        self.act = act
+
+    def submit(self, effect):
+        self.act(effect)
 
 
 def texts(cluster, *kinds):

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.testing.cluster import DEFAULT_START
 from cluster_reconciler.messages import OperationKind
 from tests.kits.driver.planning_counts import Compared, compared_by, planning_of
+from tests.kits.internals import attempt_count
 from tests.proofs.common import stays_silent
 from tests.proofs.dispatch_points.planting import Fault
 from tests.proofs.dispatch_points.scenarios import SCENARIOS
@@ -161,6 +162,6 @@ def _nothing_is_left(world):
     assert world.ready == wanted, f"ready are {world.ready}, wanted {wanted}"
     owned = {world.identity(node) for node in wanted}
     assert world.live == owned, f"there are machines {world.live}, wanted are {owned}"
-    kept = world.executors.attempt_count
+    kept = attempt_count(world.executors)
     assert kept == len(wanted), f"{kept} attempts are remembered, {len(wanted)} nodes are wanted"
     assert not world.executors.running, f"still running: {world.executors.running}"

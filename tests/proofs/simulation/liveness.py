@@ -12,6 +12,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.system.clock import END_OF_TIME
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.messages import NodeIntent, NodeStage, OperationKind
+from tests.kits.internals import attempt_count
 from tests.proofs.common import stays_silent
 from tests.proofs.simulation.changes import start_named_nodes
 from tests.proofs.simulation.machines import FATE_SPAN
@@ -187,7 +188,7 @@ def _state_is_true(world):
     lied_about = world.live & world.excused - set(map(world.identity, world.cluster.state.nodes))
     assert named == lied_about, f"left are {sorted(lied_about)}, named {sorted(named)}"
     kept = len(ready) if _places(world) is None else len(world.cluster.state.nodes)
-    found = world.executors.attempt_count
+    found = attempt_count(world.executors)
     assert found <= kept, f"the executors remember {found} attempts, {kept} may have a future"
 
 

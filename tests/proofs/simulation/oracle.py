@@ -12,6 +12,7 @@ from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.messages.pools import is_pool_machine_holder
 from tests.kits.driver.planning_counts import planning_of
+from tests.kits.internals import attempt_count
 from tests.proofs.simulation.healthy import Healthy
 from tests.proofs.simulation.world import LAST_MOMENT
 
@@ -135,7 +136,7 @@ class Oracle:
                 f"{node_id} waits for {node.pending.id} until {deadline}, and nobody would notice: "
                 f"the next wake-up is at {wake}"
             )
-        kept, alive = world.executors.attempt_count, len(nodes) + len(world.executors.running)
+        kept, alive = attempt_count(world.executors), len(nodes) + len(world.executors.running)
         assert kept <= alive, f"the executors remember {kept} attempts, {alive} may have a future"
 
     def _table_and_guard_agree(self, node, wanted):

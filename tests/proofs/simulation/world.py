@@ -17,6 +17,7 @@ from cluster_reconciler.messages import (
     NodeObserved,
     kind_of,
 )
+from tests.kits.internals import drop_wake_timer
 from tests.proofs.common import lease_check
 from tests.proofs.simulation import faults
 from tests.proofs.simulation.addresses import Addresses
@@ -164,7 +165,7 @@ class SimulatedWorld(SteppingWorld):
         return pumped
 
     def lose_wake(self):
-        self.wake_lost = self.cluster.drop_wake_timer() or self.wake_lost
+        self.wake_lost = drop_wake_timer(self.cluster) or self.wake_lost
 
     # -- calls ------------------------------------------------------------------------------------
 

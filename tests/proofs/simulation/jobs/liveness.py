@@ -4,6 +4,7 @@ is drained, and nothing may be left."""
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.messages import Drain, OrderNodes
 from cluster_reconciler.messages.addresses import address_references_in, group_of
+from tests.kits.internals import attempt_count
 from tests.proofs.simulation.jobs.schedule import is_job
 from tests.proofs.simulation.liveness import Found, stop_faults
 from tests.proofs.simulation.world import LATE
@@ -54,7 +55,7 @@ def _shown(world):
 def _left(world):
     if world.live or world.cluster.state.nodes:
         return f"left are {sorted({one.node for one in world.live} | {*world.cluster.state.nodes})}"
-    return f"the executors remember {n} attempts" if (n := world.executors.attempt_count) else ""
+    return f"the executors remember {n} attempts" if (n := attempt_count(world.executors)) else ""
 
 
 def _unfinished(world):
