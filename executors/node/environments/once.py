@@ -27,8 +27,13 @@ from cluster_reconciler.executors.node.environments.progress import (
 )
 
 
-def build_environment_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
-    """Build the Python environment that `link` will point to.
+def build_environment_once(
+    link: str,
+    build: Callable[[str], None],
+    secrets: list[str],
+    is_usable: Callable[[str], bool] = is_environment_intact,
+) -> None:
+    """Build the Python environment that `link` will point to, unless `is_usable(link)`.
 
     If another node is already building it, wait and use that build, or raise that build's error.
     """
@@ -36,7 +41,7 @@ def build_environment_once(link: str, build: Callable[[str], None], secrets: lis
     earlier_failure = _mtime_ns(f"{link}.failed")
     prefix = f"{link}.{os.uname().nodename}."
     with hold_build_lock(link, "builds the same Python environment") as is_locked:
-        if is_environment_intact(link):
+        if is_usable(link):
             return
         if _mtime_ns(f"{link}.failed") not in (None, earlier_failure):
             raise BuildFailed(failure.read_text("utf-8"))
@@ -47,14 +52,14 @@ def build_environment_once(link: str, build: Callable[[str], None], secrets: lis
         if is_environment(link):
             log_line(
                 f"the packages in {os.path.realpath(link)} have changed since that environment "
-                "was built; building a new one"
+                "was built, or were never recorded; building a new one"
             )
         elif os.path.islink(link) and "UV_OFFLINE" not in os.environ:
             # The environment was deleted, so rebuild it without uv's cache.  Whatever deleted it
             # may also have damaged the cache, and uv would not notice.
             os.environ.setdefault("UV_NO_CACHE", "1")
         with suppress(FileNotFoundError):
-            # Remove the link to an environment that was deleted or changed.
+            # Remove the link to an unusable environment.  Its folder stays for running nodes.
             os.unlink(link)
         folder = prefix + os.urandom(4).hex()
         try:

@@ -40,8 +40,7 @@ def refresh_version_report(folder: str) -> None:
     """Update an environment's saved list of package versions, after `setup` has installed more
     packages.  Raises OSError.
     """
-    # An environment built by an earlier release has no report to update.  `_read_text` then returns
-    # "", and `json.loads` raises ValueError.
+    # Skip a report that `setup` has deleted or damaged.
     with suppress(ValueError):
         report = json.loads(_read_text(f"{folder}/{REPORT_FILE}"))
         write_version_report(folder, report["python"], set(report["requested"]))

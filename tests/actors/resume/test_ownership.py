@@ -124,18 +124,6 @@ def test_commands_outside_a_project_default_to_the_run_started_in_that_folder_on
     assert chosen_in("plain") is None
 
 
-def test_down_command_asks_for_the_run_name_if_an_older_release_did_not_record_where_the_run_started(
-    user,
-):
-    write("b/cluster.toml", name="b")
-    stored("a/cluster.toml", "old", released=True)
-    os.chdir("b")
-
-    said = user("down", 2)
-
-    assert "run old may have been started here and is still up; `down -r old` ends it" in said
-
-
 def test_down_command_says_how_to_end_a_one_off_job_that_was_started_in_the_same_folder(
     user,
 ):

@@ -82,7 +82,6 @@ ANSWERS = {
     "lock_run": lambda _run: ExitStack(),
     "marks": lambda _run: {},
     "measure_nodes": lambda _identities: {},
-    "old_drains": lambda _run: (),
     "removed_hosts": tuple,
     "silent_nodes": dict,
     "unattended": lambda: NEVER,
@@ -501,9 +500,7 @@ CASES = {
             "checkpoints",
         ),
     ),
-    **dict.fromkeys(
-        ["marks", "old_drains", "removed_hosts", "silent_nodes"], Background(is_polled, "hosts")
-    ),
+    **dict.fromkeys(["marks", "removed_hosts", "silent_nodes"], Background(is_polled, "hosts")),
     "with_capacity": Background(host_is_drained, "hosts"),
     "give_up": Background(host_is_silent, "hosts"),
     "amend_lifecycle": Borrowed(outputs_are_changed),

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.missing_files import _paths_in
 from tests.kits.file_trees import write
 from tests.kits.folder_searches import complete_folder_searches  # noqa: F401
 from tests.kits.ssh.hosts import Lab
@@ -152,9 +151,3 @@ def test_the_hint_after_a_failed_run_command_names_an_option(user, monkeypatch):
     said = user("run --copy . -- sh train.sh", 5)
 
     assert "add --inputs cluster.toml=../cluster.toml" in said
-
-
-def test_the_hint_that_older_keepers_add_to_an_error_is_not_searched_for_paths():
-    hint = "`copy` leaves out what git ignores and what matches `outputs`"
-
-    assert "git" not in _paths_in(f"exited with code 1: cat: a: No such file; {hint}")

@@ -63,17 +63,6 @@ def test_workers_move_to_the_next_provider_with_their_outputs_within_max_unavail
     assert all(life.session.life.resumes for life in world.at["spot"].lives.running)
 
 
-def test_a_drain_of_an_older_release_moves_a_worker_only_to_another_host():
-    world = DrainedLab(workers(1, "lab", "spot"))
-    world.hosts = world.hosts._replace(old_drains=world.hosts.drained)
-
-    assert world.drain_for(MINUTE) == 1
-    assert (world.rentals, world.staying) == (0, ("g-0",))
-
-    step = drains.choose_moves_off_hosts(world.hosts, ["g-0"], *facts_of(world))
-    assert step == ([OrderNodes("move", ("g-0",))], {})
-
-
 def test_workers_keep_running_during_the_next_providers_wait_which_applies_once():
     world = DrainedLab(workers(2, "lab", entry("spot", 2, wait=2 * MINUTE)))
 

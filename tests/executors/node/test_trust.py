@@ -310,20 +310,15 @@ def test_a_named_state_dir_is_used_on_a_disk_that_shows_own_files_as_anothers(
     assert trust.why_file_untrusted(str(tmp_path / "machines")) == THEIRS
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_only_a_pass_of_an_earlier_release_trusts_the_state_directory_of_its_run(
-    tmp_path, monkeypatch, capsys, is_earlier
-):
+def test_a_pass_refuses_a_foreign_state_directory(tmp_path, monkeypatch, capsys):
     state = tmp_path / "state" / "cluster-reconciler"
     state.mkdir(parents=True)
     os.chown(state, OTHER, OTHER)
     monkeypatch.setenv(trust.VARIABLE, "")
     monkeypatch.setenv("SLURM_JOB_ID", "1")
-    if not is_earlier:
-        monkeypatch.setenv("CLUSTER_RECONCILER_PASS_SCRIPT", "script")
 
     words = ["up", "--service", f"--pass-of={state}/runs/1"]
     code = main(words, choose=lambda _: lambda *_: 0)
 
-    assert code == (0 if is_earlier else 2)
-    assert ("is not used" in capsys.readouterr().err) != is_earlier
+    assert code == 2
+    assert "is not used" in capsys.readouterr().err

@@ -1,23 +1,16 @@
-"""The file of drained hosts distinguishes the drains that an older release began."""
+"""The file of the hosts that the user has taken out of service."""
 
 from types import SimpleNamespace
-
-import pytest
 
 from cluster_reconciler.executors.providers.ssh.source import OutOfServiceHosts
 
 
-@pytest.mark.parametrize(
-    ("mark", "old_drains"), [("drained", {"b"}), (None, {"b"}), ("gone", {"a", "b"})]
-)
-def test_a_drain_stays_old_until_its_own_host_is_drained_or_resumed(tmp_path, mark, old_drains):
+def test_a_stored_key_without_states_is_no_host_and_is_dropped_at_the_next_write(tmp_path):
     file = tmp_path / "hosts"
-    file.write_text('{"a":["drained"],"b":["drained"]}')
-    ownership = SimpleNamespace(file_of_run=lambda *_: file)
-    cordons = OutOfServiceHosts(ownership, 1)
+    file.write_text('{"a":["drained"],"a drains to any provider":[]}')
+    cordons = OutOfServiceHosts(SimpleNamespace(file_of_run=lambda *_: file), 1)
+    assert cordons.all() == {"a": "drained"}
 
-    cordons.set(["a"], mark)
+    cordons.set(["b"], "gone")
 
-    reloaded = OutOfServiceHosts(ownership, 1)
-    assert reloaded.old_drains == cordons.old_drains == old_drains
-    assert reloaded.all() == cordons.all()
+    assert file.read_text() == '{"a":["drained"],"b":["gone"]}'
