@@ -19,7 +19,6 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     warn_of_copy_surprises,
     warn_of_uncopied_paths,
 )
-from cluster_reconciler.actors.shapes.checks.kind_choice import validate_and_resolve_kinds
 from cluster_reconciler.actors.shapes.checks.provider_lists import check_provider_lists
 from cluster_reconciler.actors.shapes.checks.rules import check_groups
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
@@ -113,17 +112,14 @@ def _check_group_document(unchecked: Document) -> tuple[Document, CheckedFile]:
 
     Return a copy of the document with the errors and warnings added, and the valid settings.
     """
-    document, checked = validate_and_resolve_kinds(unchecked, _check_groups_and_jobs, lambda _: ())
+    document = unchecked.copy_for_check()
+    checked = CheckedFile(document)
+    check_groups(document, checked)
+    check_jobs(document, checked, is_whole=False)
     check_output_folders(document, checked, refuses=False, is_stored=lambda: False)
     check_inputs(document, checked, takes_over=lambda: False)
     check_requirements(document, checked, is_needed=True)
     return document, checked
-
-
-def _check_groups_and_jobs(document: Document, checked: CheckedFile) -> None:
-    """Run the checks of a `Group(...)` call's settings that need no other groups."""
-    check_groups(document, checked)
-    check_jobs(document, checked, is_whole=False)
 
 
 def to_plain_data(value: object, path: Path, positions: dict[Path, int]) -> object:

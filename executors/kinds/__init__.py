@@ -51,7 +51,7 @@ saved may use one of these names for a plug-in.
 PLUG_IN = "plug-in:"
 """The prefix that selects an installed plug-in over the built-in kind of the same name.
 
-It appears only in stored runs, never in shape files.
+It appears only in stored runs, never in shape files, and lets `down` end such a run.
 """
 
 DEFAULT = ProviderKind("process")

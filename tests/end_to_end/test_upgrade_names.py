@@ -1,12 +1,9 @@
-"""Names of kinds and values of `env` that a later release has given a meaning."""
+"""Plug-ins whose name a later release has given to a built-in kind."""
 
-import json
-import warnings
 from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, LATER_BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
@@ -47,39 +44,17 @@ def on_kind(kind, keys=""):
     return f'[providers.lab]\nkind = "{kind}"\n{keys}\n[groups.w]\nprovider = "lab"\n{NODE}'
 
 
-@pytest.mark.parametrize("kind", sorted(LATER_BUILT_IN))
-def test_a_plug_in_is_chosen_when_the_built_in_provider_of_the_same_name_rejects_the_settings(
-    site, kind
-):
-    loading = loading_of(on_kind(kind, 'queue = "long"'))
+@pytest.mark.parametrize("kind", ["docker", "slurm"])
+def test_a_plug_in_never_replaces_the_built_in_kind_of_its_name(site, kind):
+    faults = loading_of(on_kind(kind, 'queue = "long"')).faults
 
-    assert loading.loaded.providers["lab"] == ProviderEntry(
-        f"plug-in:{kind}", arguments={"queue": "long"}
-    )
-    [notice] = loading.cautions
-    assert notice.is_notice and "providers.lab.queue" in notice.text
+    assert "providers.lab.queue" in [fault.path for fault in faults]
 
 
-def test_a_built_in_provider_is_preferred_to_a_plug_in_of_the_same_name_and_the_user_is_told(
-    site,
-):
-    loading = loading_of(on_kind("slurm"))
+def test_a_plug_in_with_the_name_of_a_built_in_kind_is_selected_by_its_import_path(site):
+    loaded = loading_of(on_kind("site_kinds:make", 'queue = "long"')).loaded
 
-    assert loading.loaded.providers["lab"].kind == "slurm"
-    assert any('kind = "site_kinds:make"' in each.text for each in loading.cautions)
-
-
-def test_a_plug_in_named_docker_never_replaces_the_built_in_docker_provider(site):
-    assert loading_of(on_kind("docker", 'queue = "long"')).loaded is None
-
-
-def test_the_group_class_accepts_settings_for_a_plug_in_that_shares_a_built_in_providers_name(
-    site,
-):
-    with warnings.catch_warnings(action="ignore"):
-        group = Group("w", provider="ec2", image="debian-12", command="work")
-
-    assert (group.shape.image, group.boot.lifecycle) == ("debian-12", None)
+    assert loaded.providers["lab"] == ProviderEntry("site_kinds:make", arguments={"queue": "long"})
 
 
 @pytest.mark.parametrize("kind", [*BUILT_IN, "plug-in:slurm"])
@@ -94,16 +69,3 @@ def test_a_saved_run_keeps_its_plug_in_when_a_release_adds_a_built_in_provider_o
     stored = ProviderEntry("free").to_stored() | {"kind": kind}
 
     assert ProviderEntry.from_stored(ProviderEntry, stored).kind == f"plug-in:{kind}"
-
-
-def test_a_run_on_a_built_in_provider_rejects_a_setting_meant_for_a_plug_in_of_the_same_name(
-    site, tmp_path
-):
-    record = tmp_path / "state/cluster-reconciler/runs/7-abcdef/run.json"
-    record.parent.mkdir(parents=True)
-    run = {"providers": {"lab": ProviderEntry("slurm").to_stored()}}
-    record.write_text(json.dumps({"version": 1, "providers": {}, "record": run}))
-
-    assert loading_of(on_kind("slurm")).loaded.providers["lab"].kind == "slurm"
-    [fault] = loading_of(on_kind("slurm", 'queue = "long"')).faults
-    assert fault.found == '"queue"'

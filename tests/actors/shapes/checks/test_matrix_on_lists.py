@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import asdict
 
 from cluster_reconciler import Group
-from cluster_reconciler.actors.shapes.checks.kind_choice import validate_and_resolve_kinds
 from cluster_reconciler.actors.shapes.checks.rules import check_whole_file_rules
+from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 
@@ -98,6 +98,7 @@ def test_a_check_leaves_the_document_unchanged_for_the_next_check(keys):
     document = read_document(write(keys, LISTED), None)
     before = copy.deepcopy(asdict(document))
 
-    validate_and_resolve_kinds(document, check_whole_file_rules, lambda _: ())
+    checked = document.copy_for_check()
+    check_whole_file_rules(checked, CheckedFile(checked))
 
     assert asdict(document) == before
