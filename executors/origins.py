@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.support.synced import sync_folder, write_synced
+from cluster_reconciler.executors.support.synced import sync_folder, write_atomically
 
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
 OUTPUTS_TO = "outputs"
@@ -143,9 +143,7 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
     with suppress(OSError, AttributeError):
         return os.setxattr(folder, ATTRIBUTE, record)
     path = _origin_file(folder, beside)
-    os.makedirs(os.path.dirname(path), exist_ok=True)
-    write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, record + b"\n")
-    os.replace(f"{path}.new", path)
+    write_atomically(path, record + b"\n", mode=0o600)
     sync_folder(os.path.dirname(path), is_optional=True)
     with suppress(OSError, AttributeError):
         os.removexattr(folder, ATTRIBUTE)

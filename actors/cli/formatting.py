@@ -8,7 +8,7 @@ from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.reports import events
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.text import counted, joined_lines
-from cluster_reconciler.executors.support.durations import format_duration
+from cluster_reconciler.executors.support.durations import format_seconds
 from cluster_reconciler.executors.support.text import join_first_few, shortened
 from cluster_reconciler.messages import WaitKind
 from cluster_reconciler.messages.matrix import row_text
@@ -47,7 +47,7 @@ def describe_drain_waits(status: ClusterStatus, left: timedelta) -> str:
         # Omit "at most ..." if these nodes are only queued behind other nodes, because such a wait
         # has no deadline.
         is_turn = nodes[0].wait_kind in {None, WaitKind.TURN, WaitKind.PARALLEL}
-        limit = "" if is_turn else f", at most {_format_seconds(min(longest, left))}"
+        limit = "" if is_turn else f", at most {_format_rounded_down(min(longest, left))}"
         lines.append(joined_lines(f"waiting for {names}: {reason}{limit}"))
     return "\n".join(lines)
 
@@ -137,18 +137,18 @@ def node_table_row(node: NodeStatus, now: datetime, *, with_values: bool) -> tup
 
     With `with_values`, the node's name is followed by its sweep settings.
     """
-    age = "-" if node.started_at is None else _format_seconds(now - node.started_at)
+    age = "-" if node.started_at is None else _format_rounded_down(now - node.started_at)
     if node.result or node.phase == "queued":
-        age = _format_seconds(node.duration) if node.duration else "-"
+        age = _format_rounded_down(node.duration) if node.duration else "-"
     waits = node.pruned.details if node.pruned else events.waits_for(node)
     if waits and node.until is not None:
-        waits += f", at most {_format_seconds(node.until - now)}"
+        waits += f", at most {_format_rounded_down(node.until - now)}"
     name: str = node.node
     if with_values and node.values:
         name += f" {shortened(row_text(node.values), 40)}"
     return joined_lines(name), _displayed_state(node), str(node.restarts), age, joined_lines(waits)
 
 
-def _format_seconds(span: timedelta) -> str:
+def _format_rounded_down(span: timedelta) -> str:
     """Format a duration, rounded down to whole seconds but to no less than one second."""
-    return format_duration(timedelta(seconds=max(1, int(span.total_seconds()))))
+    return format_seconds(int(span.total_seconds()))

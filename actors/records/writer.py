@@ -14,7 +14,7 @@ from cluster_reconciler.actors.records.format import (
 )
 from cluster_reconciler.actors.records.reader import read_records_file
 from cluster_reconciler.executors.origins import RESULTS
-from cluster_reconciler.executors.support.synced import sync_files, sync_folder, write_synced
+from cluster_reconciler.executors.support.synced import sync_files, sync_folder, write_atomically
 from cluster_reconciler.messages.records import JobRecord
 
 START = ".start"
@@ -114,7 +114,7 @@ def save_kept_records(store: Path, records: Iterable[JobRecord]) -> None:
     """Save the job records that `--resume` keeps beside the new run's state file `store`, where its
     reconciler picks them up.  Raises OSError.
     """
-    _write_atomically(f"{store}{KEPT}", records)
+    _replace_records(f"{store}{KEPT}", records)
 
 
 def save_start_record(store: Path, start: StartRecord) -> None:
@@ -122,7 +122,7 @@ def save_start_record(store: Path, start: StartRecord) -> None:
 
     After a crash, this tells the next reconciler which file of records to append to.
     """
-    _write_atomically(f"{store}{START}", [start])
+    _replace_records(f"{store}{START}", [start])
 
 
 def read_start_record(store: Path) -> StartRecord | None:
@@ -138,8 +138,7 @@ def read_start_record_id(store: Path) -> str:
     return start.id if start else ""
 
 
-def _write_atomically(path: str, records: Iterable[StartRecord | JobRecord]) -> None:
+def _replace_records(path: str, records: Iterable[StartRecord | JobRecord]) -> None:
     """Replace the file at `path` in one step with these run and job records, synced to disk."""
-    write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, b"".join(map(encode_record, records)))
-    os.replace(f"{path}.new", path)
+    write_atomically(path, b"".join(map(encode_record, records)), mode=0o600, make_folder=False)
     sync_folder(os.path.dirname(path), is_optional=True)

@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.state_dir import private_opener
+from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.messages import ShapeError
 
 START_S = 3600.0
@@ -101,13 +101,11 @@ def _write_shape_file(file: Path, content: str, base: Path | None = None) -> Non
 
     `base`, the folder in which the file's relative paths begin, is saved as a symlink beside it.
     """
-    link, draft = file.with_name(BASE_LINK), file.with_suffix(".new")
+    link = file.with_name(BASE_LINK)
     try:
         if base and not link.is_symlink():
             link.symlink_to(base)
-        with open(draft, "w", encoding="utf-8", opener=private_opener) as opened:
-            opened.write(content)
-        draft.replace(file)
+        write_atomically(file, content.encode(), mode=0o600, sync=False, make_folder=False)
     except UnicodeError:
         raise RequestRefused(
             "cannot save the run's settings: an argument is not valid UTF-8; retype the argument"

@@ -108,3 +108,8 @@ def format_duration(value: timedelta) -> str:
     hours, minutes = divmod(minutes, 60)
     parts = ((hours, "h"), (minutes, "m"), (rest, "s"))
     return "".join(f"{number}{unit}" for number, unit in parts if number)
+
+
+def format_seconds(seconds: float) -> str:
+    """Format a duration for a message, rounded to whole seconds and at least one."""
+    return format_duration(timedelta(seconds=max(1, round(seconds))))

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 SINGLY_MAX = 32
@@ -20,17 +21,27 @@ def write_synced(path: Path | str, flags: int, data: bytes) -> None:
         os.close(descriptor)
 
 
-def write_atomically(path: Path | str, data: bytes) -> None:
-    """Create a file and its folder, or raise OSError.  Nobody sees the file partly written, even
-    after a crash or if several processes write it at once.
+def write_atomically(
+    path: Path | str, data: bytes, *, mode: int = 0o666, sync: bool = True, make_folder: bool = True
+) -> None:
+    """Create or replace a file, or raise OSError.  Nobody sees the file partly written, even if
+    several processes write it at once.
+
+    Args:
+        mode: the file's permissions, to which the umask applies.
+        sync: whether to flush the data to disk first, so that a crash cannot leave the file partly
+            written either.  For the replacement itself to survive a crash, call `sync_folder` too.
+        make_folder: whether to create the file's folder if it is missing.
     """
-    os.makedirs(os.path.dirname(path), exist_ok=True)
+    if make_folder:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
     new = f"{path}.{os.urandom(6).hex()}.new"
     try:
-        with open(new, "xb") as file:
+        with open(new, "xb", opener=partial(os.open, mode=mode)) as file:
             file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
+            if sync:
+                file.flush()
+                os.fsync(file.fileno())
         os.replace(new, path)
     finally:
         with suppress(OSError):

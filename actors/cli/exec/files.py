@@ -30,7 +30,7 @@ from cluster_reconciler.actors.control.client.exec import (
 from cluster_reconciler.actors.control.client.selection import matches_run_name_or_id
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
-from cluster_reconciler.actors.system.text import counted, short_name_list
+from cluster_reconciler.actors.system.text import counted, short_name_list, size_text
 
 PROGRESS_S = 0.5
 
@@ -151,7 +151,7 @@ def _copy_summary(done: Sequence[CopyResult], order: _CopyRequest) -> str:
     unchanged = sum(copy.unchanged for copy in done)
     names = [*dict.fromkeys(copy.node for copy in done)]
     way = "to" if order.is_upload else "from"
-    text = f"copied {counted(files, 'file')}, {_format_size(size)}, {way} {short_name_list(names)}"
+    text = f"copied {counted(files, 'file')}, {size_text(size)}, {way} {short_name_list(names)}"
     return f"{text} ({unchanged} unchanged)" if unchanged else text
 
 
@@ -226,7 +226,7 @@ def _show_copy_progress(options: Options, output: Output) -> Iterator[dict[objec
         while not ended.wait(PROGRESS_S):
             size = sum(sizes.copy().values())
             seconds = monotonic() - began
-            text = f"{_format_size(size)} in {seconds:.0f}s, {_format_size(size / seconds)}/s"
+            text = f"{size_text(size)} in {seconds:.0f}s, {size_text(int(size / seconds))}/s"
             output.inform(f"\r{text:<36}", end="", fit=False)
             wipe = f"\r{'':<36}\r"
         output.inform(wipe, end="", fit=False)
@@ -240,10 +240,3 @@ def _show_copy_progress(options: Options, output: Output) -> Iterator[dict[objec
         ended.set()
         if drawing:
             drawing.join(PROGRESS_S)
-
-
-def _format_size(size: float) -> str:
-    for unit, factor in ("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3):
-        if size >= factor:
-            return f"{size / factor:.1f} {unit}"
-    return f"{size:.0f} B"

@@ -47,7 +47,7 @@ from cluster_reconciler.actors.control.client.selection import (
 )
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted, printable, short_name_list, size_text
-from cluster_reconciler.executors.support.durations import FINISH, format_duration
+from cluster_reconciler.executors.support.durations import FINISH, format_duration, format_seconds
 from cluster_reconciler.executors.support.text import join_first_few, shortened
 from cluster_reconciler.messages import WaitKind
 from cluster_reconciler.messages.matrix import row_text
@@ -647,8 +647,8 @@ def _unattended_text(run: RunInfo) -> str:
     if run.finishes_jobs:
         return FINISH
     if run.unattended_left is None:
-        return _format_seconds(run.unattended)
-    return f"{_format_seconds(run.unattended_left)} left" if run.unattended_left else "over"
+        return format_seconds(run.unattended) if run.unattended >= 1 else "0s"
+    return f"{format_seconds(run.unattended_left)} left" if run.unattended_left else "over"
 
 
 def _count_or_question_mark(number: int | None) -> str:
@@ -657,11 +657,7 @@ def _count_or_question_mark(number: int | None) -> str:
 
 def _format_age(since: datetime | None, now: datetime) -> str | None:
     """Format the time from `since` to `now`, such as "2m", or return None if `since` is None."""
-    return None if since is None else _format_seconds(max(1, (now - since).total_seconds()))
-
-
-def _format_seconds(seconds: float) -> str:
-    return format_duration(timedelta(seconds=round(seconds))) if seconds >= 1 else "0s"
+    return None if since is None else format_seconds((now - since).total_seconds())
 
 
 def _usage_cells(node: NodeView) -> dict[str, str | None]:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.support.synced import sync_folder, write_atomically
 
 CLOSED_RETENTION_S = 7 * 24 * 3600
 LAPTOP_RUN_IDS: set[int] = set()
@@ -116,13 +117,9 @@ class RemoteRun(Struct, frozen=True):
         """Save this remote run's settings to a local file, atomically and durably.  Raises
         OSError.
         """
-        from cluster_reconciler.executors.support.synced import sync_folder, write_synced  # noqa: PLC0415
-
         make_private_folder(self.path.parent)
         text = json.dumps(msgspec.to_builtins(self))
-        new = self.path.with_suffix(f".{os.getpid()}")
-        write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
-        new.replace(self.path)
+        write_atomically(self.path, text.encode(), mode=0o600)
         sync_folder(self.path.parent, is_optional=True)
 
     @contextmanager

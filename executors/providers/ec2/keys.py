@@ -12,7 +12,7 @@ from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.common import key_pairs
 from cluster_reconciler.executors.providers.ec2.api import user_action_error
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.support.synced import write_synced
+from cluster_reconciler.executors.support.synced import write_atomically
 
 _BLOCK = re.compile("-BEGIN SSH HOST KEY KEYS-(.*?)-END SSH HOST KEY KEYS-", re.DOTALL)
 # A kernel message can cut a key short in the instance's console output.  Require each key's exact
@@ -88,9 +88,8 @@ class Ec2KeyStore:
         self._notes[instance] = note
         with suppress(OSError):
             make_private_folder(self._folder)
-            new = self._instance_record_path(instance).with_suffix(".new")
-            write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
-            new.replace(self._instance_record_path(instance))
+            path = self._instance_record_path(instance)
+            write_atomically(path, msgspec.json.encode(note), mode=0o600)
 
     def forget(self, instance: str) -> None:
         """Delete the stored AWS account and SSH host key of a destroyed instance."""

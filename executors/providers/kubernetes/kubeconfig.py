@@ -15,6 +15,7 @@ import yaml
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.executors.support.text import join_first_few
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -219,9 +220,7 @@ def _store_file(name: str, text: str) -> str:
     try:
         if not file.exists():
             file.parent.mkdir(0o700, parents=True, exist_ok=True)
-            new = file.with_suffix(f".{os.urandom(4).hex()}")
-            new.write_text(text)
-            new.replace(file)
+            write_atomically(file, text.encode(), sync=False)
     except OSError as error:
         raise _user_error(
             f"{file} cannot be written: {error.strerror}", "set XDG_STATE_HOME"

@@ -6,7 +6,6 @@ the new key finds.
 """
 
 import hashlib
-import os
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
@@ -24,7 +23,7 @@ from cluster_reconciler.executors.providers.vast.api import (
     VastRefused,
     text_field,
 )
-from cluster_reconciler.executors.support.synced import write_synced
+from cluster_reconciler.executors.support.synced import write_atomically
 
 USER = "/api/v0/users/current/"
 TIMEOUT_S, ACCOUNT_RETRY_S = 5.0, 600.0
@@ -67,9 +66,7 @@ class MachineAccounts:
             )
             if machine not in self._gone and (note != old or not file.exists()):
                 make_private_folder(self._folder)
-                new = file.with_suffix(".new")
-                write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
-                new.replace(file)
+                write_atomically(file, msgspec.json.encode(note), mode=0o600)
 
     def record_under_current_account(self, machines: Iterable[str]) -> None:
         """Remember that these machines belong to the Vast.ai account whose API key is in use.

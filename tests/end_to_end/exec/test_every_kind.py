@@ -99,7 +99,7 @@ def test_cp_copies_a_folder_to_a_group_and_back_with_its_names_and_modes(user):
     (inner / "run:1").write_bytes(content := os.urandom(300_000))
     (inner / "run:1").chmod(0o755)
 
-    assert "copied 2 files, 600.0 kB, to w-0, w-1" in user("cp -r data w:").said
+    assert "copied 2 files, 600 kB, to w-0, w-1" in user("cp -r data w:").said
     user("cp", f"w-1:data/{ODD}", "renamed")
 
     assert (user.folder / "renamed/run:1").read_bytes() == content

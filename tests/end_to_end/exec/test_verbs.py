@@ -230,7 +230,7 @@ def test_an_interrupted_cp_keeps_the_old_file_and_can_be_repeated(user):
         str(target / (sync.PARTIAL + sync._short_hash("huge")[:12]))
     )
     with user.at_terminal("cp w-0:huge kept") as terminal:
-        terminal.shows("B/s")
+        terminal.shows("bytes/s")
 
         terminal.process.terminate()
 
@@ -238,7 +238,7 @@ def test_an_interrupted_cp_keeps_the_old_file_and_can_be_repeated(user):
     os.close(another_copy)
     assert (target / "huge").read_text() == "old"
     user("cp w-0:huge kept")
-    assert "4 B, from w-0 (1 unchanged)" in user("cp w-0:huge kept").said
+    assert "4 bytes, from w-0 (1 unchanged)" in user("cp w-0:huge kept").said
     assert {one.name: one.read_text() for one in target.iterdir()} == {"huge": "new\n"}
 
 

@@ -10,7 +10,6 @@ from functools import partial
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
-from cluster_reconciler.executors.providers.remote.agent.outage_timeout import format_seconds
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, RemoteRunner
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
@@ -28,6 +27,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 from cluster_reconciler.executors.providers.remote.machines.timers import max_job_seconds
 from cluster_reconciler.executors.providers.remote.transport.channel import ReachPhase
 from cluster_reconciler.executors.support.background import NO_LIMIT
+from cluster_reconciler.executors.support.durations import format_seconds
 from cluster_reconciler.messages import (
     AttemptIdentity,
     Disposition,
