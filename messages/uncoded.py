@@ -151,14 +151,6 @@ def event_code_from_text(kind: str, text: str) -> Step:
     return next((step for step, words in steps.items() if re.match(words, text)), Step.OTHER)
 
 
-def is_silent_host_warning(warning: str) -> bool:
-    """Return whether this warning is about an unresponsive SSH host that nodes are waiting for.
-
-    The text has to be matched when it comes from an older version of the reconciler.
-    """
-    return "`hosts gone " in warning
-
-
 def is_unknown_request_error(error: str) -> bool:
     """Return whether an older reconciler has refused a request that it does not know."""
     return error.startswith("the reconciler does not understand the request")

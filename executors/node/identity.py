@@ -62,7 +62,7 @@ def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
             return _update_host_record(best, records[best], facts)
         for folder, record in records.items():
             if _has_process_here(folder, facts) or (
-                not record and _is_own_legacy_folder(folder, named, facts, names)
+                not record and _is_own_unrecorded_folder(folder, named, facts, names)
             ):
                 # This host's nodes are in this folder, so use it even if another host has already
                 # recorded itself as the owner.
@@ -125,9 +125,12 @@ def _has_process_here(folder: str, facts: Facts) -> bool:
     return bool(paths and pids_by_marked_folder(paths))
 
 
-def _is_own_legacy_folder(folder: str, named: str, facts: Facts, names: Collection[str]) -> bool:
-    """Guess whether `folder` is this host's state folder.  Old releases did not record which host a
-    folder belongs to.
+def _is_own_unrecorded_folder(
+    folder: str, named: str, facts: Facts, names: Collection[str]
+) -> bool:
+    """Guess whether `folder` is this host's state folder, although it does not name its host.
+
+    Its record may be damaged, may have failed to be written, or an old release may have kept none.
 
     Either sign is enough:
 

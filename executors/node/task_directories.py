@@ -111,9 +111,8 @@ def reset_after_task(folder: str, take: Callable[[list[str]], None]) -> None:
             "cannot reset the machine: the list of files that `setup` created is missing or damaged"
         )
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
-    # The record of release 0.9.0 or earlier has no ctimes.
-    ctimes, since = left_by_setup.get("ctimes", {}), delivered_at(folder, CODE)
-    programs = left_by_setup.get("programs", {})
+    ctimes, programs = left_by_setup["ctimes"], left_by_setup["programs"]
+    since = delivered_at(folder, CODE)
     layer = PackageBuildRecord(machine)
     seen: set[str] = set()
     task_files, relinked = [], []

@@ -283,7 +283,6 @@ CASES = {
 OLDER_READERS = {
     uncoded.cause_in_event,
     uncoded.is_old_dropped_lines_marker,
-    uncoded.is_silent_host_warning,
 }
 OLDER_WAITS = """
     SCHEDULER NEVER_STARTS CORDONED_SLOT SLOT CORDONED_GPUS GPUS PARALLEL RESTART GANG FETCH POLL

@@ -14,7 +14,6 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, Ru
 from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.control.client.connection import ANSWER_TIMEOUT_S, Connection
 from cluster_reconciler.actors.control.client.launch import run_subcommand_for_report
-from cluster_reconciler.actors.control.client.teardown import silent_host_warnings
 from cluster_reconciler.actors.control.errors import (
     ControlError,
     NoAnswer,
@@ -160,7 +159,7 @@ class _NodeMoveWaiter:
                 )
             if self._time_left(limit) <= 0:
                 raise NotReady(f"timed out; {full}", status)
-            texts = [*silent_host_warnings(status), *_provider_delay_messages(there, status)]
+            texts = [*(status.silent_hosts or ()), *_provider_delay_messages(there, status)]
             if jobs := [
                 node.node for node in there if node.is_job and node.state in _BUSY_JOB_STATES
             ]:

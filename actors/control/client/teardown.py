@@ -26,7 +26,6 @@ from cluster_reconciler.actors.logs.segments import RotatedLogReader
 from cluster_reconciler.executors.support.durations import checked_duration, format_duration
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import Step
-from cluster_reconciler.messages.uncoded import is_silent_host_warning
 
 PROGRESS_EXTENSION_S = 60.0
 """The extra seconds that a run's shutdown is allowed each time it makes progress, by downloading
@@ -182,16 +181,9 @@ def _reconciler_state(
     return _ReconcilerState.ABSENT
 
 
-def silent_host_warnings(status: RunStatus) -> list[str]:
-    """Return those of the run's warnings that report an unreachable host."""
-    if status.silent_hosts is None:
-        return [text for text in status.warnings if is_silent_host_warning(text)]
-    return list(status.silent_hosts)
-
-
 def _unreachable_host_warnings(run: Connection) -> list[str]:
     with suppress(ControlError):
-        return silent_host_warnings(run.status())
+        return list(run.status().silent_hosts or ())
     return []
 
 

@@ -31,8 +31,8 @@ PROCESSES_FILE = "processes.json"
 PROCESS_ROLES = ("keeper", "command", "shim", "agent")
 """The roles of a node's processes, as keys of `processes.json`.
 
-The keys "shim" (the node's topmost process) and "agent" (an alias of "keeper") remain for
-compatibility with version 0.1.0.
+"shim" is the node's topmost process.  "agent" is an alias of "keeper", which the benchmark reads
+from a node's details in every release that it compares.
 """
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "afs")
 

@@ -305,7 +305,6 @@ class GangJobs:
             ended, why = "", job.note
         unfit = job.host if job.script_exit_code == NO_SCONTROL else ""
         # The batch script reports an error as "@HOST message", where HOST is the faulty host.
-        # Scripts from older releases omit "@HOST".
         if why.startswith("@"):
             unfit, _, why = why[1:].partition(" ")
         for index, offset in enumerate(job.tags[GANG].split(",")):

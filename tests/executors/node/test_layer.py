@@ -495,11 +495,3 @@ def test_poetrys_ranges_of_pythons_are_understood():
     for wanted in met + unmet:
         clauses = poetry_python_constraints(f"[tool.poetry.dependencies]\npython='{wanted}'")
         assert is_in_range((3, 10, 4), ",".join(clauses)) == (wanted in met), wanted
-
-
-def test_a_keeper_of_an_earlier_release_is_refused(host):
-    host.package()
-    task = host.task()
-    task.words[-1] = "conda,"
-
-    assert "does not support `install`" in task.build().error

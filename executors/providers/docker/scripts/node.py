@@ -229,16 +229,12 @@ def _save_before_stop_script(spec: Spec, opening: Sequence[str]) -> list[str]:
     """Return shell lines that save the `before_stop` hook as a script, for the container to run
     when the node stops.
 
-    The script begins with the lines in `opening`.  If the container is too old to support the hook,
-    the user gets a warning.
+    The script begins with the lines in `opening`.
     """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
     run = f"exec $cr_apart {environment.run_command_script(spec, line)} 3>&-"
     script = "\n".join([f"# {round(seconds * 100)}", *opening, run])
-    return [
-        "command -v cr_start_before_stop >/dev/null || cr_say before-stop unknown",
-        f"(umask 77; printf '%s\\n' {quote(script)} >{FOLDER}/before_stop)",
-    ]
+    return [f"(umask 77; printf '%s\\n' {quote(script)} >{FOLDER}/before_stop)"]
 
 
 def parse_linux_signal(text: str) -> tuple[int, str]:

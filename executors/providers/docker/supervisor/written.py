@@ -20,12 +20,10 @@ class WrittenFileDetector:
 
     def __init__(self, disk: ContainerDisk) -> None:
         found = disk.read_state_file("found")
-        # The file `found` is written as the job's first try starts, so its mtime is that start
-        # time.  Containers from older releases have only the file `before`.
-        dated = found or disk.read_state_file("before")
         words = fsdecode(found.data).split("\0") if found else []
         self._disk = disk
-        self._began = dated.changed if dated else 0.0
+        # The file `found` is written as the job's first try starts, so its mtime is that time.
+        self._began = found.changed if found else 0.0
         self._files = {word.removeprefix("./") for word in words if word.startswith("./")}
         self._complete = [word.removeprefix("/") for word in words if word.startswith("/")]
 

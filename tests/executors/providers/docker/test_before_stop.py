@@ -65,16 +65,3 @@ def test_a_hanging_docker_before_stop_hook_is_killed_in_time_to_send_sigterm(
     late = f"web-0: `before_stop` was killed after {limit} s; if it needs longer, raise stop_time"
     assert warnings == [late]
     assert "TERM" in node.lines
-
-
-def test_a_warning_says_the_before_stop_hook_will_not_run_in_a_container_made_by_an_older_release(
-    make, monkeypatch
-):
-    earlier = lives.FIRST_PROCESS.replace("cr_start_before_stop", "cr_other_name")
-    monkeypatch.setattr(lives, "FIRST_PROCESS", earlier)
-
-    with logged("WARNING", "{message}") as warnings:
-        Lives(make()).live(1, "true", before_stop="true").end()
-
-    [warning] = warnings
-    assert "`before_stop` will not run, because an earlier release has made its" in warning
