@@ -1,7 +1,31 @@
-"""Quotes user input in error messages, and suggests corrections for misspelt words."""
+"""Decodes users' files, quotes their input in error messages, and corrects misspelt words."""
 
 import json
 from collections.abc import Iterable, Sequence
+
+SAVE_AS_UTF8 = "save the file as UTF-8"
+
+
+class NotUtf8(ValueError):
+    """Raised if a file is not UTF-8 text.  The message omits the content, which may be secret."""
+
+    def __init__(self, before: str, byte: int) -> None:
+        super().__init__("the file is not UTF-8 text")
+        self.before = before
+        """The text before the first wrong byte."""
+        self.byte = byte
+
+
+def decode_file(content: bytes) -> str:
+    """Return the text of a user's file.  Raises NotUtf8."""
+    try:
+        text = content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise NotUtf8(error.object[: error.start].decode(), error.object[error.start]) from None
+    # UTF-16 without a byte order mark can be valid UTF-8, with a NUL beside each letter.
+    if "\0" in text:
+        raise NotUtf8(text.partition("\0")[0], 0)
+    return text
 
 
 def printable(text: str) -> str:

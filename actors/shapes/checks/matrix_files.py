@@ -136,7 +136,7 @@ def matrix_file_conflicts(
 
 def _values_from_stored_run(document: Document, path: Path, files: MatrixFiles) -> list[str]:
     """Return the file names that an existing run has saved for this matrix variable, if any."""
-    from cluster_reconciler.actors.shapes.checks.stored_rows import stored_rows  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.shapes.checks.stored_inputs import stored_rows  # noqa: PLC0415  # slow
 
     rows = stored_rows(document, (*path, "files"), files)
     if rows:

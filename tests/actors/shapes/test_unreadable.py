@@ -57,12 +57,16 @@ def test_a_shape_file_name_with_a_nul_character_is_reported():
             "1:1: expected a text in UTF-8, found the byte 0xff; save the file as UTF-8",
         ),
         (
+            "run_id".encode("utf-16-le"),
+            "1:2: expected a text in UTF-8, found the byte 0x00; save the file as UTF-8",
+        ),
+        (
             b" " * (1024 * 1024 + 1),
             "expected a file of at most 1024 KiB, found a larger one",
         ),
         (b"", "expected a shape with groups, found an empty file"),
     ],
-    ids=["not_utf_8", "utf_16", "huge", "empty"],
+    ids=["not_utf_8", "utf_16", "utf_16_without_mark", "huge", "empty"],
 )
 def test_unusable_shape_file_content_gives_the_same_error_in_toml_yaml_and_json(
     suffix, content, told

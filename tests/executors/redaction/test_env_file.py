@@ -41,9 +41,9 @@ def test_env_file_parses_comments_quotes_escapes_and_variable_expansion(text, va
     assert parse_env_file(text.encode(), OUTER)["A"] == value
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end):
+def test_env_file_parses_equally_with_a_byte_order_mark_and_each_line_ending(encoding, end):
     assert parse_env_file(f"A=ä{end}B='b'{end}".encode(encoding), {}) == {"A": "ä", "B": "b"}
 
 
@@ -60,7 +60,7 @@ def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end)
         (b"A=${hunter2}", "set neither"),
         (b"A=$OUTER/hunter2", "write ${NAME}"),
         (b"A=hunter2\xe4", "not UTF-8"),
-        (b"A=hunter2\0", "NUL"),
+        (b"A=hunter2\0", "not UTF-8"),
     ],
 )
 def test_env_file_errors_give_the_line_number_without_quoting_its_content(line, cause):
@@ -68,6 +68,14 @@ def test_env_file_errors_give_the_line_number_without_quoting_its_content(line, 
         parse_env_file(b'FIRST="1\r\n2"\r\n' + line, OUTER)
 
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_an_env_file_in_utf_16_is_refused(encoding):
+    with pytest.raises(BadEnvLine) as raised:
+        parse_env_file("A=hunter2".encode(encoding), {})
+
+    assert str(raised.value) == "line 1: the file is not UTF-8 text; save the file as UTF-8"
 
 
 def test_env_file_variable_expansion_is_limited_in_size():

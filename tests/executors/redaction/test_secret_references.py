@@ -70,6 +70,12 @@ def test_a_secret_cannot_be_read_from_a_folder_a_pipe_a_large_file_or_a_binary_f
         resolve(f"file:{tmp_path / name}")
 
 
+def test_a_byte_order_mark_is_no_part_of_a_secret(tmp_path):
+    (tmp_path / "key").write_text("the-secret\r\n", "utf-8-sig")
+
+    assert resolve(f"file:{tmp_path}/key") == "the-secret"
+
+
 def test_secrets_read_from_environment_variables_are_hidden_from_repr_and_str(monkeypatch):
     monkeypatch.setenv("KEY", "the-secret")
     resolved = resolve_env({"KEY": "env:KEY", "GREETING": "hello"})

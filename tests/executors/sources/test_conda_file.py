@@ -27,7 +27,7 @@ prefix: C:\\Users\\me\\envs\\paper
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_an_exported_file_reaches_the_nodes_without_its_name_and_prefix(tmp_path, encoding):
     (tmp_path / "env.yaml").write_text(EXPORTED, encoding, newline="\r\n")
     (tmp_path / "more.txt").write_text("tiny\n")

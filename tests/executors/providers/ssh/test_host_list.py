@@ -98,16 +98,21 @@ MPI = "# Räume\n\ngpu1 slots=8 max_slots=8\ngpu[2-3]\tslots = 2 labels=old, sma
     [
         MPI,
         MPI.replace("\n", "\r\n").encode("utf-8-sig"),
-        MPI.encode("utf-16"),
-        MPI.encode("cp1252"),
     ],
-    ids=["plain", "windows", "utf-16", "cp1252"],
+    ids=["plain", "windows"],
 )
 def test_hosts_from_a_hosts_file_are_added_to_those_in_the_shape_file(read, content):
     loading = read("hosts = ['login']\nhosts_file = 'hosts'", file=content)
 
     old = [SshHost(name, 2, labels=("old", "small")) for name in ("gpu2", "gpu3")]
     assert hosts_of(loading) == ["login", SshHost("gpu1", 8), *old, SshHost("cpu", 2)]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_a_hosts_file_in_another_encoding_is_refused(read, encoding):
+    [fault] = read("hosts_file = 'hosts'", file=MPI.encode(encoding)).faults
+
+    assert (fault.expected, fault.hint) == ("a host file in UTF-8", "save the file as UTF-8")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,125 @@
+"""Finds what a run has read from its files, for a takeover while those cannot be read.
+
+A disk that is not mounted, or a file in another encoding, must not leave the run's machines without
+a reconciler.
+"""
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.fleet import SshHost
+from cluster_reconciler.executors.kinds.key import Path, Values
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.support.text import printable
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import MatrixFiles, Rows
+
+_DAMAGE = LookupError, TypeError, msgspec.ValidationError
+
+
+def stored_rows(
+    document: Document,
+    path: Path,
+    source: MatrixFiles | str,
+    remedy: str = "restore the source, since tasks that have not started may need it",
+) -> Rows:
+    """Return the matrix rows that an existing run has saved, for when `source` is unreadable.
+
+    `source` is a file pattern or the path of a CSV file.  If there is a run to take over, add a
+    notice at `path`.  Otherwise return no rows.
+    """
+    key = "matrix_table" if isinstance(source, str) else "matrix_files"
+    for group in _stored_groups(document):
+        with suppress(*_DAMAGE):
+            if group["boot"]["lifecycle"][key] == msgspec.to_builtins(source):
+                rows = msgspec.convert(group["matrix"], Rows)
+                cause = (
+                    "the source of the matrix cannot be read now, so the run keeps the tasks that "
+                    "it has"
+                )
+                document.add_notice(path, f"{cause}; {remedy}")
+                return rows
+    return ()
+
+
+def with_stored_hosts(document: Document, path: Path, settings: Values) -> Values:
+    """Return the settings of the provider at `path`, with the hosts that an existing run has saved
+    if its `hosts_file` is unreadable.  The error about that file then becomes a notice.
+    """
+    from cluster_reconciler.executors.providers.ssh import host_list  # noqa: PLC0415  # slow
+
+    key_path, file = (*path, "hosts_file"), settings["hosts_file"]
+    try:
+        host_list.read_host_file_text(file)
+    except host_list.HostsError as error:
+        for shape_file in _stored_shape_files(document):
+            with suppress(*_DAMAGE):
+                stored = shape_file["providers"][path[-1]]
+                if stored["hosts_file"] == file:
+                    hosts = msgspec.convert(stored["hosts"], tuple[str | SshHost, ...])
+                    cause = "the host file cannot be read now, so the run keeps its hosts"
+                    document.clear_findings_at(key_path)
+                    document.add_notice(key_path, printable(f"{cause}; {error}"))
+                    return {**settings, "hosts": hosts}
+    return settings
+
+
+def stored_requirements(
+    document: Document, group_id: str, file: str
+) -> tuple[str, tuple[str, ...]] | None:
+    """Return the digest and the local packages that an existing run has saved for a group whose
+    `requirements` are `file`, or None if there is no such run to take over.
+    """
+    for group in _stored_groups(document):
+        for on_provider in group, *group.get("providers", ()):
+            with suppress(*_DAMAGE):
+                stored = on_provider["boot"]["lifecycle"]
+                if (group["group_id"], stored["requirements"]) == (group_id, file):
+                    return stored["requirements_digest"], tuple(stored.get("install", ()))
+    return None
+
+
+def with_stored_requirements(document: Document, spec: RunNodeGroupSpec) -> RunNodeGroupSpec:
+    """Return `spec` with what an existing run has read from its `requirements`, if those cannot be
+    read now.  Another digest would restart the group's nodes.
+    """
+    from cluster_reconciler.executors.sources.requirements import UNREADABLE  # noqa: PLC0415  # slow
+
+    lifecycle = spec.boot.lifecycle
+    if lifecycle is None or lifecycle.requirements_digest != UNREADABLE:
+        return spec
+    if (stored := stored_requirements(document, spec.group_id, lifecycle.requirements)) is None:
+        return spec
+    lifecycle = replace(lifecycle, requirements_digest=stored[0], install=stored[1])
+    return replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
+
+
+def _stored_groups(document: Document) -> Iterator[dict[str, Any]]:
+    for shape_file in _stored_shape_files(document):
+        with suppress(*_DAMAGE):
+            yield from shape_file["shape"]["groups"]
+
+
+def _stored_shape_files(document: Document) -> Iterator[dict[str, Any]]:
+    """Yield what was last applied from the document's file to each run that it may take over.
+
+    The layout is duplicated from `control.run_dir.folder`, which this package may not import.
+    """
+    with suppress(OSError, ProviderError):
+        runs = default_state_dir().glob("runs/*/store.json") if document.may_take_over else ()
+        for store in runs:
+            # Skip a damaged `run.json`.  Any subcommand that needs that file reports the damage.
+            with suppress(OSError, ValueError, AttributeError, *_DAMAGE):
+                record = json.loads(store.with_name("run.json").read_bytes())
+                # Releases up to 0.11.0 nested the record.
+                record = record.get("record", record)
+                if os.path.samefile(record["file"], document.file):
+                    yield record["files"][record["file"]]
