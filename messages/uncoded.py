@@ -6,8 +6,7 @@ not be updated when a text is reworded.
 """
 
 import re
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from cluster_reconciler.messages.codes import Step, WaitKind
 
@@ -76,49 +75,9 @@ _STEPS = {
 example, a "stage" event with the text "its turn has come" gets `Step.LEFT_QUEUE`.
 """
 
-_USER_WORDING = {
-    # Remove these two prefixes from messages.  They only say how a node's end was noticed, and the
-    # real cause follows them.
-    "the node is lost: ": "",
-    "it left the swarm: ": "",
-    "the provider says that the lease is gone": "its provider says that its machine is gone",
-    "the lease has had no endpoint for ": "its machine had no address within ",
-    "the node has not joined the swarm and been handed over for ": "it did not connect within ",
-    "the bootstrap closed before the node joined the swarm": "its start ended before it connected",
-    "the bootstrap was cancelled": "its command was stopped",
-    "the node to join the swarm": "the node to connect",
-    "its boot checks": "its checks",
-    "its hand-over": "the end of its start",
-    "the next pass": "its turn",
-    "an earlier call of this attempt": "an earlier call",
-    "the attempt has failed already": "it has failed already",
-}
-
 _COMMAND = "; its command: "
 _OUTPUT = "; its last output: "
 _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` ")
-
-
-def make_user_text_translator(
-    stages: Mapping[Any, str], calls: Mapping[Any, str]
-) -> Callable[[str], str]:
-    """Return a function that turns internal failure and status messages into wording for users.
-
-    `stages` gives the wording for each step of a node's startup, and `calls` for each kind of
-    provider call.
-
-    The internal messages themselves must not change.  Recorded runs are replayed against checksums
-    that cover them, and scripts read them in the status field `waits_for`.
-    """
-    shown = _USER_WORDING | {
-        **{f"the bootstrap failed: {stage}": text for stage, text in stages.items()},
-        **{f", its bootstrap is at {at}": f", last step: {text}" for at, text in stages.items()},
-        **{f"{kind} had no answer": f"the provider did not {do}" for kind, do in calls.items()},
-        **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in calls.items()},
-    }
-    # Keep the pattern as a string, so that its slow compilation happens only on first use.
-    parts = "|".join(map(re.escape, shown))
-    return lambda text: re.sub(parts, lambda match: shown[match[0]], text)
 
 
 def wait_kind_of(text: str) -> WaitKind:
@@ -131,15 +90,6 @@ def wait_kind_of(text: str) -> WaitKind:
 def reason_in_queue(text: str) -> str:
     """Return why a node is queued, given its status text, without the prefix "the scheduler: "."""
     return text.removeprefix(_SCHEDULER)
-
-
-def without_operation_id(text: str) -> str:
-    """Remove a trailing internal id, such as ", op(4,2)", from a node's status text before showing
-    it to the user.
-
-    The machine-readable field `waits_for` keeps the id, because scripts may rely on it.
-    """
-    return text.partition(", op(")[0]
 
 
 def event_code_from_text(kind: str, text: str) -> Step:

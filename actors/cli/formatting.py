@@ -39,7 +39,7 @@ def describe_drain_waits(status: ClusterStatus, left: timedelta) -> str:
     """
     alike: dict[str, list[NodeStatus]] = {}
     for node in status.nodes:
-        alike.setdefault(events.waits_for(node) or "its turn", []).append(node)
+        alike.setdefault(node.waits_for or "its turn", []).append(node)
     lines = []
     for reason, nodes in alike.items():
         names = join_first_few([node.node for node in nodes])
@@ -140,7 +140,7 @@ def node_table_row(node: NodeStatus, now: datetime, *, with_values: bool) -> tup
     age = "-" if node.started_at is None else _format_rounded_down(now - node.started_at)
     if node.result or node.phase == "queued":
         age = _format_rounded_down(node.duration) if node.duration else "-"
-    waits = node.pruned.details if node.pruned else events.waits_for(node)
+    waits = node.pruned.details if node.pruned else node.waits_for or ""
     if waits and node.until is not None:
         waits += f", at most {_format_rounded_down(node.until - now)}"
     name: str = node.node

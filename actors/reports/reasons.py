@@ -1,29 +1,21 @@
-"""Rewords the internal reasons for failures and waits in terms that users know."""
+"""Turns the reason for a failure into its short cause, and into an event."""
 
 from datetime import datetime
-from functools import lru_cache
 
 from cluster_reconciler.actors.reports.event_kinds import EventDraft, EventKind
-from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
 from cluster_reconciler.messages.uncoded import (
     event_code_from_text,
     is_end_of_command,
-    make_user_text_translator,
     split_reason,
 )
 
-in_known_words = lru_cache(maxsize=1024)(make_user_text_translator(STAGES, OPERATIONS))
-"""Replaces internal names of stages and operations in a text by plain words.  It is cached, because
-failures and waits repeat.
-"""
-
 
 def short_failure_cause(reason: str) -> str:
-    """Shorten the failure message `reason` to its cause, worded for the user.
+    """Shorten the failure message `reason` to its cause.
 
     A full message may also quote the command that failed and its output.  Those parts are dropped.
     """
-    return cause_and_details(reason)[0]
+    return split_reason(reason).cause
 
 
 def with_lease_id(cause: str, lease_id: str | None) -> str:
@@ -31,15 +23,6 @@ def with_lease_id(cause: str, lease_id: str | None) -> str:
     if lease_id is None or lease_id in cause:
         return cause
     return f"{cause}; its id at the provider: {lease_id}"
-
-
-def cause_and_details(reason: str) -> tuple[str, str]:
-    """Split the text of a failure into (cause, details).
-
-    The cause is worded for the user.  The details are the command that failed and what it printed.
-    """
-    cause, details = split_reason(reason)
-    return in_known_words(cause), details
 
 
 def failure_event(
@@ -50,7 +33,7 @@ def failure_event(
     `restarts` is the number of restarts so far.  `restart_at` is the time of the next restart, or
     None if there will be none.
     """
-    cause, details = cause_and_details(reason)
+    cause, details = split_reason(reason)
     if not is_end_of_command(cause):
         cause = f"failed: {cause}"
     after = (
@@ -67,7 +50,7 @@ def retry_event(reason: str, due: datetime | None, at: datetime) -> EventDraft:
 
     `at` is the time of the event.  `due` is the time of the retry, if known.
     """
-    cause, details = cause_and_details(reason)
+    cause, details = split_reason(reason)
     after = "" if due is None else f", next try in {format_delay(due, at)}"
     kind = EventKind.RETRY
     return EventDraft(

@@ -68,12 +68,12 @@ def startup_wait(
     boot, facts = node.record.desired.boot, node.record.bootstrap
     stage = facts.last_stage if facts is not None else None
     if stage is BootstrapStage.BOOT_CHECKING:
-        text, limit = "its boot checks", verify_commands_timeout(boot)
+        text, limit = "its checks", verify_commands_timeout(boot)
     elif stage is BootstrapStage.SWACTOR_STARTING and boot.ready is not None:
         ready = ready_check_for_node(boot.ready, node.record.logical_node_id)
         text, limit = _ready_check_text(ready), ready.timeout
     else:
-        return "the node to join the swarm", None
+        return "the node to connect", None
     if not limit or node.progress is None:
         return text, None
     return text, _start_or_stop_deadline(

@@ -5,10 +5,8 @@ from datetime import datetime, timedelta
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.reports.events import state_word, waits_for
-from cluster_reconciler.actors.reports.reasons import cause_and_details
+from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
-from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.state import has_unfetched_outputs
 from cluster_reconciler.executors.picklable import PicklableError
@@ -23,6 +21,8 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.money import dollars
+from cluster_reconciler.messages.phrases import OPERATIONS
+from cluster_reconciler.messages.uncoded import split_reason
 
 NAMED_MAX = 20
 """The maximum number of nodes that an error message lists before it says "and N more"."""
@@ -222,7 +222,7 @@ def _remaining_machine_of(
     creating = node.pending is not None and node.pending.kind is OperationKind.CREATE_LEASE
     if record.lease is None and not creating and node.retry.ambiguous_operation is None:
         return None
-    error = "".join(cause_and_details(node.retry.last_error or ""))
+    error = node.retry.last_error or ""
     return LeftLease(
         node=node_id,
         attempt=node.attempt,
@@ -255,11 +255,11 @@ def _removal_progress(node: ManagedNode, ages: Mapping[OperationId, timedelta]) 
 
 def _describe_node(node: NodeStatus, now: datetime) -> str:
     """Describe a node's state, its last error and what it is waiting for."""
-    cause, details = cause_and_details(node.last_error or "")
+    cause, details = split_reason(node.last_error or "")
     text = f"{node.node} is {state_word(node)}{': ' if cause else ''}{cause}"
     if node.consecutive_failures > 1:
         text += f" ({node.consecutive_failures} failures in a row)"
-    if waits := waits_for(node):
+    if waits := node.waits_for:
         left = (node.until - now).total_seconds() if node.until is not None else 0.0
         text += f"; waits for {waits}{f', at most {left:.3g} s' if left > 0 else ''}"
     return text + details

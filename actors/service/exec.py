@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.client.reader import unknown_name_error
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import NodeError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.reports.events import short_failure_cause, state_word, waits_for
+from cluster_reconciler.actors.reports.events import short_failure_cause, state_word
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.executors.capabilities import Capabilities, capabilities_by_kind
@@ -169,8 +169,7 @@ class ExecRouter:
                 f"{name} has {word}, and its {'turn is over' if has_pool else 'machine is gone'}; "
                 f"{self._suggested_command('logs', name)} shows what it printed{outputs}{hold}"
             )
-        reason = waits_for(node)
-        waits = f": it waits for {reason}" if reason else ""
+        waits = f": it waits for {node.waits_for}" if node.waits_for else ""
         error = f" (last error: {short_failure_cause(node.last_error)})" if node.last_error else ""
         return (
             f"{name} is {word} and has no machine{waits}{error}; "

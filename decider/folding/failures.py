@@ -24,6 +24,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import EffectError, EndCause, RetryPolicy
 from cluster_reconciler.messages.money import RENTALS_MAX
+from cluster_reconciler.messages.phrases import STAGES
 
 RENTAL_PAUSE = timedelta(hours=1)
 """The time that a service waits between rentals after `RENTALS_MAX` unusable machines in a row."""
@@ -218,15 +219,14 @@ def fail_overdue_startup(node: ManagedNode, now: datetime, retry: RetryPolicy) -
     assert node.progress is not None, f"{node.record.logical_node_id}: no wait to end"
     if node.progress.wait is ProgressWait.ENDPOINT:
         span = retry.endpoint_timeout.total_seconds()
-        reason = f"the lease has had no endpoint for endpoint_timeout ({span:g} s)"
+        reason = f"its machine had no address within endpoint_timeout ({span:g} s)"
     else:
         span = retry.join_timeout.total_seconds()
-        reason = "the node has not joined the swarm and been handed over"
-        reason += f" for join_timeout ({span:g} s)"
+        reason = f"it did not connect within join_timeout ({span:g} s)"
         if more := extra_startup_timeout(node).total_seconds():
             reason += f" after the {more:g} s for its checks"
         if (facts := node.record.bootstrap) is not None:
-            reason += f", its bootstrap is at {facts.last_stage}"
+            reason += f", last step: {STAGES[facts.last_stage]}"
     if node.retry.last_error is not None and node.retry.last_error_attempt == node.attempt:
         reason = f"{reason}; last error: {node.retry.last_error}"
     return fail_attempt(node, reason, now, retry)

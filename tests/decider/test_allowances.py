@@ -34,7 +34,7 @@ def cluster_of(step=words.bootstrapping, retry=words.NO_JITTER, **boot):
 
 def wait_of(cluster):
     [status] = cluster.status().nodes
-    return status.waits_for.partition(", op(")[0], status.until
+    return status.waits_for, status.until
 
 
 @pytest.mark.parametrize(
@@ -81,11 +81,11 @@ def test_the_startup_timeout_is_extended_by_the_timeout_of_the_readiness_check()
 @pytest.mark.parametrize(
     ("boot", "report", "what", "until"),
     [
-        (VERIFY | READY, CHECKING, "its boot checks", 7200),
+        (VERIFY | READY, CHECKING, "its checks", 7200),
         (VERIFY | READY, STARTING, "port 8000 to accept connections", 3600),
         ({"ready": ReadyCheck(command="true")}, STARTING, "its ready command to succeed", 300),
         ({"ready": ReadyCheck(output="listening")}, STARTING, "the output 'listening'", 300),
-        ({}, STARTING, "the node to join the swarm", 600),
+        ({}, STARTING, "the node to connect", 600),
     ],
 )
 def test_the_status_says_what_a_starting_node_waits_for_and_until_when(boot, report, what, until):

@@ -175,7 +175,7 @@ def test_marking_a_node_as_destroyed_records_the_time_and_clears_its_retry_delay
 def test_restarting_a_node_resets_its_state_except_for_its_failure_count_and_last_error():
     before = destroyed(deleting(w.with_failures(w.lost(new()), 4)))
 
-    retry = RetryState(4, last_error="the node is lost: gone", last_error_attempt=1)
+    retry = RetryState(4, last_error="gone", last_error_attempt=1)
     expected = but(new(2, w.OTHER_SPEC), started_at=at(9), retry=retry)
     assert applied(before, Restart(G0, 1, 2, w.OTHER_SPEC), at(9)) == expected
 

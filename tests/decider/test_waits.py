@@ -41,9 +41,9 @@ from tests.kits.decider.decider_words import (
     fold,
 )
 
-NO_JOIN = "the node has not joined the swarm and been handed over for join_timeout (600 s)"
-JOIN_OVER = f"{NO_JOIN}, its bootstrap is at created"
-ENDPOINT_OVER = "the lease has had no endpoint for endpoint_timeout (600 s)"
+NO_JOIN = "it did not connect within join_timeout (600 s)"
+JOIN_OVER = f"{NO_JOIN}, last step: its start begins"
+ENDPOINT_OVER = "its machine had no address within endpoint_timeout (600 s)"
 BUSY = EffectError("busy", retry_after=timedelta(hours=1))
 """Its retry is later than every other deadline."""
 
@@ -104,7 +104,7 @@ def test_a_timed_out_machine_creation_has_an_unknown_outcome_and_its_late_result
     expired = expire(node, at(120), POLICY)
 
     retry = answered(node, w.AMBIGUOUS, at(120)).retry
-    reason = "create_lease had no answer within operation_timeout"
+    reason = "the provider did not make its machine within operation_timeout"
     assert expired == w.but(node, pending=None, retry=replace(retry, last_error=reason))
     assert expire(expired, at(120), POLICY) is expired
     late = OperationSucceeded(node.pending.id, w.LEASED)
@@ -122,7 +122,7 @@ def test_a_node_does_not_fail_when_the_request_to_start_it_times_out_before_reac
     node = expire(w.starting(), at(120), POLICY, not_run=True)
 
     assert (node.retry.ambiguous_operation, node.record.failed_at) == (None, None)
-    assert "was withdrawn: an earlier call" in node.retry.last_error
+    assert "could not start its command: an earlier call" in node.retry.last_error
 
 
 def test_a_timed_out_machine_destroy_counts_as_a_definite_failure_and_is_retried_after_a_backoff():

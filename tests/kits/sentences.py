@@ -20,9 +20,7 @@ from msgspec.structs import replace
 from cluster_reconciler import ClusterEvent, EventKind
 from cluster_reconciler.actors.control.server import Server
 from cluster_reconciler.actors.logs.journal import Journal, OutputReader
-from cluster_reconciler.actors.reports import events
 from cluster_reconciler.actors.reports.reasons import failure_event, retry_event
-from cluster_reconciler.actors.reports.status import _restart_turn_text
 from cluster_reconciler.actors.runtime.errors import _remaining_machine_of
 from cluster_reconciler.actors.swarm.members import SwarmMembers
 from cluster_reconciler.actors.system.describe import describe
@@ -69,7 +67,6 @@ from cluster_reconciler.messages import (
     LeaseCreated,
     LifeEnd,
     NodeLost,
-    NodeMissing,
     NodeObserved,
     OrderNodes,
 )
@@ -114,14 +111,6 @@ def wait_after(*reports):
     return starting(*reports).status().nodes[0].waits_for
 
 
-def wait_of_new_node():
-    return words.cluster().status().nodes[0].waits_for
-
-
-def wait_of_next_repair():
-    return _restart_turn_text(0)
-
-
 def _failure_at_deadline(cluster):
     node = words.node(cluster)
     return fail_overdue_startup(node, node.progress.deadline, POLICY).record.failed_reason
@@ -142,10 +131,6 @@ def no_address():
 def machine_not_found(*reports):
     node = words.node(starting(*reports))
     return _fold_lease_gone(node, True, T0, POLICY).record.failed_reason
-
-
-def missing_machine_not_found():
-    return machine_not_found(NodeMissing(CAUSE))
 
 
 def failure_at_stop(outcome):
@@ -175,7 +160,7 @@ def described(report):
 
 def late_report_line(report):
     """Return the two texts from which `trace` builds its line about a report that came too late."""
-    return described(report), events.in_known_words(refusal_after_failure())
+    return described(report), refusal_after_failure()
 
 
 def failed(reason):

@@ -14,9 +14,8 @@ from cluster_reconciler.actors.logs.journal import UNREAD
 from cluster_reconciler.actors.records.details import TEXTS_HIDDEN
 from cluster_reconciler.actors.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.reports.events import late_report_text
-from cluster_reconciler.actors.reports.reasons import in_known_words
 from cluster_reconciler.actors.system.describe import describe
-from cluster_reconciler.actors.testing.words import JOINED, SESSION, op
+from cluster_reconciler.actors.testing.words import SESSION, op
 from cluster_reconciler.executors.kinds.slurm import _validate_slurm_name
 from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS
 from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK, UNATTENDED
@@ -30,7 +29,6 @@ from cluster_reconciler.executors.providers.remote.transport.host_names import p
 from cluster_reconciler.executors.providers.slurm.request import parse_extra_sbatch_options
 from cluster_reconciler.executors.providers.ssh.host_list import check_host_count
 from cluster_reconciler.messages import (
-    BootstrapClosed,
     BootstrapFailed,
     CommandStopped,
     EndCause,
@@ -76,47 +74,11 @@ CONTAINER = write.note_in_containers_log
 
 # For each reader: the situation, a writer that returns the reader's arguments, and the decision.
 CASES = {
-    uncoded.make_user_text_translator: {
-        "lost": (lambda: write.failure_after(NodeLost(CAUSE)), CAUSE),
-        "missing": (write.missing_machine_not_found, Like(f"^{CAUSE}")),
-        "gone": (write.machine_not_found, "its provider says that its machine is gone"),
-        "no address": (write.no_address, Like("^its machine had no address within ")),
-        "no connection": (write.no_connection, Like("^it did not connect .*, last step: its ch")),
-        "closed": (
-            lambda: write.failure_after(BootstrapClosed(SESSION)),
-            "its start ended before it connected",
-        ),
-        "cancelled": (
-            lambda: write.failure_after(write.stage("CANCELLED")),
-            "its command was stopped",
-        ),
-        "failed stage": (
-            lambda: write.failure_after(write.stage("BOOT_CHECK_FAILED")),
-            "a check failed",
-        ),
-        "no answer": (
-            partial(write.overdue_call, not_run=False),
-            Like("^the provider did not make"),
-        ),
-        "withdrawn": (
-            partial(write.overdue_call, not_run=True),
-            Like("^the provider could not .*: an earlier call (?!.*attempt)"),
-        ),
-        "late report": (write.refusal_after_failure, f"it has failed already: {CAUSE}"),
-        "waits to join": (write.wait_after, "the node to connect"),
-        "waits for checks": (lambda: write.wait_after(write.stage("BOOT_CHECKING")), "its checks"),
-        "waits for hand-over": (lambda: write.wait_after(JOINED), Like("^the end of its start")),
-        "new node": (write.wait_of_new_node, "its turn"),
-        "next repair": (write.wait_of_next_repair, "its turn"),
-    },
     uncoded.wait_kind_of: {
         "plug-in's queue": (write.wait_in_queue_of_plug_in, WaitKind.QUEUE),
         "rate limit": (write.wait_for_rate_limit, WaitKind.TURN),
     },
     uncoded.reason_in_queue: {"queued": (write.wait_in_queue_of_plug_in, CAUSE)},
-    uncoded.without_operation_id: {
-        "pending call": (lambda: write.wait_after(JOINED), Like(r"^[^\d,]+$")),
-    },
     uncoded.event_code_from_text: {
         "silent": (lambda: write.lost(write.swarm_timeout(is_disconnected=False)), TRANSIENT),
         "disconnected": (lambda: write.lost(write.swarm_timeout(is_disconnected=True)), TRANSIENT),
@@ -296,7 +258,6 @@ OLDER_STEPS = """
 OLDER_ENTRIES = {
     *(WaitKind[name] for name in OLDER_WAITS.split()),
     *(Step[name] for name in OLDER_STEPS.split()),
-    "it left the swarm: ",
     "the summary was copied while the job ran, and may lack its last numbers",
 }
 
@@ -308,8 +269,7 @@ def written(reader, situation):
 
 
 def decision(reader, situation):
-    read = in_known_words if reader is uncoded.make_user_text_translator else reader
-    return read(*written(reader, situation))
+    return reader(*written(reader, situation))
 
 
 @pytest.mark.parametrize(
@@ -336,7 +296,7 @@ def patterns_in(value):
                 yield from patterns_in(vars(uncoded)[node.id])
     elif isinstance(value, dict):
         for key in value.keys() - OLDER_ENTRIES:
-            yield from patterns_in(key if value is uncoded._USER_WORDING else value[key])
+            yield from patterns_in(value[key])
     elif isinstance(value, tuple):
         for item in value:
             yield from patterns_in(item)

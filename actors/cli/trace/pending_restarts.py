@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.exit_codes import INVALID
-from cluster_reconciler.actors.reports.events import short_failure_cause, waits_for
+from cluster_reconciler.actors.reports.events import short_failure_cause
 from cluster_reconciler.actors.shapes.faults import Fault
 from cluster_reconciler.actors.shapes.plans import PlanReport, WaitingNode
 from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
@@ -36,7 +36,7 @@ def with_pending_restarts(report: PlanReport, log: Path) -> PlanReport:
     kept = {node.node for node in report.nodes if node.change == "kept" and not node.restarted}
     lost = {name for name, node in replay.state.nodes.items() if name in kept and is_lost(node)}
     waiting = tuple(
-        WaitingNode(node.node, short_failure_cause(node.last_error or ""), waits_for(node))
+        WaitingNode(node.node, short_failure_cause(node.last_error or ""), node.waits_for or "")
         for node in replay.status.nodes
         if node.node in lost and node.waits_for
     )

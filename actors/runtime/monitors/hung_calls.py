@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.allowances import extra_stop_timeout
@@ -44,6 +43,7 @@ from cluster_reconciler.messages import (
     kind_of,
 )
 from cluster_reconciler.messages.money import dollars
+from cluster_reconciler.messages.phrases import OPERATIONS
 
 NAMED_MAX = 3
 """How many of a provider's hung calls its warning names."""

@@ -12,7 +12,6 @@ from cluster_reconciler.actors.reports.events import (
     EventKind,
     state_word,
 )
-from cluster_reconciler.actors.reports.reasons import cause_and_details
 from cluster_reconciler.messages import NodeIntent, NodeStage, WaitKind
 from tests.kits.cli.live_words import T0, failing, leaving, ready, starting
 from tests.kits.driver.random_life import Life
@@ -81,21 +80,3 @@ def test_event_texts_contain_no_internal_terms():
     )
     assert len(told) > 100
     assert [text for text in told if own.search(text)] == []
-
-
-@pytest.mark.parametrize(
-    ("recorded", "shown"),
-    [
-        ("the node is lost: it left the swarm: exited with code 1", "exited with code 1"),
-        ("the bootstrap failed: boot_check_failed: no GPU", "a check failed: no GPU"),
-        (
-            "create_lease had no answer within operation_timeout",
-            "the provider did not make its machine within operation_timeout",
-        ),
-        ("the bootstrap was cancelled", "its command was stopped"),
-        ("no join, its bootstrap is at boot_checking", "no join, last step: its checks run"),
-    ],
-)
-def test_recorded_failure_reasons_are_reworded_for_users(recorded, shown):
-    details = "; its command: 'python -m the.lease'; it printed nothing"
-    assert cause_and_details(recorded + details) == (shown, details)

@@ -287,23 +287,23 @@ def waits(c):
 
 def test_the_status_says_what_a_node_waits_for_and_until_when():
     c = Stepped(shape(group(count=2)))
-    assert waits(c) == [("the next pass", at(0), None)] * 2
+    assert waits(c) == [("its turn", at(0), None)] * 2
     create, other = c.drive()
     c.fail(create, "sold out")
     [start] = c.answer(other, LEASED)
     assert waits(c) == [
         ("the next try", at(1), "sold out"),
-        ("the start of its command, op(2,2)", at(120), None),
+        ("the start of its command", at(120), None),
     ]
     c.answer(start, m.BootstrapStarted(5))
-    assert waits(c)[1][0] == "the node to join the swarm"
+    assert waits(c)[1][0] == "the node to connect"
 
 
 def test_status_of_a_node_blocked_by_the_concurrency_limit_shows_the_deadline_of_the_blocking_call():
     c = Stepped(replace(shape(group(count=2)), limits={"memory": m.ProviderLimits(1)}))
     c.drive()
     assert waits(c) == [
-        ("its machine, op(1,1)", at(120), None),
+        ("its machine", at(120), None),
         ("its turn under its provider's limit", at(120), None),
     ]
     assert c.status().requeue_at == at(120)

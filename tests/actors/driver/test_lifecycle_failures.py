@@ -133,7 +133,7 @@ def test_status_shows_that_a_nodes_possibly_missing_machine_is_being_looked_for(
     # then it stays ready, and says what it waits for, also after a look without an answer
     def said():
         [node] = c.status().nodes
-        return node.ready, node.waits_for.partition(", op(")[0]
+        return node.ready, node.waits_for
 
     looks = "a direct check of its machine, which may be gone"
     assert said() == (True, looks)

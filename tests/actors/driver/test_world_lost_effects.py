@@ -84,7 +84,7 @@ def test_a_machine_that_dies_before_it_can_be_reached_is_replaced():
 
 
 def test_the_status_says_why_a_machine_died_in_its_bootstrap():
-    reason = "the node is lost: exit code 255: address space exhausted"
+    reason = "exit code 255: address space exhausted"
     world = World()
     world.script.start("g-0", 1).never_join()
     world.settle()

@@ -42,7 +42,7 @@ def test_a_node_that_cannot_be_destroyed_does_not_block_the_others():
     world.run(1000)
     [status] = world.cluster.status().nodes
     assert (status.intent, status.consecutive_failures > 1) == (NodeIntent.DELETING, True)
-    assert "destroy" in status.last_error
+    assert "end its machine" in status.last_error
     world.close()
 
 
@@ -73,8 +73,7 @@ def test_a_node_that_never_joins_is_replaced_after_the_join_timeout():
     [status] = world.cluster.status().nodes
     assert world.live == frozenset()
     assert status.last_error == (
-        "the node has not joined the swarm and been handed over for join_timeout (900 s), "
-        "its bootstrap is at waiting_for_swactor_join"
+        "it did not connect within join_timeout (900 s), last step: its command runs"
     )
     world.run(1)
     assert (world.cluster.converged, world.identity("g-0").attempt) == (True, first.attempt + 1)

@@ -158,7 +158,7 @@ def test_a_hanging_call_to_create_a_machine_does_not_delay_other_nodes():
         until(lambda: cluster.status().counts.ready == 4, "the other four")
         with pytest.raises(NotConverged, match="4 of 5 nodes are running"):
             cluster.wait_converged(timeout=0.1)
-        assert cluster.status().nodes[0].waits_for == "its machine, op(1,1)"
+        assert cluster.status().nodes[0].waits_for == "its machine"
         left = cluster.possibly_left()[0]
         expected = (False, None, "run 7, node g-0, attempt 1")
         assert (left.certain, left.lease_id, left.identity) == expected

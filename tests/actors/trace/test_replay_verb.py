@@ -75,7 +75,7 @@ def test_replay_json_includes_message_counts_and_the_state_and_history_of_the_se
     [node] = found.state["nodes"]
     names = "node", "attempt", "stage", "intent", "pending", "last_error"
     assert tuple(node[name] for name in names) == (
-        "g-0", 1, "failed", "deleting", "op(1,4)", "the node is lost: its power failed",
+        "g-0", 1, "failed", "deleting", "op(1,4)", "its power failed",
     )  # fmt: skip
     story = [entry.sequence for entry in found.story]
     assert (story, story[-1]) == (sorted(set(story)), found.state["sequence"])

@@ -68,7 +68,7 @@ def test_a_node_is_lost_when_its_provider_neither_lists_its_machine_nor_finds_it
 ):
     gone = answered(looked_for(node), ABSENT, at(5))
 
-    reason = "the node is lost: not listed, and a direct look does not find it either"
+    reason = "not listed, and a direct look does not find it either"
     assert (gone.record.failed_reason, gone.record.failed_at) == (reason, at(5))
     assert next_step(gone) == "BeginDelete"
 
@@ -142,7 +142,7 @@ def test_a_booting_node_fails_when_both_the_providers_list_and_a_direct_lookup_m
     [
         (w.creating(), "the node has no machine yet"),
         (missed(w.ready()), "it says nothing new"),
-        (w.lost(w.ready()), "the attempt has failed already: the node is lost: gone"),
+        (w.lost(w.ready()), "it has failed already: gone"),
         (w.deleting(w.ready()), "the node is being deleted already"),
     ],
     ids=["creating", "missing", "lost", "deleting"],
@@ -152,7 +152,7 @@ def test_a_redundant_or_irrelevant_report_of_a_missing_machine_is_ignored(node, 
 
 
 def test_a_node_whose_machine_is_already_suspected_missing_fails_at_once_when_reported_lost():
-    assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
+    assert fold(missed(w.ready()), w.GONE).record.failed_reason == "gone"
 
 
 def test_a_provider_that_cannot_tell_whether_a_machine_still_exists_is_asked_again_after_a_delay():

@@ -93,8 +93,8 @@ def test_a_startup_failure_reason_names_the_failed_stage_and_includes_the_nodes_
     reasons = [fold(bootstrapping(), end).record.failed_reason for end in ENDS[-2:]]
 
     assert reasons == [
-        "the bootstrap failed: start_failed",
-        "the bootstrap failed: swactor_join_failed: no route",
+        "its command did not start",
+        "it could not connect: no route",
     ]
 
 
@@ -106,7 +106,7 @@ def test_a_node_that_has_already_failed_ignores_later_errors_and_startup_reports
     # then neither its hand-over, nor a loss, nor a report of its session fails it again
     assert w.answered(node, w.failed("later"), at(2)) == but(node, pending=None)
     for news in (w.GONE, w.JOINED, *ENDS, seen(Stage.SSH_READY)):
-        reason = "the attempt has failed already: the bootstrap was cancelled"
+        reason = "it has failed already: its command was stopped"
         assert refused(node, news) == reason
 
 
@@ -116,7 +116,7 @@ def test_a_node_that_has_already_failed_ignores_later_errors_and_startup_reports
     ids=lambda node: node.record.stage,
 )
 def test_a_node_reported_lost_is_marked_failed_however_far_its_startup_has_got(node):
-    reason = "the node is lost: no heartbeat"
+    reason = "no heartbeat"
     failure = {"stage": NodeStage.FAILED, "failed_at": at(3), "failed_reason": reason}
     retry = {"consecutive_failures": 1, "restart_at": at(4), "last_error": reason}
 

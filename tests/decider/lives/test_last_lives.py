@@ -164,4 +164,4 @@ def test_an_unfit_machine_counts_once_if_both_its_commands_end_and_its_loss_are_
     for news in unfit_end(node), UNFIT_LOSS:
         node = observe(node, news, node.started_at, NO_JITTER)
 
-    assert (node.failed_rentals, node.record.failed_reason) == (1, "the node is lost: no Python")
+    assert (node.failed_rentals, node.record.failed_reason) == (1, "no Python")

@@ -21,7 +21,7 @@ def ready(name, attempt=1):
 def starting(name, attempt=1):
     return replace(
         ready(name, attempt), ready=False, stage=NodeStage.BOOTSTRAP_RUNNING,
-        waits_for="its boot checks", wait_kind=WaitKind.OTHER,
+        waits_for="its checks", wait_kind=WaitKind.OTHER,
         until=T0 + timedelta(minutes=10),
     )  # fmt: skip
 
@@ -33,7 +33,7 @@ def failing(name, attempt=1, error="no disk is left"):
 def leaving(name):
     return replace(
         ready(name), ready=False, desired=False, intent=NodeIntent.DELETING,
-        waits_for="the end of its machine, op(1,4)", wait_kind=WaitKind.OTHER,
+        waits_for="the end of its machine", wait_kind=WaitKind.OTHER,
         until=T0 + timedelta(minutes=2),
     )  # fmt: skip
 

@@ -44,7 +44,7 @@ def told(node, **facts):
 
 def after_restart(seconds=100, **facts):
     """The attempt that follows `lost_and_gone`."""
-    error = {"last_error": "the node is lost: gone", "last_error_attempt": 1}
+    error = {"last_error": "gone", "last_error_attempt": 1}
     return but(w.with_failures(new(100), 1), started_at=at(seconds), **error, **facts)
 
 
