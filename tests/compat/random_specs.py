@@ -2,7 +2,7 @@
 
     python random_specs.py SEED COUNT
 
-It must also run on a26a2285, so it uses only the settings of that release.
+It must also run on the last release, so it uses only the settings of that release.
 """
 
 import json
@@ -12,7 +12,6 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime import arguments
 from cluster_reconciler.executors.providers.digest import digest_of, life_digest
 from cluster_reconciler.messages import (
     BootSpec,
@@ -23,14 +22,11 @@ from cluster_reconciler.messages import (
     ProviderMount,
     ReadyCheck,
 )
+from cluster_reconciler.messages.boot import required_boot_options
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import command_digest
 from cluster_reconciler.messages.spec_changes import classify_spec_change, is_same_work
-
-boot_options = (
-    getattr(arguments, "required_boot_options", None) or arguments.optional_boot_setting_names
-)
 
 TIMES = timedelta(seconds=5), timedelta(hours=2)
 WORDS = "a", "b"
@@ -100,7 +96,7 @@ def conclusions(old, new):
     session = BootstrapSessionSpec(1, "a-0", "lease", HostEndpoint("a"), new.boot, new.swarm_join)
     return {
         "digests": [digest_of(new), life_digest(session), command_digest(new.boot, "")],
-        "options": boot_options(new.boot),
+        "options": required_boot_options(new.boot),
         "change": classify_spec_change(old, new),
         "same work": is_same_work(old, new),
     }

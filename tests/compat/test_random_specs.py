@@ -1,21 +1,20 @@
-"""Random specs and edits mean to this build what they meant to a release."""
+"""Random specs and edits mean to this build what they meant to the last release."""
 
 import json
 
 import pytest
 
-from tests.compat.record import HERE
-from tests.compat.runs import COMMITS, Place
+from tests.compat.runs import HERE, Place
 from tests.kits.releases import released_build
 from tests.kits.seeds import SEED
 
 pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
-def test_digests_formats_and_the_effects_of_edits_equal_those_of_a26a2285(tmp_path):
+def test_digests_and_the_effects_of_edits_equal_those_of_the_last_release(tmp_path):
     place, words = Place(tmp_path), (str(HERE / "random_specs.py"), str(SEED), "5000")
 
-    released = place.python(*words, build=released_build(COMMITS["a26a2285"])).splitlines()
+    released = place.python(*words, build=released_build()).splitlines()
     present = place.python(*words).splitlines()
 
     assert len(released) == 5000

@@ -22,6 +22,10 @@ def read(document):
     return (HERE / document).read_text(encoding="utf-8")
 
 
+def anchor_of(heading):
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
 def copy_examples(folder):
     """Copy `examples/` into the folder, without the results of anyone who has tried them."""
     made = shutil.ignore_patterns("outputs", ".venv", "__pycache__")

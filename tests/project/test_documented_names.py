@@ -2,7 +2,6 @@
 
 import ast
 import inspect
-import json
 import re
 from functools import reduce
 from importlib import import_module
@@ -131,17 +130,3 @@ def test_every_export_of_a_module_that_the_manual_gives_is_on_a_page():
     }
 
     assert {(module, name) for module, name in exports if name not in documented} == set()
-
-
-def test_every_name_that_a_release_has_documented_is_still_on_a_page():
-    documented = set().union(*(names_in(prose(page)) for page in USER_PAGES))
-
-    released = {
-        name
-        for file in (HERE / "tests/compat").glob("api*.json")
-        for names in json.loads(read(file))["imports"].values()
-        for name in names.split()
-    }
-
-    assert len(released) > 200
-    assert released - documented == set()

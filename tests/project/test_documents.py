@@ -18,7 +18,7 @@ import pytest
 from cluster_reconciler import actors, load_shape
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.messages import ShapeRefused
-from tests.kits.documents import FILE, HERE, blocks, copy_examples, read, script
+from tests.kits.documents import FILE, HERE, anchor_of, blocks, copy_examples, read, script
 from tests.project.lifecycle_documents import DRAWN, filled
 
 PAGES = sorted(str(path.relative_to(HERE)) for path in HERE.glob("docs/**/*.md"))
@@ -122,7 +122,7 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
 @pytest.mark.scan
 def test_every_link_leads_to_a_path_or_heading():
     anchors = {
-        (HERE / document, re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-"))
+        (HERE / document, anchor_of(heading))
         for document in DOCUMENTS
         for heading in headings(document)
     }
