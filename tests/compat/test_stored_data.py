@@ -674,7 +674,7 @@ def test_a_killed_list_of_d88da291_completes_its_failover(project):
 @pytest.mark.parametrize(
     ("sample", "unfinished"), [("records.json", []), ("killed_search.json", ["other-0"])]
 )
-def test_a_search_by_epoch_of_a26a2285_is_continued(project, sample, unfinished):
+def test_a_search_by_epoch_is_continued(project, sample, unfinished):
     """Records of version 4, alone and with `store.json` 10. See `prune_by_epoch` in
     record_data.py."""
     project.use_search()
