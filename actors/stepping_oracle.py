@@ -1,4 +1,4 @@
-"""Keeps the import path that `actors.testing.oracle` had in version 0.1.0."""
+"""The documented import path of a test's checks for leaked machines."""
 
 from cluster_reconciler.actors.testing.oracle import accounted, check_machines, check_world
 

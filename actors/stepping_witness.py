@@ -1,4 +1,4 @@
-"""Keeps the import path that `actors.testing.witness` had in version 0.1.0."""
+"""The documented import path of `Witness` and `witness_of`."""
 
 from cluster_reconciler.actors.testing.witness import Witness, witness_of
 

@@ -1,4 +1,4 @@
-"""Keeps the import path that `actors.store.file` had in version 0.2.0."""
+"""The documented import path of the store's classes."""
 
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoredAttempt, StoreRefused
 

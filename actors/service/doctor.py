@@ -1,5 +1,5 @@
-"""Keeps the import path that `actors.checks.doctor` had in version 0.3.0."""
+"""The documented import path of `diagnose`."""
 
-from cluster_reconciler.actors.checks.doctor import DoctorReport, diagnose
+from cluster_reconciler.actors.checks.doctor import diagnose
 
-__all__ = ["DoctorReport", "diagnose"]
+__all__ = ["diagnose"]

@@ -1,5 +1,5 @@
-"""Keeps the import path that `actors.prices.offers` had in version 0.3.0."""
+"""The documented import path of `offers_for`."""
 
-from cluster_reconciler.actors.prices.offers import OffersReport, offers_for
+from cluster_reconciler.actors.prices.offers import offers_for
 
-__all__ = ["OffersReport", "offers_for"]
+__all__ = ["offers_for"]

@@ -7,11 +7,8 @@ import pytest
 
 from cluster_reconciler.decider import (
     ClusterState,
-    check_change,
     check_node,
     check_state,
-    invariants_change,
-    invariants_node,
 )
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.broken.nodes import BESIDE, BROKEN_NODES, HEALTHY
@@ -29,8 +26,3 @@ def test_invariant_checks_accept_consistent_nodes(make):
     check_node(G0, make(), 2)
     check_state(w.state_of(make(), new(attempt=2, desired=BESIDE)))
     check_state(ClusterState())
-
-
-def test_invariant_check_functions_can_still_be_imported_from_their_modules_in_earlier_releases():
-    assert invariants_node.check_node is check_node
-    assert invariants_change.check_change is check_change

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.machines import OfferGone, Throttled, Traits
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines import listing, orders
-from cluster_reconciler.executors.renting import Finding, Offer, Rents, Spending
+from cluster_reconciler.executors.renting import Finding, Offer, Rents
 from cluster_reconciler.messages import CreateDeferred, Disposition
 from cluster_reconciler.messages.money import PRICE, RENTED_AT
 from tests.kits.clocks import SteppedClock
@@ -357,32 +357,6 @@ def test_a_machine_is_charged_at_its_reduced_rate_while_booting_and_at_full_pric
         provider.list_leases(1)
 
     assert told.rates == [0.01, 0.12]
-
-
-@pytest.mark.process
-@pytest.mark.parametrize("base", [object, Spending])
-def test_a_budget_tracker_that_implements_the_older_interface_is_still_notified_of_a_price_rise(
-    base,
-):
-    class Released(base):
-        def is_limited(self):
-            return True
-
-        def seconds_left(self):
-            return None
-
-        def costs(self, identity, per_hour):
-            rates.append(per_hour)
-
-    cloud, rates = Seller(), []
-    with providing(cloud) as provider:
-        provider.watch_spending(Released())
-        lease = rent(provider, 0)
-        cloud.change("m0", price=0.12)
-
-        until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
-
-    assert rates == [0.12]
 
 
 def test_an_old_plug_in_still_works_if_its_attribute_names_clash_with_later_additions_to_the_api():
