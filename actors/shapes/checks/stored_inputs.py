@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.fleet import SshHost
-from cluster_reconciler.executors.kinds.key import Path, Values
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import Values
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.support.text import printable
