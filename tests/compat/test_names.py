@@ -62,15 +62,23 @@ def released_interface():
 
 
 def python():
-    """A member or argument counts as shown if one page has both its name and that of its owner."""
-    codes = [python_in(path, text) for path, text in manual.pages().items()]
-    pages = [{*re.findall(r"\w+", code), *re.findall(r"\w+\(", code)} for code in codes]
+    """A name counts as shown if one page has both it and its module, and a member or argument if
+    one page has both it and that name."""
+    pages = []
+    for path, text in manual.pages().items():
+        code = python_in(path, text)
+        pages.append({*re.findall(r"\w+", code), *re.findall(r"\w+\(", code), *import_paths(code)})
+
+    def is_shown(*words):
+        return any(page.issuperset(words) for page in pages)
+
     found = {}
     for path, parts in released_interface()["python"].items():
-        present, name = present_parts(path), path.partition(":")[2]
-        for label, words in parts.items():
-            if any(page.issuperset([name, *words]) for page in pages):
-                found[path + label] = label in present
+        module, name = path.split(":")
+        if is_shown(module, name) or is_shown(f"{module}.{name}"):
+            present = present_parts(path)
+            shown = (label for label, words in parts.items() if is_shown(name, *words))
+            found |= {path + label: label in present for label in shown}
     return found
 
 
