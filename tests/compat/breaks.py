@@ -17,13 +17,20 @@ class Break(NamedTuple):
 BREAKS = [
     Break(
         "Logins need the program `ssh`. The extra `ssh`, which installed asyncssh, is gone.",
-        "docs/upgrading.md#from-0110",
+        "docs/upgrading.md#opensshs-client",
         ("extra ssh",),
     ),
-    Break("Files in UTF-16 or Windows-1252 are refused.", "docs/upgrading.md#from-0110"),
-    Break("The syntax of TOML 1.1 gets no warning.", "docs/upgrading.md#from-0110"),
-    Break("Older releases need not read what this one stores.", "docs/upgrading.md#from-0110"),
-    Break("`replay` compares fewer things in an older trace.", "docs/upgrading.md#from-0110"),
+    Break(
+        "Files in UTF-16 or Windows-1252 are refused.",
+        "docs/upgrading.md#files-that-are-not-utf-8",
+    ),
+    Break(
+        "A run of a plug-in that is named like a built-in kind can only be ended.",
+        "docs/upgrading.md#runs-to-end-first",
+    ),
+    Break("The syntax of TOML 1.1 gets no warning.", "docs/upgrading.md#toml-11"),
+    Break("Older releases need not read what this one stores.", "docs/upgrading.md#older-releases"),
+    Break("`replay` compares fewer things in an older trace.", "docs/upgrading.md#old-traces"),
 ]
 
 NEVER_SHOWN: set[str] = set()
