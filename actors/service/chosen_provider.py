@@ -50,6 +50,7 @@ def load_shape_with_provider(
     *,
     run: str | None = None,
     starts: bool = False,
+    checks_staleness: bool = False,
     opener: Opener | None = None,
 ) -> Loading:
     """Load a shape file, with `provider` for the groups that name none.
@@ -58,7 +59,13 @@ def load_shape_with_provider(
     that run was started, and add a notice.  `run` is the value of `--run`.
     """
     kept = "" if provider else provider_option_of_active_run(file, run)
-    loading = load(file, starts=starts, provider=provider or kept, opener=opener)
+    loading = load(
+        file,
+        starts=starts,
+        checks_staleness=checks_staleness,
+        provider=provider or kept,
+        opener=opener,
+    )
     if not kept:
         return loading
     notice = Notice(

@@ -25,6 +25,7 @@ echo "$n $word" >> @PLACE@/ran
 echo "before $TOKEN"
 until [ -e @PLACE@/$n.ends ]; do sleep 0.1; done
 echo "after $TOKEN"
+[ ! -e @PLACE@/installs ] || tr -d '\\000' < @PLACE@/requirements.txt | tail -n 2
 '''
 matrix = "rows.csv"
 parallel = 1
@@ -56,6 +57,8 @@ def interrupt_old_run(place, file, encoding):
         (place.path / name).write_text(text, encoding if name == file else "utf-8")
     place.write("cluster.toml", f'name = "sweep"\n{JOB}{MORE_KEYS.get(file, "")}')
     place.write("a.ends", "")
+    if file == "requirements.txt":
+        place.write("installs", "")  # The job then prints the URL with the password.
     place.write("bin/ssh", SSH)
     (place.path / "bin/ssh").chmod(0o700)
     # Offer uv, which builds an environment much faster than pip.
@@ -101,6 +104,7 @@ def assert_no_secret_is_shown(place):
         ("rows.csv", "cp1252"),
         ("hosts", "utf-16"),
         ("requirements.txt", "utf-16"),
+        ("requirements.txt", "cp1252"),
     ],
 )
 def test_a_takeover_goes_on_with_what_the_run_has_read(place, file, encoding):
@@ -119,10 +123,22 @@ def test_a_takeover_goes_on_with_what_the_run_has_read(place, file, encoding):
 
     # The digest of `requirements` is that of their bytes.
     if file == "requirements.txt":
+        assert command(place, "logs", "w-2").count("https://me:***@") == 1
         assert command(place, "results").count("stale: the requirements have changed") == 3
     else:
         place.ask("up --stale --once")
         assert place.lines("ran") == EACH_ROW_ONCE
+
+
+@pytest.mark.parametrize(("file", "line"), [("rows.csv", "d,à\n"), ("requirements.txt", "six\n")])
+def test_an_edit_in_a_refused_encoding_does_not_pass_for_unchanged(place, file, line):
+    interrupt_old_run(place, file, "utf-16")
+    (place.path / file).write_text(TEXTS[file] + line, "utf-16")
+
+    refusal = command(place, "up", "-d", "--stale", code=2)
+
+    assert "not UTF-8 text" in refusal
+    assert place.lines("ran") == EACH_ROW_ONCE[:2]
 
 
 def test_a_job_runs_on_until_its_env_file_is_saved_again(place):

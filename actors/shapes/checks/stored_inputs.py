@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.fleet import SshHost
@@ -20,7 +19,6 @@ from cluster_reconciler.executors.kinds.kind import Values
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.support.text import printable
-from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 
 _DAMAGE = LookupError, TypeError, msgspec.ValidationError
@@ -66,41 +64,11 @@ def with_stored_hosts(document: Document, path: Path, settings: Values) -> Value
                 stored = shape_file["providers"][path[-1]]
                 if stored["hosts_file"] == file:
                     hosts = msgspec.convert(stored["hosts"], tuple[str | SshHost, ...])
-                    cause = "the host file cannot be read now, so the run keeps its hosts"
+                    cause = "the host file cannot be read now, so the run keeps all its old hosts"
                     document.clear_findings_at(key_path)
                     document.add_notice(key_path, printable(f"{cause}; {error}"))
                     return {**settings, "hosts": hosts}
     return settings
-
-
-def stored_requirements(
-    document: Document, group_id: str, file: str
-) -> tuple[str, tuple[str, ...]] | None:
-    """Return the digest and the local packages that an existing run has saved for a group whose
-    `requirements` are `file`, or None if there is no such run to take over.
-    """
-    for group in _stored_groups(document):
-        for on_provider in group, *group.get("providers", ()):
-            with suppress(*_DAMAGE):
-                stored = on_provider["boot"]["lifecycle"]
-                if (group["group_id"], stored["requirements"]) == (group_id, file):
-                    return stored["requirements_digest"], tuple(stored.get("install", ()))
-    return None
-
-
-def with_stored_requirements(document: Document, spec: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Return `spec` with what an existing run has read from its `requirements`, if those cannot be
-    read now.  Another digest would restart the group's nodes.
-    """
-    from cluster_reconciler.executors.sources.requirements import UNREADABLE  # noqa: PLC0415  # slow
-
-    lifecycle = spec.boot.lifecycle
-    if lifecycle is None or lifecycle.requirements_digest != UNREADABLE:
-        return spec
-    if (stored := stored_requirements(document, spec.group_id, lifecycle.requirements)) is None:
-        return spec
-    lifecycle = replace(lifecycle, requirements_digest=stored[0], install=stored[1])
-    return replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
 
 
 def _stored_groups(document: Document) -> Iterator[dict[str, Any]]:

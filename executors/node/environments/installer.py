@@ -78,8 +78,7 @@ def _unpack(packed: str, name: str, folder: str) -> None:
     files = read_packed_files(packed)
     if not files:
         raise BuildFailed(
-            f"{name} has changed since the run loaded it, or is not UTF-8 text; "
-            "save it as UTF-8 if need be, and run `apply` to use the new version"
+            f"{name} has changed since the run loaded it; run `apply` to use the new version"
         )
     for path, content in files.items():
         file = Path(folder, path)
