@@ -66,6 +66,24 @@ def test_an_edited_cell_also_shows_while_the_run_is_up(user):
 
 
 @pytest.mark.process
+def test_results_of_a_live_run_warn_while_its_table_cannot_be_read(user):
+    user("up -d --keep")
+    user("wait")
+
+    Path("rows.csv").write_text("lr\n1\n30\n", "utf-16")
+    assert "not checked against rows.csv, which cannot be read (a file that is not UTF-8" in user(
+        "results"
+    )
+
+    Path("rows.csv").unlink()
+    assert "not checked against rows.csv, which cannot be read (no such file)" in user("results")
+
+    Path("rows.csv").write_text("lr\n1\n2\n")
+    assert "not checked" not in user("results")
+    user("down")
+
+
+@pytest.mark.process
 def test_explorers_file_among_a_matrix_of_files_leaves_the_later_step_current(user):
     Path("cluster.toml").write_text(
         '[groups.t]\nmatrix.x = { files = "texts/*" }\ncommand = "cp $x out"\noutputs = ["out"]\n'
