@@ -11,6 +11,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.common import key_pairs
 from cluster_reconciler.executors.providers.ec2.api import user_action_error
+from cluster_reconciler.executors.providers.extras import require_openssh
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.support.synced import write_atomically
 
@@ -54,6 +55,7 @@ class Ec2KeyStore:
 
     def public_login_key(self) -> str:
         """Return the public login key, creating the pair on first use.  Raises ProviderError."""
+        require_openssh("ssh-keygen")
         try:
             key_pairs.ensure_private_key(self.login_file)
             key = key_pairs.public_key(self.login_file)

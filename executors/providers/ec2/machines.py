@@ -117,7 +117,6 @@ class Ec2Machines:
     def __init__(self, region: str, *, profile: str | None = None) -> None:
         """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
         require_openssh("ssh")
-        require_openssh("ssh-keygen")
         self._api = AwsApi(region, profile)
         self._keys = Ec2KeyStore()
         self._catalog = InstanceCatalog(self._api)

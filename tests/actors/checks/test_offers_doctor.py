@@ -270,7 +270,7 @@ def test_doctor_command_shows_the_install_command_for_a_missing_optional_package
     ],
     ids=["ssh", "vast", "vast-keygen", "ec2", "ec2-keygen"],
 )
-def test_a_missing_openssh_program_is_reported_by_doctor_and_validate_and_stops_up(
+def test_a_missing_openssh_program_is_reported_by_doctor_and_validate(
     kind, keys, missing, monkeypatch, tmp_path
 ):
     if missing != "ssh":
@@ -282,11 +282,15 @@ def test_a_missing_openssh_program_is_reported_by_doctor_and_validate_and_stops_
     Path("cluster.toml").write_text(f"providers.{kind} = {{ {keys} }}\n{group}")
     cause = f"`{missing}` is not installed, or not on the PATH"
 
-    checked, refused = run_verb("validate"), report("up", "--once")
+    checked = run_verb("validate")
 
     assert [text for text in problems() if cause in text] == [f"error program: {cause}"]
     assert checked.code == 0 and f"warning: {cause}" in checked.out
-    assert refused["exit_code"] == 2 and f"{cause}; install OpenSSH's client" in refused["error"]
+    if missing == "ssh":
+        refused = report("up", "--once")
+        assert (
+            refused["exit_code"] == 2 and f"{cause}; install OpenSSH's client" in refused["error"]
+        )
 
 
 def test_doctor_command_suggests_uv_when_pip_is_not_installed(monkeypatch):

@@ -238,6 +238,19 @@ def test_a_missing_ssh_key_prevents_listing_vast_offers_but_not_destroying_a_mac
     provider.close()
 
 
+def test_a_missing_ssh_keygen_prevents_renting_but_not_destroying_a_machine(
+    fake, vast, tmp_path, monkeypatch
+):
+    rental = running(fake, vast)
+    (tmp_path / "ssh").touch(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    provider = VastProvider(**fake.settings())
+
+    assert "`ssh-keygen` is not installed" in str(error_of(provider.list_offers, ANY))
+    assert provider.destroy_namesake(str(rental.id)) and rental.ended
+    provider.close()
+
+
 @pytest.mark.process
 def test_an_ssh_key_that_needs_converting_prevents_renting_even_with_its_public_key(fake, tmp_path):
     key = asyncssh.generate_private_key("ssh-ed25519")
