@@ -273,3 +273,7 @@ def test_a_nodes_startup_progress_is_recorded_even_if_the_node_has_no_progress_r
     node = fold(by_hand, news, at(5))
 
     assert node.record == fold(bootstrapping(at(5)), news, at(5)).record
+
+
+def test_a_loss_without_a_reason_still_gives_the_node_an_error():
+    assert fold(w.ready(), NodeLost("")).retry.last_error == "it was reported as lost"
