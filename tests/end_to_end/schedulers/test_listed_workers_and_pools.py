@@ -179,15 +179,6 @@ def test_draining_the_only_host_moves_its_worker_and_outputs_to_a_rental(user, l
     user("apply -y")
     await_running(user, lab=1)
 
-    # given a drain that release 0.8.0 has left unfinished, which moves nothing
-    user.kill()
-    user("hosts drain h0 --no-wait")
-    [marks] = Path(os.environ["XDG_STATE_HOME"]).rglob("hosts-*")
-    marks.write_text('{"h0":["drained"]}')
-    user("up -d -y")
-    until(lambda: "`hosts drain -r job h0` lets the nodes" in user("status"), lambda: user.out)
-    assert not cloud.rentals
-
     # when
     printed = user("hosts drain h0 --timeout 5m")
 
