@@ -216,8 +216,6 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """
 
     host: str
-    # The fields below are not encoded while they have their defaults, so traces that were recorded
-    # without them keep valid checksums.
     machine: str | None = None
     """The name by which the user knows the machine that the node runs on."""
     ports: tuple[str, ...] = ()

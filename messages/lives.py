@@ -286,8 +286,6 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     origin: str | UnsetType = UNSET
     """The id of this download, which the reconciler fills in and also stores with the output
     folder.
-
-    It defaults to UNSET so that the checksums in older traces stay valid.
     """
     is_cut: bool | UnsetType = UNSET
     """Whether the downloaded checkpoints may be incomplete, as after a kill during a save.

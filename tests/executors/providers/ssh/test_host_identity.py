@@ -12,8 +12,6 @@ from tests.kits.ssh.outage_kit import rename
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
 from tests.kits.waiting import DEADLINE_S
 
-# `user` is a fixture
-
 FIRST = {"name": "gpu", "boot": "1", "network": "n", "machine": 7, "hardware": "aa"}
 
 
