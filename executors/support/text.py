@@ -15,6 +15,9 @@ class NotUtf8(ValueError):
         """The text before the first wrong byte."""
         self.byte = byte
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.before, self.byte), vars(self)
+
 
 def decode_file(content: bytes) -> str:
     """Return the text of a user's file.  Raises NotUtf8."""

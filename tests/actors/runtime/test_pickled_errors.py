@@ -85,6 +85,8 @@ def test_every_exception_of_the_package_survives_pickling():
         "NotFinished": [status],
         "JobsFailed": [status],
         "ProviderError": ["why", Disposition.AMBIGUOUS, 3],
+        "NotUtf8": ["text", 0xFF],
+        "UndecodableTable": ["why", "hint"],
         "UnreadableLine": [Path("trace"), 9, ValueError("why")],
         "UnusableRequirements": ["why", "remedy"],
         "UntrustedValue": ["why", "call.outcome", dict],
