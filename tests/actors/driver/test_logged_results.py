@@ -1,6 +1,7 @@
 """Each record of the mailbox log says what the driver has done with its message."""
 
 from concurrent.futures import Future
+from datetime import timedelta
 from itertools import chain
 
 import pytest
@@ -271,13 +272,14 @@ def test_a_wait_that_only_the_provider_knows_is_logged_once_and_without_its_text
 
         def lookup_endpoint(self, identity, lease):
             self.polls += 1
+            self.endpoint_delay = timedelta(0)
             wait = Wait(f"{SECRET} {self.polls}", kind=msg.WaitKind.QUEUE)
             self.notices.waits(identity, wait if self.polls < 4 else None)
             return super().lookup_endpoint(identity, lease) if self.polls >= 4 else None
 
     provider = Crowded()
-    provider.endpoint_delay = NO_JITTER.endpoint_probe_interval / 1000
-    retry = type(NO_JITTER)(endpoint_probe_interval=provider.endpoint_delay)
+    provider.endpoint_delay = timedelta(days=1)  # However slow the create is, a poll must follow.
+    retry = type(NO_JITTER)(endpoint_probe_interval=NO_JITTER.endpoint_probe_interval / 1000)
 
     with Cluster.start(shape(), providers=[provider], retry=retry) as cluster:
         cluster.wait_converged(60)
