@@ -140,6 +140,10 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional method that begins the work which only a reconciler on the login node
     can do.  It returns what is unfinished, or "".  It must neither wait for that work nor raise.
     """
+    finishes_if_stored: bool = False
+    """Whether the provider was given neither `unattended` nor `finishes_jobs`.  A program's stored
+    run then lets its jobs finish.
+    """
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -171,6 +175,7 @@ class Capabilities(Struct, frozen=True):
             withdraw_start=getattr(provider, "withdraw_start", None),
             work_on_login=getattr(provider, "work_on_login", None),
             destroys_at_any_time=_declares(provider, "destroys_at_any_time"),
+            finishes_if_stored=getattr(provider, "finishes_if_stored", False) is True,
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),

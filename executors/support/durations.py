@@ -67,6 +67,11 @@ def in_seconds(span: timedelta | None) -> float | None:
     return None if span is None else span.total_seconds()
 
 
+def checked_unattended(value: timedelta | float | None) -> timedelta:
+    """Validate a provider's `unattended` argument, where None means no time.  Raises ValueError."""
+    return checked_duration("unattended", 0 if value is None else value)
+
+
 def _timedelta_from_seconds(value: object) -> timedelta | None:
     """Convert seconds to a timedelta.  Return None for a bool, a non-number or an overflow."""
     if not isinstance(value, int | float) or isinstance(value, bool):

@@ -59,7 +59,7 @@ from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER
 from cluster_reconciler.executors.providers.remote.agent.runner import LOST_AFTER
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.renting import Finding, failed_check
-from cluster_reconciler.executors.support.durations import checked_duration
+from cluster_reconciler.executors.support.durations import checked_duration, checked_unattended
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import (
@@ -648,7 +648,7 @@ class KubernetesProvider(MachinesProvider):
         python: str = "python3",
         state_dir: str = f"{VOLUME}/state",
         lost_after: timedelta | float = LOST_AFTER,
-        unattended: timedelta | float = 0,
+        unattended: timedelta | float | None = None,
         **others: Any,  # noqa: ANN401
     ) -> None:
         """Create the provider without connecting.  Durations are timedeltas or seconds.
@@ -657,9 +657,7 @@ class KubernetesProvider(MachinesProvider):
         would.  `others` are the arguments of `MachinesProvider`.  Raises ValueError or
         ProviderError.
         """
-        alone = max(
-            checked_duration("lost_after", lost_after), checked_duration("unattended", unattended)
-        )
+        alone = max(checked_duration("lost_after", lost_after), checked_unattended(unattended))
         start = checked_duration("start_timeout", start_timeout, above=timedelta(0))
         self.machines = KubernetesMachines(
             resolve_target(os.fspath(kubeconfig or ""), context, namespace, server),
