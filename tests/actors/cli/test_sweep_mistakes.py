@@ -117,22 +117,3 @@ def test_the_same_cause_on_another_host_is_not_quoted_again():
     line = causes.abbreviate_repeat(f"{failure} (on gpu2) (restart 1 in 2 s)", "t-1")
 
     assert line == "exited with code 1: same as t-0 (on gpu2) (restart 1 in 2 s)"
-
-
-@pytest.mark.parametrize(
-    ("keys", "is_told"),
-    [
-        ('outputs = ["model.pt"]', True),
-        ('checkpoints = ["ckpt"]', True),
-        ('outputs = ["model.pt"]\ntogether = true\ncount = 2', True),
-        ('outputs = ["model.pt"]\nrestart = "always"', False),
-        ('outputs = ["model.pt"]\nrestart = "never"', False),
-        ('outputs = ["model.pt"]\nmatrix.lr = [1, 2]', False),
-        ('outputs = ["db"]\nready.port = 80', False),
-        ("outputs = []", False),
-    ],
-)
-def test_outputs_of_a_group_that_is_a_service_only_by_default_get_a_notice(user, keys, is_told):
-    (user.folder / "cluster.toml").write_text(f'[groups.t]\ncommand = "train"\n{keys}')
-
-    assert ("starts again whenever it ends" in user("validate --strict")) == is_told

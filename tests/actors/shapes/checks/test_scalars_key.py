@@ -19,7 +19,7 @@ def loading(folder, keys):
         (JOB + 'scalars.step = "{}/{}"', "write {} once"),
         (JOB + 'scalars.loss = "loss\\n{}"', "one line"),
         (JOB + 'scalars = ["loss"]', "such as scalars ="),
-        ('scalars.loss = "loss {}"', "this group is not a job"),
+        ('scalars.loss = "loss {}"\nrestart = "always"', "this group is not a job"),
     ],
 )
 def test_unusable_scalars_are_refused_with_advice(tmp_path, keys, advice):
