@@ -27,16 +27,17 @@ from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     UNLISTED,
     BatchMachineRecord,
     QueuePoller,
-    queue_wait_status,
 )
-from cluster_reconciler.executors.providers.remote.batch.stored_starts import UnattendedStarts
+from cluster_reconciler.executors.providers.remote.batch.stored_starts import (
+    UnattendedStarts,
+    queue_wait_naming_suspects,
+)
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_with
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import end_from_final_message
 from cluster_reconciler.executors.providers.remote.machines.leases import MachineLeases
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.executors.providers.remote.transport.channel import PYTHON_START_S
-from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -124,7 +125,7 @@ class SchedulerMachineSource:
     def _warn_if_polls_delay_start(self, record: BatchMachineRecord) -> None:
         """Warn if the scheduler is polled so rarely that a job's GPUs may sit idle at its start.
 
-        Without `unattended = "finish"`, a command starts only once a poll shows that its machine
+        Unless jobs may finish alone, a command starts only once a poll shows that its machine
         has left the queue.
         """
         links = self._runner.links
@@ -133,8 +134,8 @@ class SchedulerMachineSource:
             links.notices.warn(
                 f"idle starts at {self._runner.kind}",
                 "a job's command starts only after the next poll of the scheduler, so the job "
-                "may hold its GPUs idle for one `poll_interval`; to start commands at once, set "
-                'unattended = "finish" at the top of the shape file',
+                "may hold its GPUs idle for one `poll_interval`; to start commands at once, "
+                "remove the `unattended` time",
             )
 
     def expect(
@@ -322,14 +323,10 @@ class SchedulerMachineSource:
 
     def _queue_wait_of(self, record: BatchMachineRecord, entry: Machine) -> Wait:
         """Return why a machine is queued.  Raise ProviderError if it avoids hosts for too long."""
-        wait = queue_wait_status(entry)
-        if not record.suspects or entry.is_placed:
-            return wait
-        hosts = join_first_few(sorted(record.suspects))
-        if self.leases.orders.blame.should_order_again(record):
-            reason = f"no host other than {hosts} took it, so it is requested again for any host"
+        may_leave = record.is_unused and not entry.is_placed
+        if may_leave and (reason := self.leases.orders.blame.why_order_again(record)):
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
-        return replace(wait, what=f"{wait.what} (it avoids {hosts}, where machines failed)")
+        return queue_wait_naming_suspects(record, entry)
 
     # -- commands ---------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import (
     UNFIT_S,
     RecentlyFailedHosts,
 )
+from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import AttemptIdentity, Disposition, LogicalNodeId, RunId
 from cluster_reconciler.messages.addresses import group_of
 
@@ -68,9 +69,7 @@ class HostBlame:
         """Store in `record` which hosts its new machine should avoid, besides the `excluded`."""
         group, job = group_key(record.identity), record.lifecycle
         excluded |= self.unfit.hosts_to_avoid(record.identity.run_id)
-        # Exclude no suspected host for a job that starts by itself.  Such a job is never ordered
-        # again, so it would stay queued if no other host were in service.
-        suspects = frozenset() if record.starter_tag else self._suspects_of(group) - excluded
+        suspects = self._suspects_of(group) - excluded
         record.avoided, record.suspects = excluded | suspects, suspects
         # A job can wait for a host on which another job of its group works, because that one ends.
         can_wait = bool(suspects) and job.is_job and not job.together
@@ -90,19 +89,22 @@ class HostBlame:
                 if suspecting == group and monotonic() < at + UNFIT_S
             )
 
-    def should_order_again(self, record: LeaseRecord) -> bool:
-        """Return whether to replace a queued machine, so that the next may use the suspected hosts.
+    def why_order_again(self, record: LeaseRecord) -> str:
+        """Return why to replace a queued machine by one that may use the suspected hosts, or "".
 
         That is due once their hour has passed, or if the scheduler has no other host in service.
         """
         group = group_key(record.identity)
-        if not (record.is_unused and record.machine):
-            return False
+        if not (record.suspects and record.machine):
+            return ""
         if self.has_no_host(record.machine):
             with self._lock:
                 for host in record.suspects:
                     self._suspected_at.pop((group, host), None)
-        return record.suspects.isdisjoint(self._suspects_of(group))
+        if record.suspects & self._suspects_of(group):
+            return ""
+        hosts = join_first_few(sorted(record.suspects))
+        return f"no host other than {hosts} took it, so it is requested again for any host"
 
     def record_login(self, record: LeaseRecord) -> None:
         """Reset the host's count of failed machines, because a machine there has answered."""

@@ -118,8 +118,9 @@ def test_the_option_provider_leaves_a_list_alone():
         text_of(WITH_SLURM, top='controller = "login"'),
         text_of(WITH_SLURM, top='unattended = "12h"'),
         text_of(TWO, top='unattended = "finish"'),
+        text_of(WITH_SLURM, top='unattended = "finish"'),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_an_ordinary_list_loads_without_a_word(text):
     found = loading(text)
@@ -154,7 +155,6 @@ REFUSED = {
     "cannot have a workdir": (6, text_of(ON_X, tables='x = { kind = "process", workdir = "." }')),
     "copy differs": (6, text_of(ON_X, tables='x = { kind = "process", copy = "." }')),
     "stays up": (13, text_of(WITH_SLURM, tables='slurm = { reconciler = "job" }')),
-    "start by themselves": (6, text_of(WITH_SLURM, top='unattended = "finish"')),
     "slurm is a scheduler": (7, text_of('["lab",\n"slurm"]')),
     "spot could rent": (7, text_of('["lab",\n"spot"]')),
     "process is never full": (6, text_of(TWO, 'gpu = ""')),
@@ -327,7 +327,6 @@ class Priced(MemoryProvider):
     [
         (ProcessProvider, None, "never full"),
         (SlurmProvider, None, "is a scheduler"),
-        (lambda: SlurmProvider(finishes_jobs=True), 1, "start by themselves"),
         (Priced, None, "could rent"),
         (Priced, 1, "total = 30"),
     ],

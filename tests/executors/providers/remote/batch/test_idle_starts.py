@@ -49,4 +49,4 @@ def test_a_long_poll_interval_warns_of_idle_starts_only_where_finish_would_avoid
 
     # then
     assert len(scheduler.jobs) == 1
-    assert ('at once, set unattended = "finish"' in str(told.warnings)) == warns
+    assert ("at once, remove the `unattended` time" in str(told.warnings)) == warns
