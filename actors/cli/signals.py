@@ -16,8 +16,12 @@ HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
-def on_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
+def on_signals(
+    came: Callable[[signal.Signals, int], object], survives_hangup: Callable[[], bool] = bool
+) -> Iterator[None]:
     """Call `came(signal, count)` on each SIGINT, SIGTERM or SIGHUP during the block.
+
+    A SIGHUP is neither counted nor passed on if `survives_hangup()` returns True.
 
     Use it on the main thread only.  The callback interrupts that thread, so it must not take any
     lock that the thread might hold.
@@ -27,6 +31,8 @@ def on_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[None]:
     def debounce_signal(number: int, _: FrameType | None) -> None:
         """Count and pass on a signal, unless the last one passed on is under `DEBOUNCE_S` old."""
         nonlocal count, last
+        if number == signal.SIGHUP and survives_hangup():
+            return
         now = time.monotonic()
         if now - last >= DEBOUNCE_S:
             count, last = count + 1, now

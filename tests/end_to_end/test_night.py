@@ -1,9 +1,13 @@
-"""`unattended = "finish"` through the command line: a night without the reconciler, scaled down."""
+"""A night without the reconciler or its terminal, through the command line and scaled down."""
 
+import fcntl
 import json
 import os
+import pty
+import shlex
 import signal
 import subprocess
+import termios
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -11,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
-from tests.kits.exec_kit import PROGRAM, User
+from tests.kits.exec_kit import PIPES, PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_clock import OutageClock
 from tests.kits.ssh.pings import STEPPED_PYTHON, host_clock
@@ -44,7 +48,7 @@ echo weights >model; echo trained; echo >{seen}/done
 {more}
 """
 OUTLAST_S = {"process": 1.0, "ssh": 1.0, "docker": 5.0}
-"""Longer than a node of the foreground goes on without "finish", once the reconciler has ended."""
+"""Longer than a node with `unattended = 0` goes on, once the reconciler has ended."""
 
 
 class Night(User):
@@ -79,7 +83,7 @@ class Night(User):
         self._ssh_keys = f"lost_after = {NEVER_S}\npython = '{STEPPED_PYTHON}'"
         return clock
 
-    def write(self, top=FINISH, more=""):
+    def write(self, top="", more=""):
         if self.kind == "ssh":
             self.provider = (
                 f"[providers.ssh]\nhosts = {[one.name for one in self.hosts]}\n{self._ssh_keys}\n"
@@ -136,18 +140,17 @@ def night(kind, tmp_path, monkeypatch):
     ("kind", "number", "morning"),
     [
         ("process", signal.SIGKILL, "wait"),
-        ("process", signal.SIGHUP, "down"),
-        pytest.param("ssh", signal.SIGHUP, "up", marks=pytest.mark.server),
+        ("process", signal.SIGKILL, "up"),
+        ("process", signal.SIGKILL, "down"),
+        pytest.param("ssh", signal.SIGTERM, "up", marks=pytest.mark.server),
         pytest.param("docker", signal.SIGKILL, "wait", marks=pytest.mark.server),
         *proofs(
             ("ssh", signal.SIGKILL, "down"),
-            ("docker", signal.SIGTERM, "down"),
+            ("docker", signal.SIGKILL, "down"),
         ),
     ],
 )
-def test_a_job_in_unattended_mode_finishes_after_its_reconciler_is_killed(
-    night, kind, number, morning
-):
+def test_a_job_finishes_after_its_reconciler_is_killed(night, kind, number, morning):
     night.write()
     up = night.up()
 
@@ -161,6 +164,175 @@ def test_a_job_in_unattended_mode_finishes_after_its_reconciler_is_killed(
     night(morning)
     assert night.has_the_model_made_once()
     assert not [*active_run_folders()]
+
+
+SWEEP = "count = 2\nparallel = 1"
+SERVICE = "[groups.db]\ncommand = 'exec sleep 300'"
+
+
+def finish_and_show_results_once(night, morning, starts=1):
+    """Let the jobs end with nobody watching, and check that `morning` shows their results."""
+    night.let_it_end()
+    until(lambda: not [*active_run_folders()], lambda: night.count("starts"))
+    assert "succeeded" in night(morning).out
+    models = [path.read_text() for path in night.folder.glob("outputs/job-*/model")]
+    assert (models, night.count("starts")) == (["weights\n"] * starts, starts)
+
+
+@pytest.mark.real_start
+@pytest.mark.parametrize(
+    ("kind", "line", "more", "morning"),
+    [
+        ("process", "up", "", "up"),
+        ("process", "up 2>&1 | tee log", SERVICE, "wait"),
+        pytest.param("ssh", "up", "", "up", marks=pytest.mark.server),
+    ],
+    ids=["pty", "tee-and-service", "ssh"],
+)
+def test_a_sweep_goes_on_after_its_terminal_is_closed(night, line, more, morning):
+    # given a sweep with a queued task, typed at a shell
+    night.write(more=f"{SWEEP}\n{more}")
+    ours, theirs = pty.openpty()
+    with subprocess.Popen(
+        ["bash", "--norc", "-i"],
+        env=os.environ | {"TERM": "xterm"},
+        start_new_session=True,
+        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),  # noqa: PLW1509
+        **dict.fromkeys(("stdin", "stdout", "stderr"), theirs),
+    ):
+        os.close(theirs)
+        with open(ours, "wb", buffering=0) as terminal:
+            terminal.write(f"{shlex.join(PROGRAM)} {line}\n".encode())
+            night.works_for(0)
+
+    # when the terminal has been closed, and its shell has ended
+    night.works_for(0)
+
+    # then
+    assert "get its results with `wait`" in night("up", code=2).said.replace(" -r night", "")
+    finish_and_show_results_once(night, morning, starts=2)
+
+
+@pytest.mark.parametrize("kind", ["process"])
+def test_a_sweep_goes_on_after_the_reader_of_stdout_has_gone(night):
+    night.write(more=SWEEP)
+    with (log := night.folder / "log").open("w") as errors, night.starts("up", stderr=errors) as up:
+        up.stdout.readline()
+        up.stdout.close()  # As `head -1` does.
+        until(lambda: "closed, but the jobs go on" in log.read_text(), log.read_text)
+
+        finish_and_show_results_once(night, "up", starts=2)
+        assert up.wait(DEADLINE_S) == 141
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("kind", ["ssh"])
+@pytest.mark.parametrize("flag", ["-T", "-tt"])
+def test_a_sweep_that_was_started_through_ssh_goes_on_after_the_client_is_killed(night, flag):
+    night.write(more=SWEEP)
+    variables = [f"{name}={os.environ[name]}" for name in ("HOME", "XDG_STATE_HOME")]
+    line = f"cd {night.folder} && {shlex.join(['env', *variables, *PROGRAM, 'up'])}"
+    words = "ssh", flag, "-F", night.lab.config, night.lab.host().name, line
+    with subprocess.Popen(words, stdin=subprocess.PIPE, **PIPES) as client:
+        try:
+            night.works_for(0)
+        finally:
+            client.kill()
+
+    night.works_for(1)
+
+    finish_and_show_results_once(night, "up", starts=2)
+
+
+@pytest.mark.parametrize("kind", ["process"])
+@pytest.mark.parametrize(
+    ("top", "number"),
+    [("", signal.SIGTERM), ("", signal.SIGINT), ("unattended = 60", signal.SIGHUP)],
+)
+def test_a_signal_that_is_an_order_to_stop_ends_local_jobs(night, top, number):
+    night.write(top)
+    up = night.up()
+
+    up.send_signal(number)
+
+    assert up.wait(DEADLINE_S) in {128 + number, -number}
+    assert not [*active_run_folders()]
+
+
+@pytest.mark.parametrize("kind", ["process"])
+def test_ctrl_c_after_a_hangup_is_the_first_signal_and_ends_the_run(night):
+    night.write()
+    up = night.up()
+
+    up.send_signal(signal.SIGHUP)
+    night.works_for(0)
+    up.send_signal(signal.SIGINT)
+
+    up.wait(DEADLINE_S)
+    assert "exiting at once" not in (night.folder / "up.log").read_text()
+    assert not [*active_run_folders()]
+
+
+@pytest.mark.parametrize("kind", ["process"])
+@pytest.mark.parametrize(
+    ("option", "number"), [("--keep", signal.SIGHUP), ("--unattended=finish", signal.SIGTERM)]
+)
+def test_a_reconciler_that_leaves_its_jobs_says_how_to_return(night, option, number):
+    night.write()
+    up = night.up(option)
+
+    up.send_signal(number)
+
+    assert up.wait(DEADLINE_S) == 128 + number
+    said = (night.folder / "up.log").read_text()
+    assert "jobs that have started run to their end; `wait` collects the results" in said
+    night.let_it_end()
+    night("wait")
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", ["process"])
+@pytest.mark.parametrize(("options", "is_default"), [((), True), (["--unattended=finish"], False)])
+def test_a_takeover_by_wait_keeps_whether_finishing_was_asked_for(night, options, is_default):
+    night.write()
+    up = night.up(*options)
+    up.kill()
+    up.wait()
+
+    night("wait --timeout=1", code=4)
+
+    (folder,) = active_run_folders()
+    assert folder.pid()
+    assert (folder.record().finishes_jobs, folder.record().finishes_by_default) == (
+        True,
+        is_default,
+    )
+
+
+@pytest.mark.parametrize("kind", ["process"])
+def test_removing_finish_from_the_file_shows_no_change_but_takes_effect(night):
+    night.write(FINISH)
+    night.up()
+    (folder,) = active_run_folders()
+    assert not folder.record().finishes_by_default
+
+    night.write()
+
+    assert "unattended" not in night("apply --dry-run").out
+    night("apply -y")
+    assert folder.record().finishes_by_default
+
+
+@pytest.mark.parametrize("kind", ["process"])
+def test_the_job_of_a_killed_run_command_is_collected_by_wait(night):
+    script = "echo x >>starts; until test -f go; do sleep 0.1; done; echo >done"
+    with night.starts("run -- sh -c", f"cd {night.seen}; {script}"):
+        until(lambda: night.count("starts"))
+
+    night.let_it_end()
+
+    assert "succeeded" in night("wait").out
+    assert night.count("starts") == 1
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("docker")])
@@ -220,11 +392,11 @@ def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_h
 
 @pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
 def test_a_job_switched_to_unattended_mode_while_running_survives_the_reconcilers_exit(night, kind):
-    night.write(top="")
+    night.write(top="unattended = 0")
     up = night.up()
     assert not night.info()["finishes_jobs"]
 
-    night.write()
+    night.write(FINISH)
     assert "new start" not in night("apply -y").out
     assert " finish " in night("ps").out
     night.works_for(1)  # A container hears of it with its next heartbeat.
@@ -238,13 +410,13 @@ def test_a_job_switched_to_unattended_mode_while_running_survives_the_reconciler
 
 
 @pytest.mark.parametrize("kind", ["process"])
-def test_after_the_unattended_setting_is_removed_killing_the_reconciler_stops_the_running_job(
+def test_after_an_unattended_time_is_applied_killing_the_reconciler_stops_the_running_job(
     night,
 ):
     night.write()
     up = night.up()
 
-    night.write(top="")
+    night.write(top="unattended = 0")
     night("apply -y")
     up.kill()
 

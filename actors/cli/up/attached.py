@@ -26,9 +26,10 @@ from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service.report import RunReporter
+from cluster_reconciler.actors.service.run_identity import stored_shape_file
+from cluster_reconciler.actors.service.supervisor import Departure
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.system.text import printable
 
@@ -117,8 +118,7 @@ class AttachedSession:
     def _stop_run_if_needed(self, run: Connection) -> None:
         """Ask the run to shut down after a signal, a closed stdout pipe, or an expired `--timeout`.
 
-        If the run is set to finish its jobs unattended, a closed pipe or a signal other than Ctrl-C
-        raises ControlError instead, and the jobs continue.
+        If the jobs are to go on, as after a closed terminal, raise ControlError instead.
         """
         if self._code:
             return
@@ -140,7 +140,7 @@ class AttachedSession:
             exit_codes.signal_exit_code(signal.SIGINT),
             exit_codes.NOT_CONVERGED,
         }
-        if not is_asked and StoredSource(run.folder).info().finishes_jobs:
+        if not is_asked and self._leaves_jobs(run):
             raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
         self._screen.warn(f"{why}: stopping the run, and fetching the outputs")
         # Request the shutdown twice: by a marker file, which works even if the reconciler is dead,
@@ -148,6 +148,15 @@ class AttachedSession:
         with suppress(ControlError):
             run.folder.mark_ending()
             run.ask(protocol.Down(), protocol.Done)
+
+    def _leaves_jobs(self, run: Connection) -> bool:
+        """Return whether the jobs go on after SIGTERM, or a closed terminal or stdout."""
+        record = run.folder.record()
+        if not (record and record.finishes_jobs and (file := stored_shape_file(record))):
+            return False
+        is_terminated = self._signals[:1] == [signal.SIGTERM]
+        departure = Departure.TERMINATED if is_terminated else Departure.UNWATCHED
+        return departure.leaves_jobs(file, by_default=record.finishes_by_default)
 
 
 def _to_cluster_event(item: RunEvent | LogLine) -> ClusterEvent:

@@ -187,7 +187,8 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
         return
     output.inform_escaped("no reconciler manages the run, so a new one takes over")
     last = run_identity.stored_shape_file(record) or loaded
-    words = [f"--run={folder.path.name}", *[f"--unattended={FINISH}"] * (not last.finishes_jobs)]
+    had_option = not (last.finishes_jobs or record.finishes_by_default)
+    words = [f"--run={folder.path.name}", *[f"--unattended={FINISH}"] * had_option]
     words += ["--only-takes-over", "--", file]
     try:
         launch_reconciler(folder, words, lambda quote: confirm_price(quote, options, output))
