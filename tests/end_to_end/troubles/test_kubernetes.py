@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kits.troubles.absence import nights
 from tests.kits.troubles.kubernetes import Kubernetes
 from tests.kits.troubles.table import cells
 
@@ -17,3 +18,9 @@ IN_FULL_CI = (
 def test_on_kubernetes(trouble, tmp_path, kubernetes):
     with Kubernetes(tmp_path, kubernetes) as site:
         trouble(site)
+
+
+@pytest.mark.parametrize("night", nights("finished-kill"))
+def test_a_night_on_kubernetes(night, tmp_path, kubernetes):
+    with Kubernetes(tmp_path, kubernetes) as site:
+        night(site.for_a_night())

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.kits.troubles import table
+from tests.kits.troubles.absence import nights
 from tests.kits.troubles.plug_in import PlugIn
 
 SLOW = (
@@ -29,3 +30,10 @@ def test_with_a_plug_in(trouble, tmp_path):
         if trouble in WITH_SSHD:
             site.use_sshd()
         trouble(site)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("night", nights("finished-kill", "running-sleep"))
+def test_a_night_with_a_plug_in(night, tmp_path):
+    with PlugIn(tmp_path) as site:
+        night(site.for_a_night())

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kits.troubles.absence import nights
 from tests.kits.troubles.slurm import Slurm, SlurmWithSharedDisk
 from tests.kits.troubles.table import cells, expect, start_and_hold
 from tests.kits.waiting import until
@@ -49,3 +50,15 @@ def test_an_unreadable_output_on_the_shared_disk_does_not_repeat_the_job(tmp_pat
         site.up(**group)
 
         expect(site, succeeds=False, runs=[1], machines={1}, cause="is kept on")
+
+
+@pytest.mark.parametrize("night", nights("finished-sleep"))
+def test_a_night_on_slurm(night, tmp_path, slurm):
+    with Slurm(tmp_path, slurm) as site:
+        night(site.for_a_night())
+
+
+@pytest.mark.parametrize("night", nights("running-kill"))
+def test_a_night_on_slurm_with_a_shared_disk(night, tmp_path, slurm):
+    with SlurmWithSharedDisk(tmp_path, slurm) as site:
+        night(site.for_a_night())

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.kits.cli.in_process import printed_by
+from tests.kits.troubles.absence import nights
 from tests.kits.troubles.ssh import Ssh
 from tests.kits.troubles.table import cells, expect, start_and_hold
 
@@ -38,3 +39,9 @@ def test_a_job_runs_again_if_its_host_is_declared_gone_during_the_download(tmp_p
             printed_by("hosts", "gone", "h0", folder=site.project, **site.variables)
 
             expect(site, succeeds=True, runs=[1, 2], machines={2})
+
+
+@pytest.mark.parametrize("night", nights("running-sleep", "finished-kill"))
+def test_a_night_on_ssh_hosts(night, tmp_path):
+    with Ssh(tmp_path) as site:
+        night(site.for_a_night())

@@ -1,6 +1,7 @@
 """The table of troubles has a column for every remote kind, and no empty cell."""
 
 import inspect
+import re
 from pathlib import Path
 
 import pytest
@@ -50,3 +51,10 @@ def test_a_test_file_runs_the_cells_of_each_column(kind):
     source = Path(__file__).with_name(f"test_{kind}.py").read_text()
 
     assert f"cells({COLUMNS[kind].__name__}," in source
+
+
+@pytest.mark.parametrize("kind", BUILT_IN)
+def test_every_built_in_kind_has_the_rows_of_the_users_absence(kind):
+    source = Path(__file__).with_name(f"test_{'local' if kind in EXEMPT else kind}.py").read_text()
+
+    assert re.search(rf"(?i)with {kind}\(.*\n.*\n? *night\(", source)

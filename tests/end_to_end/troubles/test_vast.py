@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.kits.troubles.absence import nights
 from tests.kits.troubles.clouds import Vast
 from tests.kits.troubles.table import cells
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.server
 
@@ -17,3 +19,11 @@ IN_FULL_CI = (
 def test_on_vast(trouble, tmp_path):
     with Vast(tmp_path) as site:
         trouble(site)
+
+
+@pytest.mark.parametrize("night", nights("finished-kill"))
+@pytest.mark.parametrize("spot", [True, *proofs(False)], ids=["spot", "on_demand"])
+def test_a_night_on_vast(spot, night, tmp_path):
+    with Vast(tmp_path) as site:
+        site.group["spot"] = spot
+        night(site.for_a_night())

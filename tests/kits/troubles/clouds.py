@@ -2,11 +2,15 @@
 
 from contextlib import contextmanager
 
+import pytest
+
 from tests.kits.clouds import vast_container
+from tests.kits.clouds.cloud_clock import CloudClock
 from tests.kits.clouds.ec2_kit import cloud_in
 from tests.kits.clouds.fake_ec2 import REGION, Refusal
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
+from tests.kits.clouds.shutdown_timers import await_timer_check
 from tests.kits.clouds.vast_kit import environment
 from tests.kits.troubles.site import RENTALS_ARE_RATIONED, Site
 from tests.kits.troubles.stage import Stage
@@ -21,6 +25,14 @@ class _Cloud(Site):
         rack = self.enter_context(Rack(self.folder / "rack"))
         rack.shared = self.stage.folder
         return rack
+
+    def new_clock(self):
+        patches = self.enter_context(pytest.MonkeyPatch.context())
+        return CloudClock(self.folder / "clock", self._fake, patches)
+
+    def pass_time(self, seconds):
+        super().pass_time(seconds)
+        await_timer_check(*self._fake.rack.boxes)
 
     def add_spare_machine(self):
         """The cloud has any number of them."""

@@ -8,21 +8,22 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from tests.kits.cli.in_process import printed_by
+from tests.kits.cli.reconciler_clock import ReconcilerClock
+from tests.kits.forks.client import FORKABLE
 from tests.kits.troubles.stage import DATA, Stage
 from tests.kits.waiting import until
 
 _SHAPE = """name = "troubles"
-retry = {{ initial_delay = "50ms", max_delay = "1s", endpoint_probe_interval = "200ms" }}
+{top}
 [providers.place]
 {provider}
 [groups.job]
 provider = "place"
 copy = "code"
-restart = "on-failure"
 outputs = ["model"]
-stop_time = "1s"
 {group}
 """
+_QUICK = 'retry = { initial_delay = "50ms", max_delay = "1s", endpoint_probe_interval = "200ms" }'
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,9 @@ class Site(ExitStack):
 
     kind = ""
     stage: Stage
+    uses_python = True
+    """Whether the provider has the setting `python`, through which the stage steers machines."""
+
     taken_cause = ""
     """A regular expression for what the user is told after `take`."""
 
@@ -54,7 +58,8 @@ class Site(ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder, self.project, self.process = folder, folder / "project", None
-        self.provider, self.group = {"kind": self.kind, "lost_after": "5s"}, {}
+        self.provider, self.group = {"kind": self.kind, "lost_after": "5s"}, {"stop_time": "1s"}
+        self._top = _QUICK
         self.variables = {"HOME": str(folder), "XDG_STATE_HOME": str(folder / "state")}
         self.variables |= {"XDG_CONFIG_HOME": str(folder / "config"), "SSH_AUTH_SOCK": ""}
         self._out, self._errors = folder / "stdout", folder / "stderr"
@@ -72,6 +77,24 @@ class Site(ExitStack):
     def open(self):
         """Start the servers, and make the `stage`."""
         raise NotImplementedError
+
+    def for_a_night(self):
+        """Go back to the default timeouts, and let `pass_time` step all clocks.  Return the site."""
+        self.provider.pop("lost_after", None)
+        del self.group["stop_time"]
+        self._top, self.clock = "", self.new_clock()
+        (self.clock.folder / FORKABLE).touch()
+        self.variables["PYTHONPATH"] = str(self.clock.folder)
+        self.stage.use_stepped_clock()
+        return self
+
+    def new_clock(self):
+        return ReconcilerClock(self.folder / "clock")
+
+    def pass_time(self, seconds):
+        """Let time pass while `up` is frozen or dead."""
+        self.stage.advance(seconds)
+        self.clock.advance(seconds)
 
     def machines(self):
         """Return how many machines were ordered."""
@@ -93,9 +116,11 @@ class Site(ExitStack):
 
     def up(self, **group):
         """Start the job with these keys of its group."""
-        provider = {"python": self.stage.python, **self.provider}
+        provider = {"python": self.stage.python} if self.uses_python else {}
         group = {"command": self.stage.command, **self.group, **group}
-        shape = _SHAPE.format(provider=_toml(provider), group=_toml(group))
+        shape = _SHAPE.format(
+            top=self._top, provider=_toml(provider | self.provider), group=_toml(group)
+        )
         (self.project / "cluster.toml").write_text(shape)
         with self._out.open("w") as out, self._errors.open("w") as errors:
             self.process = subprocess.Popen(

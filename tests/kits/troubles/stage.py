@@ -10,13 +10,15 @@ machine to get there takes the ticket by renaming it, so no other machine is aff
     death      each agent of the machine is killed just after its greeting
 """
 
+import fcntl
+import os
 import random
 import shlex
-import shutil
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.kits.troubles import hooks
+from tests.kits.troubles import hooks, machine_clock
+from tests.kits.waiting import until
 
 DATA = random.Random(0).randbytes(3 * hooks.HELD_AT_BYTES)
 """What the job gets in its upload, and returns as its output."""
@@ -38,9 +40,11 @@ shutil.copy("data", "model")
 """
 _PYTHON = """#!/bin/sh
 if [ -e "$0-crashes" ] && {is_machine}; then echo "Input/output error" >&2; exit 5; fi
-[ "$5" = keeper ] && {is_machine} || exec python3 "$@"
+[ "$1$2$3" = -I-S-c ] && {is_machine} || exec python3 "$@"
 code=$4; shift 4
-exec python3 -I -S -c {preamble}"$code" "$@"
+[ "$1" != keeper ] || code={hooks}$code
+[ ! -e "${{0%/*}}/night" ] || code={clock}$code
+exec python3 -I -S -c "$code" "$@"
 """
 _FOREIGN_PYTHON = """#!/bin/sh
 {is_machine} || exec python3 "$@"
@@ -64,13 +68,15 @@ class Stage:
         self.folder.chmod(0o777)
         self._write("runs", "", 0o666)
         self._write("job.py", _JOB)
-        shutil.copy(hooks.__file__, self.folder / "hooks.py")
-        install = f"open({self.inside + '/hooks.py'!r}).read() + {f'install({self.inside!r})'!r}"
-        preamble = shlex.quote(f"exec({install}, {{}});")
-        self.python = self._write(
-            "python", _PYTHON.format(is_machine=is_machine, preamble=preamble)
-        )
+        preambles = {"hooks": self._preamble(hooks), "clock": self._preamble(machine_clock)}
+        self.python = self._write("python", _PYTHON.format(is_machine=is_machine, **preambles))
         self.command = f"python3 -IS {self.inside}/job.py {self.inside}"
+
+    def _preamble(self, module):
+        """Copy the module here, and return quoted Python code that calls its `install`."""
+        source = Path(module.__file__)
+        path = self._write(source.name, f"{source.read_text()}install({self.inside!r})")
+        return shlex.quote(f"exec(open({path!r}).read(), {{}});")
 
     def _write(self, name, text, mode=0o755):
         (self.folder / name).write_text(text)
@@ -80,6 +86,25 @@ class Stage:
     def runs(self):
         """Return a line such as "try 1" for each time that the command has begun."""
         return (self.folder / "runs").read_text().splitlines()
+
+    def is_job_running(self):
+        with (self.folder / "runs").open() as runs:
+            return _is_locked(runs, fcntl.flock)
+
+    def use_stepped_clock(self):
+        """Let the programs that start on machines from now on follow `advance`."""
+        self._write("night", "")
+
+    def advance(self, seconds):
+        """Step the machines' clocks, and wait until each program has acted on that or has ended."""
+        night = self.folder / "night"
+        os.truncate(night, ahead := night.stat().st_size + seconds)
+
+        def is_behind(path):
+            with path.open() as report:
+                return _is_locked(report, fcntl.lockf) and report.read().strip() != str(ahead)
+
+        until(lambda: not any(map(is_behind, self.folder.glob("clock.*"))), "the step is seen")
 
     def offer_ticket(self, point):
         (self.folder / point).touch()
@@ -119,6 +144,14 @@ class Stage:
         (self.folder / "browser-login").unlink(missing_ok=True)
         for point in ("login", "upload", "command", "fetch"):
             self.withdraw(point)
+
+
+def _is_locked(file, lock):
+    try:
+        lock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return True
+    return False
 
 
 def for_another_cpu():

@@ -1,5 +1,7 @@
 """The rows of the table of troubles.  Its columns are the subclasses of `Site`.
 
+`absence.py` has the rows in which the user is away.
+
 Each row needs one *lever* of a site.  A site without that lever has an `Impossible` in its place.
 
     outage()              a context in which the user's computer reaches nothing of the site
@@ -49,7 +51,10 @@ def possible_on(column):
 
 def cells(column, *in_full_ci):
     """Return the column's troubles as parameters.  All but those named are marked as proofs."""
-    troubles = {trouble.__name__: trouble for trouble in possible_on(column)}
+    return as_parameters({one.__name__: one for one in possible_on(column)}, in_full_ci)
+
+
+def as_parameters(troubles, in_full_ci):
     first = [pytest.param(troubles.pop(name), id=name) for name in in_full_ci]
     rest = (pytest.param(one, id=name, marks=pytest.mark.proof) for name, one in troubles.items())
     return [*first, *rest]
