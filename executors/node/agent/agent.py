@@ -230,12 +230,27 @@ class Agent:
         """
         self._timer = find_self_destruct_pid(self._timer)
         if self._timer is not None:
-            renew_self_destruct_timer(request["seconds"], request["limit"], request["spare"])
+            hold = request.get("hold", 0.0)
+            renew_self_destruct_timer(
+                request["seconds"],
+                request["limit"],
+                request["spare"],
+                job_limit=request.get("job_limit"),
+                hold=hold if hold and self._awaits_fetch(request["name"]) else 0.0,
+            )
         return {
             "has_timer": self._timer is not None,
             "off": seconds_powered_off(),
             "failure": last_shutdown_error(),
         }
+
+    def _awaits_fetch(self, name: str) -> bool:
+        """Return whether the command of node `name` has ended and left unfetched results."""
+        directories = self._directories
+        name = directories.current_task_directory(name)
+        return not directories.has_keeper(name) and has_unfetched_results(
+            directories.folder(name), directories.working_folder(name)
+        )
 
     def on_release(self, request: Message) -> Message:
         """Make this rented machine destroy itself after the request's `seconds`, even if it was

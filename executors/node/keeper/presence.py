@@ -13,7 +13,7 @@ import socket
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.logs import try_write_atomically
-from cluster_reconciler.executors.node.loop import FOREVER, Loop
+from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import describe_exit_code
 
 TYPE_CHECKING = False
@@ -108,7 +108,7 @@ class MachineKeepAlive:
         self._send(b"h%f" % seconds)
 
     def set_uptime_after_command(
-        self, spec: Spec, end: CommandEndReport | None, *, was_asked: bool, hold: float = 0.0
+        self, spec: Spec, end: CommandEndReport | None, *, was_asked: bool, wait: float = 0.0
     ) -> None:
         """Tell the Slurm job or pod how long to stay up, now that the node's command has ended.
 
@@ -116,8 +116,9 @@ class MachineKeepAlive:
 
         Args:
             was_asked: the stop was requested, so another command may follow.
-            hold: ignored unless it is `FOREVER`.  A job with no shared disk then waits for a
-                reconciler, since exiting would lose its last log lines and stop its peer nodes.
+            wait: if positive, the seconds after the reconciler has left for which a machine without
+                a shared disk stays up with its outputs.  A member of a gang stays even without
+                outputs, because its exit would look like a lost machine and restart the gang.
         """
         if not self.address:
             return
@@ -135,8 +136,9 @@ class MachineKeepAlive:
             # Drop the package list, because a pod's termination message is limited to 4 KiB.
             summary.pop("software", None)
             self._send(f"w{END_PREFIX}{json.dumps(summary)}\n".encode())
-        if hold == FOREVER and not (is_shared or was_asked or spec.get("is_setup")):
-            self.stay_up_for_fetch(FOREVER)
+        is_needed = holds_outputs or ("life" in spec and spec["life"]["in_gang"])
+        if wait and is_needed and not (is_shared or was_asked or spec.get("is_setup")):
+            self.stay_up_for_fetch(wait)
             return
         if holds_outputs:
             return

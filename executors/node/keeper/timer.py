@@ -2,13 +2,16 @@
 
 The timer is the shell script of `providers/remote/machines/timer_script.py`.  It runs as root, and
 looks at `ORDERS` each second.  That file is in memory and is overwritten in place, so neither a
-full disk nor a login without root stops a renewal.  It has one line:
+full disk nor a login without root stops a renewal.  The timer reads its first line:
 
     END LIMIT MARGIN MARGIN:LIMIT:END
 
 The machine ends at END, which is never moved beyond LIMIT.  Both count from the boot, so clock
 adjustments have no effect.  MARGIN is the minimum time left after a reboot.  The values are
 repeated so that a partly written line can be detected.
+
+Each renewal also writes a second line in that format, which only keepers read.  It has the time at
+which a job without limits must have stopped, and the seconds that a machine without results waits.
 
 A timer that can stop its machine also makes `OWED`, on the disk.  While that has a number, the
 machine holds a job's result: it stops at END and keeps its disk, and END is at most so many seconds
@@ -58,20 +61,31 @@ def find_self_destruct_pid(last: int | None) -> int | None:
     return next(filter(_is_self_destruct_process, pids), None)
 
 
-def renew_self_destruct_timer(seconds: float, limit: float | None, margin: float) -> None:
+def renew_self_destruct_timer(
+    seconds: float,
+    limit: float | None,
+    margin: float,
+    *,
+    job_limit: float | None = None,
+    hold: float = 0.0,
+) -> None:
     """Set the rented machine to destroy itself `seconds` from now.  Raises OSError.
 
     Args:
         limit: the hard deadline, in seconds from now, up to which a running job may postpone that.
             None means no deadline.
         margin: the minimum seconds between a reboot and the self-destruction.
+        job_limit: the seconds from now by which a job without a reconciler must have stopped.
+        hold: a longer time that replaces `seconds`, because the machine has unfetched results.
     """
     with _locked_timer_file() as orders:
         now = _uptime()
-        latest = NO_LIMIT if limit is None else int(min(now + limit, NO_LIMIT))
-        _write_deadline(
-            orders, math.ceil(now + min(seconds, _result_wait_seconds())), latest, math.ceil(margin)
+        latest, job_end = (
+            NO_LIMIT if left is None else int(min(now + left, NO_LIMIT))
+            for left in (limit, job_limit)
         )
+        _write_deadline(orders, now, now + max(seconds, hold), latest, math.ceil(margin))
+        _write_timer_values(orders, job_end, math.ceil(seconds), 0, line=1)
 
 
 def postpone_self_destruct(seconds: float, *, needs_limit: bool = False) -> float:
@@ -84,13 +98,26 @@ def postpone_self_destruct(seconds: float, *, needs_limit: bool = False) -> floa
     Return the seconds until the hard deadline, or infinity if nothing was done.
     """
     with suppress(OSError, ValueError), _locked_timer_file() as orders:
-        *numbers, check = os.read(orders, LINE_BYTES).split()
-        end, latest, margin = map(int, numbers)
-        if check == b":".join(reversed(numbers)) and not (needs_limit and latest == NO_LIMIT):
+        end, latest, margin = _read_timer_values(orders)
+        if not (needs_limit and latest == NO_LIMIT):
             now = _uptime()
-            wanted = min(max(end, now + seconds), now + _result_wait_seconds())
-            _write_deadline(orders, math.ceil(wanted), latest, margin)
+            _write_deadline(orders, now, max(end, now + seconds), latest, margin)
             return latest - now
+    return math.inf
+
+
+def end_postponement() -> None:
+    """Let the rented machine end as soon as after a plain renewal, because it has no results."""
+    with suppress(OSError, ValueError), _locked_timer_file() as orders:
+        _, latest, margin = _read_timer_values(orders)
+        now = _uptime()
+        _write_deadline(orders, now, now + _read_timer_values(orders, line=1)[1], latest, margin)
+
+
+def seconds_until_job_limit() -> float:
+    """Return the seconds until a job without a reconciler must have stopped, or infinity."""
+    with suppress(OSError, ValueError), open_descriptor(ORDERS, os.O_RDONLY) as orders:
+        return _read_timer_values(orders, line=1)[0] - _uptime()
     return math.inf
 
 
@@ -168,18 +195,30 @@ def _locked_timer_file() -> Iterator[int]:
         yield descriptor
 
 
-def _write_deadline(orders: int, end: int, latest: int, margin: int) -> None:
-    """Write the self-destruct time `end` to the timer's file, capped at the limit `latest`."""
-    _write_timer_values(orders, min(end, latest), latest, margin)
+def _write_deadline(orders: int, now: float, end: float, latest: int, margin: int) -> None:
+    """Write the self-destruct time `end` to the timer's file, capped at the limit `latest`.  A
+    machine that will stop with its results gets only the time in `OWED`.
+    """
+    end = min(end, latest, now + _result_wait_seconds())
+    _write_timer_values(orders, math.ceil(end), latest, margin)
 
 
-def _write_timer_values(file: int, first: int, second: int, third: int) -> None:
-    """Overwrite a file of the self-destruct timer with three numbers.
+def _read_timer_values(file: int, line: int = 0) -> tuple[int, int, int]:
+    """Read a line of `_write_timer_values`.  Raises ValueError if it is missing or incomplete."""
+    *numbers, check = os.pread(file, LINE_BYTES, line * LINE_BYTES).split()
+    if check != b":".join(reversed(numbers)):
+        raise ValueError(check)
+    first, second, third = map(int, numbers)
+    return first, second, third
+
+
+def _write_timer_values(file: int, first: int, second: int, third: int, line: int = 0) -> None:
+    """Overwrite a line in a file of the self-destruct timer with three numbers.
 
     The numbers are repeated in reverse order, so that a reader can detect a partly written line.
     """
-    line = f"{first} {second} {third} {third}:{second}:{first}".ljust(LINE_BYTES - 1)
-    os.pwrite(file, f"{line}\n".encode(), 0)
+    text = f"{first} {second} {third} {third}:{second}:{first}".ljust(LINE_BYTES - 1)
+    os.pwrite(file, f"{text}\n".encode(), line * LINE_BYTES)
 
 
 def _uptime() -> float:

@@ -53,7 +53,7 @@ class MachineEndWatcher:
         `put_off` is called when the stop is due, and returns whether it planned a later stop.
         """
         self._put_off = put_off
-        self.is_near = self.has_notice = False
+        self.is_near = self.has_notice = self.is_limited = False
         self.kill_at = float("inf")
         self._folder = folder
         self._check_at = self._beat_at = time.monotonic()
@@ -71,6 +71,7 @@ class MachineEndWatcher:
             left = seconds_until_stop(self._folder)
             if left is not None and left <= 0 and not self.is_near and self._put_off():
                 left = seconds_until_stop(self._folder)
+            self.is_limited = left is not None
             self.has_notice = os.path.exists(NOTICE)
             if self.has_notice:
                 self.kill_at = min(self.kill_at, now + NOTICE_STOP_S)

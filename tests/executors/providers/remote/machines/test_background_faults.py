@@ -203,6 +203,7 @@ def start_renewing(links, answer):
     link.name = "m0"
     link.ask_agent_within = lambda *what, **fields: Link.ask_agent_within(link, *what, **fields)
     node = Mock(link=link, identity=attempt(0), is_forgotten=False, result_waits=0.0)
+    node.name = "w-0"
     record = Mock(keeps_disk=False, spec=None)
     timers.SelfDestructTimers(links, timer_kit.Cloud.traits).start_renewing(node, record, None)
 

@@ -68,7 +68,7 @@ def test_a_machines_shutdown_timer_cannot_be_extended_past_its_hard_deadline(tmp
 
     for seconds in (5, 20, 500):
         timer.postpone_self_destruct(seconds)
-        seen.append(orders.read_text().strip())
+        seen.append(orders.read_text().splitlines()[0].strip())
     orders.write_text(torn := "1010 9050 2 2:1050:1010")
     timer.postpone_self_destruct(500)
 

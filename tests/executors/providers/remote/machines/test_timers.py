@@ -10,14 +10,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider, ProviderError
+from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider
 from cluster_reconciler.executors.node.keeper.timer import NO_LIMIT, ORDERS
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.executors.providers.remote.machines import logins, timers
 from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.renting import Alone
-from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.money import UNTIL_SPENT, Budget
 from tests.kits.clocks import SteppedClock
 from tests.kits.clouds import timer_kit
@@ -102,29 +101,22 @@ class Stopping(Cloud):
     [
         (Stopping, {"time_limit": 9 * HOUR}, 9 * HOUR + 1 + 300, True, 300),
         (Stopping, {}, UNTIL_SPENT.total_seconds(), True, 300),
-        (Stopping, {"options": {"spot": "true"}}, UNTIL_SPENT.total_seconds(), False, HOUR + 1),
-        (Cloud, {"time_limit": 9 * HOUR}, 10 * HOUR + 2, False, HOUR + 1),
+        (Stopping, {"options": {"spot": "true"}}, UNTIL_SPENT.total_seconds(), False, 72 * HOUR),
+        (Cloud, {"time_limit": 9 * HOUR}, 81 * HOUR + 1, False, 72 * HOUR),
+        (Cloud, {"time_limit": 9 * HOUR, "outputs": []}, 10 * HOUR + 2, False, HOUR + 1),
     ],
-    ids=["a time limit", "only a budget", "spot", "no self_stop"],
+    ids=["a time limit", "only a budget", "spot", "no self_stop", "nothing to wait for"],
 )
 def test_a_provider_promises_to_keep_a_finished_jobs_disk_only_if_the_machine_can_power_itself_off(
     machines, keys, lasts, keeps_disk, after
 ):
-    spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
+    job = {"time_limit": keys.get("time_limit"), "outputs": keys.get("outputs", ["model"])}
+    spec = shape(restart="never", **job).expand()["w-0"]
     spec = replace(spec, shape=replace(spec.shape, options=keys.get("options", {})))
 
     with closing(MachinesProvider(machines(), unattended=HOUR, finishes_jobs=True)) as provider:
         assert provider.ends_after(spec).total_seconds() == lasts
         assert provider.left_alone(spec) == Alone(True, keeps_disk, timedelta(seconds=after))
-
-
-def test_a_job_allowed_to_outlive_its_reconciler_needs_a_time_limit_or_budget_to_rent_a_machine():
-    spec = shape(restart="never").expand()["w-0"]
-
-    provider = MachinesProvider(Stopping(), finishes_jobs=True)
-
-    with closing(provider), pytest.raises(ProviderError, match="or give the group a time_limit"):
-        provider.prepare_lease(AttemptIdentity(1, "w-0", 1), spec, 0)
 
 
 @pytest.mark.parametrize(
