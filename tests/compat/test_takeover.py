@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.compat.runs import (
+    DATA,
+    KEPT_JOBS,
     PROGRAM,
     await_states,
     files_of,
@@ -430,6 +432,64 @@ def test_a_failing_check_and_the_rows_of_a_matrix_are_kept(project):
     assert sorted(project.lines("ran")) == ["seeded-0", "seeded-1", "seeded-2", "web-0", "web-1"]
     results = [project.lines(f"outputs/seeded-{number}/result") for number in range(3)]
     assert results == [["--no-aug 1"], ["--no-aug 2"], ["--large 1"]]
+
+
+_DEFAULTS = """
+name = "defaults"
+providers.lab = { kind = "ssh", hosts = ["lab.invalid"], python = "@PYTHON@" }
+"""
+_JOB = """
+[groups.on-{0}]
+provider = "{0}"
+restart = "never"
+command = 'exec sh "$SCRIPT"'
+env = {{ SCRIPT = "env:NODE_SCRIPT" }}
+outputs = ["result"]
+"""
+
+
+@files_of("eccc0e8e")
+def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(project):
+    """The run does not set `unattended`.  The new reconciler runs in the foreground, where the
+    released build would end the nodes with it."""
+    providers = "lab", "process", "shop"
+    jobs = [f"on-{provider}-0" for provider in providers]
+    project.write("cluster.toml", _DEFAULTS + "".join(map(_JOB.format, providers)))
+    with open("cluster.toml", "a") as file:
+        file.write(project.filled((KEPT_JOBS / "tables.toml").read_text()))
+    project.write("bin/ssh", (DATA / "35af908c/ssh.sh").read_text())
+    os.chmod("bin/ssh", 0o700)
+    project.env["PATH"] = f"{project.path / 'bin'}:{os.environ['PATH']}"
+    project.hold(*jobs)
+    project.ask("up -d --yes", build=project.use_release())
+    await_states("defaults", dict.fromkeys(jobs, "running"))
+    pids = until(lambda: len(found := project.pids()) == 3 and found, "three commands")
+    project.kill(project.one("status", "status"), signal.SIGKILL)
+
+    # when the installed build has taken over, and is killed too
+    def is_taken_over():
+        [run] = project.one("ps", "runs")["runs"]
+        return (run["pid"], run["running"]) == (up.pid, 3)
+
+    with subprocess.Popen([PROGRAM, "up", "--yes"], env=os.environ | project.env) as up:
+        try:
+            until(is_taken_over, "the takeover")
+            for job in jobs:
+                project.ask(f"exec {job} -- true")
+        finally:
+            up.kill()
+
+    # then the jobs finish alone
+    assert project.one("ps", "runs")["runs"][0]["finishes_jobs"]
+    assert project.pids() == pids
+    project.release(*jobs)
+    until(lambda: not project.pids(), "the end of the jobs")
+
+    # and their results are kept
+    assert project.one("wait", "status")["run"]["succeeded"] == 3
+    assert sorted(project.lines("ran")) == jobs, "a job has run twice"
+    assert all(Path("outputs", job, "result").exists() for job in jobs)
+    until(lambda: not project.machines(), "the end of the rental")
 
 
 @files_of("9567853")
