@@ -143,7 +143,7 @@ def test_an_outdated_lock_is_passed_over_unless_it_has_other_sources(capsys, sou
 @pytest.mark.parametrize("kind", ["", "--job"])
 def test_without_a_host_the_same_lines_are_comments(kind):
     write({TXT: "", **SETUP})
-    init(f"{kind} --host gpu1 --outputs model.pt")
+    init(f"{kind} --host gpu1 {'--outputs model.pt' if kind else ''}")
     assert main(["validate", "--strict"]) == 0
     remote = tomllib.loads(FILE.read_text())
     FILE.unlink()
@@ -153,9 +153,16 @@ def test_without_a_host_the_same_lines_are_comments(kind):
     service_keys = {"count", "restart_on", "max_unavailable", "env"}
     assert {*group()} <= {"command", "restart", "workdir", *service_keys}
     keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs|require_outputs) ="
-    edited = re.sub(rf"(?m)^# (?={keys})|^workdir.*", "", FILE.read_text())
+    edited = re.sub(rf"(?m)^# (?={keys})|^(workdir|restart) .*", "", FILE.read_text())
     one_node = edited.replace("count = 2", "count = 1").replace("max_unavailable = 1", "")
     assert tomllib.loads(one_node) == remote
+
+
+def test_outputs_make_it_a_job_without_a_line_for_that():
+    init("--outputs model.pt -- train")
+
+    assert "restart" not in group()
+    assert load(str(FILE)).loaded.shape.groups[0].boot.is_job
 
 
 @pytest.mark.parametrize(("hosts", "most"), [("", 1), ("--host a --host b", 1), ("--host a", None)])
@@ -454,9 +461,11 @@ def test_a_second_path_that_becomes_the_command_gets_a_warning(line, advice, cap
     assert ("up --logs" in said.out) == (advice is None)
 
 
-@pytest.mark.parametrize(("flag", "kind"), [("--job", "a job"), ("", "a service")])
+@pytest.mark.parametrize(
+    ("flag", "kind"), [("--job", "a job"), ("--outputs m", "a job"), ("", "a service")]
+)
 def test_init_says_whether_it_wrote_a_job_or_a_service(flag, kind, capsys):
-    init(f"{flag} --outputs model.pt -- train")
+    init(f"{flag} -- train")
 
     assert f"it describes {kind}" in capsys.readouterr().err
 

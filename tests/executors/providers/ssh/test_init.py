@@ -85,12 +85,14 @@ def test_a_job_gets_its_ignored_data_and_its_output_folder_but_must_fill_that(us
 
     assert os.listdir("outputs/worker-0/images/a") == ["new"]
     file = Path("cluster.toml")
-    file.write_text(file.read_text().replace("&& cp", "&& :").replace("on-failure", "never"))
+    file.write_text(file.read_text().replace("&& cp", "&& :") + 'restart = "never"\n')
     assert "images" in user("up", JOBS_FAILED)
 
 
 def test_the_outputs_of_a_service_are_fetched_at_its_end(user, host):
-    user("init --host h0 --outputs log 'echo $GREETING | tee log; exec sleep 600'")
+    user("init --host h0 'echo $GREETING | tee log; exec sleep 600'")
+    with open("cluster.toml", "a") as file:
+        file.write('restart = "always"\noutputs = ["log"]\n')
     user("up -d")
     until(lambda: "hello" in user("logs"))
 
