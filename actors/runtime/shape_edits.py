@@ -1,10 +1,22 @@
 """Functions that return a modified copy of a cluster shape."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, ShapeError
+from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.messages import (
+    NEXT_GENERATION,
+    ClusterShape,
+    RunId,
+    RunNodeGroupSpec,
+    ShapeError,
+)
+from cluster_reconciler.messages.default_kind import (
+    KEPT_SERVICE,
+    unedited_services,
+    with_services,
+)
 
 DEFAULT_RUN = ClusterShape(groups=()).run_id
 
@@ -16,6 +28,21 @@ def with_run_id(shape: ClusterShape, run_id: RunId) -> ClusterShape:
     groups = shape.canonical().groups
     moved = (replace(g, run_id=run_id) if g.run_id == DEFAULT_RUN else g for g in groups)
     return replace(shape, run_id=run_id, groups=tuple(moved))
+
+
+def with_kept_services(
+    shape: ClusterShape, default_jobs: frozenset[str], earlier: Iterable[RunNodeGroupSpec]
+) -> ClusterShape:
+    """Keep each of `default_jobs` a service that is an unedited one among the `earlier` groups.
+
+    Otherwise the program of a run that 0.11.0 began would restart those nodes.
+    """
+    jobs = tuple(g for g in shape.groups if g.group_id in default_jobs and g.boot.is_job)
+    if not (jobs and (kept := unedited_services(jobs, earlier))):
+        return shape
+    for name in sorted(kept):
+        logger.warning("group {}: {}", name, KEPT_SERVICE)
+    return replace(shape, groups=with_services(shape.groups, kept))
 
 
 def copy_shape_for_driver(shape: ClusterShape) -> ClusterShape:

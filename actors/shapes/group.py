@@ -6,7 +6,7 @@ from abc import ABC
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from numbers import Integral, Real
-from typing import TYPE_CHECKING, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from msgspec import Struct
 from msgspec.structs import fields, replace
@@ -31,6 +31,7 @@ from cluster_reconciler.actors.shapes.faults import (
 )
 from cluster_reconciler.actors.shapes.schema.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.schema.group_spec import spec_of
+from cluster_reconciler.actors.shapes.schema.job_default import implied_job
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds import BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
@@ -39,7 +40,8 @@ from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.text import quoted
-from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape, Lifecycle, RunId, RunNodeGroupSpec
+from cluster_reconciler.messages.default_kind import DefaultRestart, as_default_job
 
 _FILE = "Group"
 _Finding = TypeVar("_Finding", Fault, Caution)
@@ -99,7 +101,7 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
             logger.warning("{}", text)
         else:
             warnings.warn(text, stacklevel=3)
-    return spec
+    return as_default_job(spec) if each.first.default_kinds else spec
 
 
 def _spec_on_provider(group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
@@ -130,14 +132,25 @@ def to_plain_data(value: object, path: Path, positions: dict[Path, int]) -> obje
     dummy offset.
     """
     positions[path] = 0
+    boot = _field_of(value, "boot")
     if isinstance(value, Struct):
         given = ((field, getattr(value, field.name)) for field in fields(value))
         value = {field.name: item for field, item in given if item != field.default}
     if isinstance(value, Mapping):
-        return {
+        table = {
             _plain_str(k): to_plain_data(v, (*path, _plain_str(k)), positions)
             for k, v in value.items()
+            if v is not DefaultRestart.JOB
         }
+        # A `Lifecycle` always states its kind, but its default of `restart` was left out above.
+        lifecycle = _field_of(boot, "lifecycle")
+        if (
+            isinstance(lifecycle, Lifecycle)
+            and not lifecycle.is_job
+            and implied_job(table) == "results"
+        ):
+            cast("dict[str, Any]", table["boot"])["lifecycle"]["restart"] = "always"
+        return table
     if isinstance(value, str | os.PathLike):
         return _plain_str(os.fsdecode(value))
     if isinstance(value, Sequence) and not isinstance(value, bytes):
@@ -146,6 +159,11 @@ def to_plain_data(value: object, path: Path, positions: dict[Path, int]) -> obje
     if not isinstance(value, bool) and isinstance(value, Real):
         return int(value) if isinstance(value, Integral) else float(value)
     return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def _field_of(value: object, name: str) -> object:
+    """Return a field of a struct or an item of a mapping, or None if there is none."""
+    return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
 
 
 def _plain_str(value: object) -> str:

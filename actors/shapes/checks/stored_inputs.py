@@ -1,12 +1,13 @@
 """Finds what a run has read from its files, for a takeover while those cannot be read.
 
 A disk that is not mounted, or a file in another encoding, must not leave the run's machines without
-a reconciler.
+a reconciler.  Nor must a new default restart them.
 """
 
 import json
 import os
-from collections.abc import Iterator
+import pathlib
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -19,6 +20,7 @@ from cluster_reconciler.executors.kinds.kind import Values
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.support.text import printable
+from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 
 _DAMAGE = LookupError, TypeError, msgspec.ValidationError
@@ -71,6 +73,27 @@ def with_stored_hosts(document: Document, path: Path, settings: Values) -> Value
     return settings
 
 
+def services_by_default(stores: Iterable[pathlib.Path]) -> Iterator[RunNodeGroupSpec]:
+    """Yield the services of these runs, except those that their shape file is known to ask for."""
+    for store in stores:
+        with suppress(OSError, ValueError, AttributeError, *_DAMAGE):
+            record = _record_beside(store)
+            shape_file = record["files"][record["file"]]
+            # Releases up to 0.11.0 did not store which groups had a default.
+            names = shape_file.get("default_kinds")
+            for group in shape_file["shape"]["groups"]:
+                if names is None or group["group_id"] in names:
+                    spec = msgspec.convert(group, RunNodeGroupSpec)
+                    yield from () if spec.boot.is_job else [spec]
+
+
+def _record_beside(store: pathlib.Path) -> dict[str, Any]:
+    """Read the `run.json` of the run with this state file."""
+    record = json.loads(store.with_name("run.json").read_bytes())
+    # Releases up to 0.11.0 nested the record.
+    return dict(record.get("record", record))
+
+
 def _stored_groups(document: Document) -> Iterator[dict[str, Any]]:
     for shape_file in _stored_shape_files(document):
         with suppress(*_DAMAGE):
@@ -87,8 +110,6 @@ def _stored_shape_files(document: Document) -> Iterator[dict[str, Any]]:
         for store in runs:
             # Skip a damaged `run.json`.  Any subcommand that needs that file reports the damage.
             with suppress(OSError, ValueError, AttributeError, *_DAMAGE):
-                record = json.loads(store.with_name("run.json").read_bytes())
-                # Releases up to 0.11.0 nested the record.
-                record = record.get("record", record)
+                record = _record_beside(store)
                 if os.path.samefile(record["file"], document.file):
                     yield record["files"][record["file"]]

@@ -4,13 +4,13 @@ The rule reads the tables as they were written, so that its answer is the same o
 list, and so that an invalid value causes no further errors about the group's kind.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Container, Iterator, Mapping
+from typing import Any, Literal
 
 from cluster_reconciler.actors.shapes.schema.group_spec import EMPTY
 from cluster_reconciler.messages.addresses import group_of, referenced_node
 
-RESULT_KEYS = frozenset({"outputs", "checkpoints", "summary", "scalars"})
+_RESULT_KEYS = frozenset({"outputs", "checkpoints", "summary", "scalars"})
 _SERVICE_KEYS = frozenset(
     {"ready", "ports", "max_unavailable", "min_healthy_time", "repair_share", "stay"}
 )
@@ -18,16 +18,20 @@ _COMMAND_KEYS = frozenset({"command", "start_swactor_command"})
 _NESTED_TABLES = frozenset({"boot", "lifecycle", "shape", "options", "provider"})
 
 
-def is_job_by_default(group: Mapping[str, object], addressed: set[str]) -> bool:
-    """Return whether the group's table describes a job, although it sets no `restart`.
+def implied_job(
+    group: Mapping[str, object], addressed: Container[str] = ()
+) -> Literal["matrix", "results"] | None:
+    """Return what makes the group's table a job although it sets no `restart`, if anything does.
 
     `addressed` has the names of the groups whose address some node asks for.
     """
     keys = {key for key, value in _settings_in(group) if value not in (*EMPTY, [])}
     if "restart" in keys:
-        return False
+        return None
+    if "matrix" in keys:
+        return "matrix"
     serves = keys & _SERVICE_KEYS or str(group.get("group_id")) in addressed
-    return "matrix" in keys or bool(keys & RESULT_KEYS and keys & _COMMAND_KEYS and not serves)
+    return "results" if keys & _RESULT_KEYS and keys & _COMMAND_KEYS and not serves else None
 
 
 def addressed_groups(tree: object) -> set[str]:
