@@ -133,7 +133,7 @@ def crashes(folder):
         edit(script, '"loss", enable_version_counter=False', '"loss", save_last=True')
         edit(script, "[best, last]", "[best]")
         edit(file, GRID, "[0.01]")
-        edit(file, '"on-failure"', '"never"')
+        edit(file, "\nsummary =", '\nrestart = "never"\nsummary =')
         notes = add_witness(project)
         for epoch in (2, 5):
             (notes / f"0.01-{epoch}").write_text("0")

@@ -233,7 +233,7 @@ MISTAKES = {
 def mistake(name, folder, file, old, new, cause):
     with recipe(name, folder) as project:
         edit(folder / file, old, new)
-        edit(folder / "cluster.toml", '"on-failure"', '"never"')
+        edit(folder / "cluster.toml", "\nsummary =", '\nrestart = "never"\nsummary =')
         if name == "accelerate":
             edit(folder / "train.py", *AS_ON_A_GPU)
 
