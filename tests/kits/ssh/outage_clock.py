@@ -28,15 +28,17 @@ class OutageClock(ReconcilerClock):
     Advance it only while the host is unplugged, or the reconciler is frozen or dead.
     """
 
-    def __init__(self, folder, host):
+    def __init__(self, folder, host=None):
         super().__init__(folder)
-        self._host_clock, self._renewed = host_clock(host), folder / "renewed"
+        self.machine_clock = host and host_clock(host)
+        self._renewed = folder / "renewed"
         self._renewed.touch()
         self.source += _SOURCE.format(renewed=str(self._renewed))
         (folder / "sitecustomize.py").write_text(self.source)
 
     def advance(self, seconds):
-        self._host_clock.advance(seconds)
+        if self.machine_clock:
+            self.machine_clock.advance(seconds)
         super().advance(seconds)
 
     def await_join_renewal(self):
