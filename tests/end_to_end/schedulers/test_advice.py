@@ -12,7 +12,7 @@ The run with passes covers:
 
 The run from a laptop covers:
 
-- `login`, `python`, and `unattended = "finish"`, again with `--export=NONE`
+- `login` and `python`, again with `--export=NONE`
 - `requirements` and `env`, also for the tasks of `srun` under `--nodes=2 --ntasks-per-node=1`
 - `copy`, `outputs`, `checkpoints`, `retries`, `stop_time` and `stop_signal`
 - a gang as one job, and with `sbatch = "--nodes=1"` as separate jobs
@@ -197,7 +197,7 @@ def test_the_advice_for_a_run_from_a_laptop_starts_each_task_once(project, slurm
     groups = FROM_A_LAPTOP + SERVED + GANG.format("gang", "") + GANG.format("apart", "--nodes=1")
     keys = f'{project.through_login()}python = "{HOME}/python"\ntime = "10m"\n'
     keys += 'poll_interval = "11s"'
-    project.write(groups, keys, 'unattended = "finish"')
+    project.write(groups, keys)
 
     # when
     project.run("up")

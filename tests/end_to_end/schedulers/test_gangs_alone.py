@@ -1,4 +1,4 @@
-"""With `unattended = "finish"`, a gang that is one job of Slurm needs no reconciler."""
+"""By default, a gang that is one job of Slurm needs no reconciler."""
 
 import json
 

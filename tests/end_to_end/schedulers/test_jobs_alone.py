@@ -1,4 +1,4 @@
-"""With `unattended = "finish"`, a job in Slurm's queue needs no reconciler."""
+"""By default, a job in Slurm's queue needs no reconciler."""
 
 import json
 import os
@@ -160,7 +160,7 @@ class TestJobsThatEndedWithoutAReconciler:
             assert "`wait` updates it" in alice.run("sh", "-c", f"{PROGRAM} {verb} 2>&1")
 
 
-@pytest.mark.parametrize("top", [pytest.param('unattended = "finish"', marks=proof), ""])
+@pytest.mark.parametrize("top", [pytest.param("", marks=proof), "unattended = 0"])
 def test_slurm_records_a_jobs_exit_code_when_a_reconciler_is_connected_to_the_job(alice, top):
     # given
     write(
@@ -388,10 +388,10 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
         assert "is not an accessible folder" in results(alice, code=5)[0]["error"]
 
 
-def test_without_unattended_a_slurm_job_ends_soon_after_its_reconciler_is_killed(alice):
+def test_with_unattended_0_a_slurm_job_ends_soon_after_its_reconciler_is_killed(alice):
     # given a reconciler with the idle timer, and no other timer that could end the job
     group = '[groups.job]\nprovider = "cluster"\ncommand = "exec sleep 3600"\nrestart = "never"'
-    alice.write(group, f"lost_after = {NEVER_S}")
+    alice.write(f"unattended = 0\n{group}", f"lost_after = {NEVER_S}")
     up = alice.start(PROGRAM, "up")
     until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it runs")
 

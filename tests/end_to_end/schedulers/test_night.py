@@ -1,4 +1,4 @@
-"""`unattended = "finish"` on a real Slurm and Kubernetes: a night on a stepped clock."""
+"""A night without the reconciler on a real Slurm and Kubernetes, on a stepped clock."""
 
 import os
 import signal
@@ -13,7 +13,6 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 SHAPE = """
 name = "night"
-unattended = "finish"
 [groups.job]
 provider = "cluster"
 count = 2

@@ -22,12 +22,11 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
 SLURM = {"hosts": 3}
 
-FINISH = 'unattended = "finish"'
 JOB = 'restart = "never"\ncommand = "hostname >>~/runs"'
 GANG = "count = 2\ntogether = true"
 OLD_PYTHON = """[ "$1" = -V ] && echo Python 3.6.8 && exit
 echo a node needs Python 3.8 or later, found 3.6.8 >&2; exit 1"""
-either_way = pytest.mark.parametrize("top", [FINISH, *proofs("")])
+either_way = pytest.mark.parametrize("top", ["", *proofs("unattended = 0")])
 
 
 @pytest.fixture
@@ -123,13 +122,13 @@ def test_another_python_is_found_if_python3_is_too_old(alice, top):
 
 def test_a_chosen_python_that_is_too_old_is_an_error_at_the_start(alice):
     install(alice, "python3", OLD_PYTHON)
-    write_with_python(alice, JOB, FINISH)
+    write_with_python(alice, JOB, "")
 
     assert "found 3.6.8" in said_by(alice, "up -d", code=2)
     assert "found 3.6.8" in said_by(alice, "doctor", code=1)
 
 
-@pytest.mark.parametrize("top", [FINISH, *proofs('unattended = "1h"')])
+@pytest.mark.parametrize("top", ["", *proofs('unattended = "1h"')])
 def test_a_job_without_a_reconciler_goes_on_if_its_time_limit_was_raised(alice, top):
     command = "echo began >>~/runs; until [ -e ~/go ]; do sleep 0.1; done"
     write(alice, f'time = "10m"\nrestart = "never"\ncommand = "{command}"', top)

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.server
 SLURM = {"hosts": 1}
 HELD_UV = '#!/bin/sh\nuntil [ -e ~/bin/go ]; do sleep 0.1; done\nexec ~/bin/real-uv "$@"\n'
 SWEEP = """
-unattended = "finish"
 [groups.w]
 provider = "cluster"
 count = 2

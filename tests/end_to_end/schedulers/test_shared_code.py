@@ -103,7 +103,7 @@ def test_queued_slurm_jobs_get_their_code_from_the_shared_disk_after_the_reconci
         write_app(alice)
         (alice.folder / "set").write_text("data")
         keys = f"count = 4\ninputs.set = 'set'\ncommand = '{LOOK_AND_SPOIL}'"
-        alice.write(f"unattended = 'finish'\n{held}{keys}")
+        alice.write(held + keys)
         up = alice.up()
         until(lambda: len([*home.glob(f"{STATE}/machines/*/stored-start")]) == 4, "all")
         up.kill()

@@ -11,7 +11,6 @@ from tests.kits.wheels import UV, write_requirements
 pytestmark = [pytest.mark.server, pytest.mark.proof]
 
 JOB = """
-unattended = "finish"
 [groups.w]
 provider = "cluster"
 requirements = "requirements.txt"

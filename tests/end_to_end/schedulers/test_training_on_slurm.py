@@ -70,7 +70,7 @@ def test_a_slurm_gang_runs_exactly_once_although_the_reconciler_is_killed_at_ran
     keys = (
         f'count = 3\ntogether = true\nsetup = "true"\noutputs = ["result"]\ncommand = "{command}"'
     )
-    alice.write(f'unattended = "finish"\n{GROUP}{keys}')
+    alice.write(GROUP + keys)
     chance, results = random.Random(seed), alice.folder / "outputs"
 
     # when it is killed five times, unless the run ends before that

@@ -139,7 +139,7 @@ def test_a_job_that_cannot_write_to_the_shared_disk_ends_at_once_and_names_state
 
 @proof
 @pytest.mark.usefixtures("read_only_home")
-@pytest.mark.parametrize("top", ['unattended = "finish"', ""])
+@pytest.mark.parametrize("top", ["", "unattended = 0"])
 def test_up_ends_and_names_state_dir_if_compute_nodes_cannot_write_there(alice, top):
     write(alice, f'{ONCE}\ncommand = "true"', top)
 

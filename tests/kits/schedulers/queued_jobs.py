@@ -11,7 +11,7 @@ SECRET = "hf_4fJk29xQz81LmPw0"
 HELD = 'sbatch = "--hold"'
 
 
-def write(alice, group, top='unattended = "finish"'):
+def write(alice, group, top=""):
     alice.write(f'name = "t"\n{top}\n[groups.job]\nprovider = "cluster"\n{group}')
 
 
