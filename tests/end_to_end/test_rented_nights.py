@@ -1,4 +1,4 @@
-"""A night with `unattended = "finish"` at both clouds' stand-ins, through the command line.
+"""A night without a reconciler at both clouds' stand-ins, through the command line.
 
 The machines' shutdown timers fire only when a test advances them.
 """
@@ -35,6 +35,9 @@ ON_EC2 = pytest.mark.parametrize("cloud", ["ec2", *proofs("vast")], indirect=Tru
 STATED_S = 300
 """The seconds for which a machine stays on after its job."""
 STOP_S = 120
+HOUR = 3600
+ALONE_S = 72 * HOUR
+SPOT = "spot = true\n"
 SOON_LOST = "lost_after = '2s'"
 """The provider's setting for tests in which a machine must be kept although that time has passed."""
 BUDGET = "budget = { total = 5.00 }"
@@ -143,7 +146,7 @@ def end_reconciler(project):
 
 def start(cloud, keys=RETRIES, top=BUDGET, job=JOB):
     """Start an unattended job, and return the box on which it runs."""
-    cloud.write(f"unattended = 'finish'\n{top}", job + keys)
+    cloud.write(top, job + keys)
     cloud.project.up()
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
     return cloud.machines()[0].box
@@ -155,9 +158,12 @@ def leave(cloud, how):
         cloud.project.process.wait()
 
 
+def has_job_ended(box):
+    return box.run(f"""grep -rhs '"cause"' --include {LIFE_FILE} ~ /home""", check=False)
+
+
 def await_job_end(box):
-    search = f"""grep -rhs '"cause"' --include {LIFE_FILE} ~ /home"""
-    until(lambda: box.run(search, check=False), "the keeper records the job's end")
+    until(lambda: has_job_ended(box), "the keeper records the job's end")
 
 
 def end_and_stop(cloud, box, code=0, clock=None):
@@ -229,7 +235,7 @@ def leaving(cloud):
 def test_a_user_who_waits_until_leaving_is_safe_has_the_result_in_the_morning(cloud):
     # given a job that is still in its setup when `up -d` returns
     project, setup = cloud.project, "setup = 'until test -e /run/go; do sleep 0.1; done'\n"
-    cloud.write(f"unattended = 'finish'\n{BUDGET}", JOB + RETRIES + setup)
+    cloud.write(BUDGET, JOB + RETRIES + setup)
     said = project.run("up", "-d")[1]
     assert re.search("too early to leave.*wait --can-leave", said), said
     assert "worker-0 would not start until you are back; machines bill $" in said
@@ -251,7 +257,7 @@ def test_a_user_who_waits_until_leaving_is_safe_has_the_result_in_the_morning(cl
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 def test_tasks_that_wait_for_a_reused_machine_make_it_too_early_to_leave(cloud):
     cloud.set_price(1.0)
-    top = "unattended = 'finish'\nbudget = { total = 50.00, per_hour = 1.50 }"
+    top = "budget = { total = 50.00, per_hour = 1.50 }"
     cloud.write(top, f"{JOB}{RETRIES}reuse = true\ncount = 3")
 
     said = cloud.project.run("up", "-d")[1]
@@ -374,7 +380,7 @@ def test_an_offline_machine_with_unfetched_outputs_is_not_destroyed_at_the_fetch
 
 
 @pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
-@pytest.mark.parametrize("top", [*proofs(""), "unattended = 'finish'"], ids=["default", "finish"])
+@pytest.mark.parametrize("top", ["", *proofs("unattended = '1h'")], ids=["default", "a time"])
 def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     cloud.fake.allowed.discard("ec2:StopInstances")
     cloud.write(f"{top}\n{BUDGET}", f"command = 'echo ran >model'\n{RETRIES}")
@@ -386,16 +392,14 @@ def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
-    box, project = start(cloud), cloud.project
-    cloud.write("unattended = 'finish'", JOB + RETRIES)
+def test_a_job_whose_budget_is_removed_gets_the_limit_of_three_days(cloud):
+    box = start(cloud)
+    cloud.write("", JOB + RETRIES)
 
-    code, said = project.run("apply", "--yes")
-    box.run("echo 0 >/run/code")
+    code, said = cloud.project.run("apply", "--yes")
 
-    assert (code, "set budget.total, or give" in " ".join(said.split())) == (2, True), said
-    assert project.process.wait(DEADLINE_S) == 0
-    assert_collected(cloud)
+    assert code == 0, said
+    until(lambda: seconds_until_limit(box) == ALONE_S + STATED_S, "the machine has the limit")
 
 
 @ON_EC2
@@ -416,7 +420,7 @@ def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outp
 def test_a_job_without_a_reconciler_saves_its_work_and_stops_when_the_budget_runs_out(cloud, clock):
     box = start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
-    paid_s = int(box.read(timer.ORDERS).split()[1]) - box.paused_uptime
+    paid_s = seconds_until_limit(box)
     assert 27 * CENT_S < paid_s <= 30 * CENT_S
 
     clock.advance_with_renewals(box, paid_s - STOP_S)
@@ -654,14 +658,110 @@ def test_if_the_api_key_expires_a_finished_jobs_machine_destroys_itself_and_stop
     assert estimate()[0] == pytest.approx(cloud.cost(), abs=0.04)
 
 
-@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_an_unattended_job_without_a_total_budget_or_time_limit_is_refused(cloud):
-    cloud.write("unattended = 'finish'\nbudget = { per_hour = 1.00 }", JOB + RETRIES)
+def seconds_until_limit(box):
+    """Return the seconds up to which the job may postpone its machine's end."""
+    return int(box.read(timer.ORDERS).split()[1]) - box.paused_uptime
 
+
+def leave_for_three_days(cloud, box):
+    """Leave until a job without limits must begin to stop, and check that it runs until then."""
+    until(lambda: seconds_until_limit(box) > ALONE_S, "the machine has its limit")
+    leave(cloud, "killed")
+    await_timer_check(box)
+    box.advance(ALONE_S - HOUR)
+    await_timer_check(box)
+    assert box.is_on and not has_job_ended(box)
+    box.advance(HOUR - STOP_S)
+    await_job_end(box)
+
+
+@ON_EC2
+def test_a_job_without_limits_is_stopped_after_three_days_and_the_next_up_continues(cloud):
+    # given
+    go_on = "grep -qs saved model && echo continued >>model && exit; trap"
+    box = start(cloud, OUTPUTS, top="", job=JOB.replace("trap", go_on))
+
+    # when
+    leave_for_three_days(cloud, box)
+    expire_timers([box], cloud.is_stopped, within=STATED_S)
     code, said = cloud.project.run("up")
 
-    assert (code, cloud.machines()) == (2, [])
-    assert "set budget.total, or give the group a time_limit" in " ".join(said.split())
+    # then
+    assert (code, "was stopped after 72 hours without a reconciler" in said) == (0, True), said
+    assert (model(cloud), cloud.left()) == (["ran", "saved", "continued"], [])
+
+
+@pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
+def test_a_hung_spot_machine_waits_three_more_days_with_what_its_job_has_saved(cloud):
+    box = start(cloud, f"{OUTPUTS}{SPOT}", top="")
+
+    leave_for_three_days(cloud, box)
+
+    until(lambda: seconds_left(box) >= ALONE_S, "the machine waits")
+    expire_timers([box], lambda: not cloud.left(), within=ALONE_S + STOP_S)
+
+
+def finish_alone(cloud, box):
+    leave(cloud, "killed")
+    box.run("echo 0 >/run/code")
+    await_job_end(box)
+    await_timer_check(box)
+
+
+def assert_collected_after_three_days(cloud, box):
+    box.advance(ALONE_S - HOUR)
+    await_timer_check(box)
+    code, said = cloud.project.run("up")
+    assert code == 0, said
+    assert_collected(cloud)
+
+
+@pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
+def test_a_machine_that_cannot_stop_waits_three_days_with_its_result(cloud):
+    box = start(cloud, f"{OUTPUTS}{SPOT}", top="")
+
+    finish_alone(cloud, box)
+
+    assert_collected_after_three_days(cloud, box)
+
+
+@pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
+@pytest.mark.parametrize(
+    ("outputs", "top", "seconds"),
+    [("outputs = ['other']\n", "", 15 * 60 + STOP_S), (OUTPUTS, "budget.total = 1.00", 10 * HOUR)],
+    ids=["no result", "a budget"],
+)
+def test_a_machine_that_cannot_stop_waits_only_with_a_result_and_within_the_budget(
+    cloud, outputs, top, seconds
+):
+    cloud.set_price(1.0)
+    box = start(cloud, f"{outputs}{SPOT}", top)
+    leave(cloud, "killed")
+
+    box.run("echo 3 >/run/code")
+    await_job_end(box)
+
+    until(lambda: seconds_left(box) <= seconds, "the keeper has set the time to wait")
+    expire_timers([box], lambda: not cloud.left(), within=seconds)
+
+
+@ON_VAST
+def test_a_machine_that_was_rented_with_a_destroying_timer_waits_after_a_takeover(cloud):
+    # given a machine with the timer of an `unattended` time, which was also that of old releases
+    box, project = start(cloud, top="unattended = '1h'"), cloud.project
+    leave(cloud, "killed")
+    cloud.write("", JOB + RETRIES)
+
+    # when
+    project.up()
+    project.until(lambda: "bills for up to 72h" in project.said(), "the timer's kind is known")
+    until(lambda: seconds_until_limit(box) == 2 * ALONE_S, "the machine has the new limit")
+    disks, said = spend(cloud)["keep_disks"], " ".join(leaving(cloud)["lines"])
+    finish_alone(cloud, box)
+
+    # then
+    assert (disks, "stop" in said) == (0, False), said
+    assert_collected_after_three_days(cloud, box)
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)

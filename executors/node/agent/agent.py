@@ -70,6 +70,7 @@ from cluster_reconciler.executors.node.keeper.main import fork_with_socket, warm
 from cluster_reconciler.executors.node.keeper.main import main as keeper_main
 from cluster_reconciler.executors.node.keeper.pod import set_up_pod_environment
 from cluster_reconciler.executors.node.keeper.presence import SHARED_FILE, MachineKeepAlive
+from cluster_reconciler.executors.node.keeper.steps import is_in_pod
 from cluster_reconciler.executors.node.keeper.timer import (
     find_self_destruct_pid,
     last_shutdown_error,
@@ -420,8 +421,12 @@ class Agent:
                 else:
                     self._finishing.discard(name)
                 seconds = FOREVER if finishes else request["orphan_after"]
-                limit = {"t": "orphan_after", "seconds": seconds}
                 hold = {"t": "hold", "seconds": request.get("hold", 0)}
+                # A keeper of 0.11.0 or earlier would keep its pod for ever if it were told to
+                # finish.  Give it a plain timeout instead.
+                if finishes and is_in_pod() and not start.get("knows_alone_max"):
+                    seconds, hold["seconds"] = request.get("job_limit") or FOREVER, 0
+                limit = {"t": "orphan_after", "seconds": seconds}
                 relay = self._forward_keeper_reports(name, keeper.detach(), request["key"])
                 relay.send(
                     encode_json_line(request["hello"])

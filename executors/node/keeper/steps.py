@@ -33,6 +33,11 @@ def is_in_slurm_job() -> bool:
     return bool(MachineKeepAlive.address) and "SLURM_JOB_ID" in os.environ
 
 
+def is_in_pod() -> bool:
+    """Return whether this node runs in a pod, or on a machine of another scheduler than Slurm."""
+    return bool(MachineKeepAlive.address) and not is_in_slurm_job()
+
+
 def folder_check_command(folder: str) -> str:
     """Return an `srun` command that fails unless `folder` exists on every host of the current Slurm
     job.  Return "" if this is not a multi-host job.

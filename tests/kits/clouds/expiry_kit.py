@@ -90,6 +90,8 @@ class Ending(Batch):
 
 
 class Away(Site):
+    finishes_jobs = False
+
     def __init__(self, folder, shared_disk, unattended):
         super().__init__(folder)
         self.batch, self.unattended = Ending(shared_disk), unattended
@@ -97,9 +99,10 @@ class Away(Site):
         self.batch.python = self.clock.python()
 
     def provider(self):
-        times = dict.fromkeys(("unattended", "lost_after"), self.unattended)
+        settings = dict.fromkeys(("unattended", "lost_after"), self.unattended)
+        settings["finishes_jobs"] = self.finishes_jobs
         return MachinesProvider(
-            self.batch, state_dir=self.folder / "home", python=self.batch.python, **times
+            self.batch, state_dir=self.folder / "home", python=self.batch.python, **settings
         )
 
     def has_ended(self):
