@@ -1,7 +1,8 @@
 """Decides what happens to a run if its user leaves now, and from when on leaving is safe.
 
 To leave is to switch off the user's computer for a long time.  That is safe if every job still
-runs to its end and keeps its outputs, and no machine goes on billing at its full price.
+runs to its end and keeps its outputs for at least a weekend, and every rented machine stops or ends
+by itself.
 """
 
 from collections.abc import Iterable
@@ -9,6 +10,7 @@ from datetime import timedelta
 from enum import Enum, IntEnum, auto
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 
 class UnattendedMachineFate(Enum):
@@ -17,6 +19,8 @@ class UnattendedMachineFate(Enum):
     KEEPS_FILES = auto()
     STOPS = auto()
     """The rented machine powers off, and its disk is billed."""
+    WAITS = auto()
+    """The machine cannot stop, so it stays on with its result for `ALONE_MAX`, and then ends."""
     VANISHES = auto()
     """The machine or pod ends with its files."""
     BILLS = auto()
@@ -35,6 +39,19 @@ class UnattendedBehaviour(Struct, frozen=True, gc=False):
     """Whether the command runs on the reconciler's computer."""
     is_rented: bool = False
     """Whether the machine costs money."""
+    may_end_sooner: bool = False
+    """Whether `budget.total` or a wall time ends the machine, even while it waits with a result."""
+
+
+def on_machine(terms: UnattendedBehaviour, *, can_stop: bool) -> UnattendedBehaviour:
+    """Return how a job behaves on a machine that is rented already.
+
+    Whether a machine can stop is fixed when it is rented, so it may differ from a new machine.
+    """
+    if terms.machine_end not in {UnattendedMachineFate.STOPS, UnattendedMachineFate.WAITS}:
+        return terms
+    ends = UnattendedMachineFate.WAITS if terms.has_outputs else UnattendedMachineFate.VANISHES
+    return replace(terms, machine_end=UnattendedMachineFate.STOPS if can_stop else ends)
 
 
 class NodeProgress(Enum):
@@ -85,11 +102,12 @@ class UnattendedOutlook(Struct, frozen=True, gc=False):
 
 def outlook_if_user_leaves(terms: UnattendedBehaviour, progress: NodeProgress) -> UnattendedOutlook:
     """Return what happens to a node if the reconciler's computer is switched off now."""
-    loses = terms.has_outputs and terms.machine_end is UnattendedMachineFate.VANISHES
-    needs_collecting = terms.machine_end in {
-        UnattendedMachineFate.VANISHES,
-        UnattendedMachineFate.BILLS,
-    }
+    end = terms.machine_end
+    may_vanish = end is UnattendedMachineFate.VANISHES or (
+        end is UnattendedMachineFate.WAITS and terms.may_end_sooner
+    )
+    loses = terms.has_outputs and may_vanish
+    needs_collecting = may_vanish or end is UnattendedMachineFate.BILLS
     if progress is NodeProgress.UNWANTED:
         return UnattendedOutlook(UnattendedFate.KEEPS_MACHINE, SafeToLeave.SOON, loses)
     if progress is NodeProgress.ENDED:

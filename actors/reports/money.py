@@ -12,7 +12,7 @@ from cluster_reconciler.decider.account import (
 )
 from cluster_reconciler.decider.budget import next_budget_action
 from cluster_reconciler.decider.folding.failures import is_rental
-from cluster_reconciler.decider.state import is_live, lifecycle_of, pool_assignment_of
+from cluster_reconciler.decider.state import is_live, is_stranded, lifecycle_of, pool_assignment_of
 from cluster_reconciler.messages import (
     ClusterShape,
     NodeObservation,
@@ -20,7 +20,7 @@ from cluster_reconciler.messages import (
     Spend,
     Step,
 )
-from cluster_reconciler.messages.money import RENTALS_MAX, dollars
+from cluster_reconciler.messages.money import RENTALS_MAX, KeptDisk, dollars
 
 
 def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend | None:
@@ -38,9 +38,13 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
     due = None if account.stop else next_budget_action(account, shape, now)[1]
     machines = sum(share.machines for share in account.groups.values())
     stops_in = timedelta(seconds=round((due - now).total_seconds())) if due else None
-    owned = (node.record.lease for node in state.nodes.values() if not pool_assignment_of(node))
-    prices = (lease.metadata.stopped_price for lease in owned if lease)
-    disks = [price for price in prices if price is not None]
+    disks = tuple(
+        KeptDisk(name, lease.lease_id, round(24 * price, 6), is_stranded(node))
+        for name, node in state.nodes.items()
+        if (lease := node.record.lease)
+        and (price := lease.metadata.stopped_price) is not None
+        and not pool_assignment_of(node)
+    )
     open_costs = (
         (node.record.desired.provider, node.bill.cost(now))
         for node in state.nodes.values()
@@ -55,9 +59,10 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
         stops_in,
         is_spent=account.used_up > 0,
         keep_disks=len(disks),
-        disks_per_day=round(24 * sum(disks), 6),
+        disks_per_day=round(sum(disk.per_day for disk in disks), 6),
         by_provider=totals_with_added_costs(account.closed_by_provider, open_costs),
         rentals_ended=account.rented_up_to > 0,
+        disks=disks,
     )
 
 

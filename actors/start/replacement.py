@@ -75,7 +75,7 @@ class ReconcilerReplacement:
                 check_provider_features(start.shape, providers)
                 if not (stored.resting or stored.attempts):
                     later_steps.refuse_unstartable_run(start.shape, providers, stored)
-                return quote_start(start, providers, stored, reruns=False, background=True)
+                return quote_start(start, providers, stored, reruns=False)
         except (ProviderError, ShapeRefused) as error:
             raise RequestRefused(str(error)) from None
 

@@ -13,6 +13,7 @@ from cluster_reconciler.decider.leaving import (
     UnattendedOutlook,
     fates_of_rented_machines,
     must_stay_awake,
+    on_machine,
     outlook_if_user_leaves,
     when_safe_to_leave,
 )
@@ -126,3 +127,35 @@ def test_a_computer_stays_awake_only_while_jobs_need_it(has_open_jobs, is_contro
     for safe in SafeToLeave:
         must = must_stay_awake(safe, has_open_jobs=has_open_jobs, is_controller=is_controller)
         assert must == (safe in awake)
+
+
+@pytest.mark.parametrize(
+    ("may_end_sooner", "safe"), [(False, SafeToLeave.NOW), (True, SafeToLeave.AT_END)]
+)
+def test_a_machine_that_waits_with_its_result_can_be_left_unless_a_total_may_end_it(
+    may_end_sooner, safe
+):
+    waits = UnattendedMachineFate.WAITS
+    terms = UnattendedBehaviour(True, None, waits, has_outputs=True, may_end_sooner=may_end_sooner)
+
+    outlook = outlook_if_user_leaves(terms, NodeProgress.BEGUN)
+
+    assert outlook == UnattendedOutlook(UnattendedFate.FINISHES, safe, loses_outputs=may_end_sooner)
+
+
+@pytest.mark.parametrize(
+    ("new", "has_outputs", "can_stop", "rented"),
+    [
+        ("STOPS", True, True, "STOPS"),
+        ("STOPS", True, False, "WAITS"),
+        ("STOPS", False, False, "VANISHES"),
+        ("WAITS", True, True, "STOPS"),
+        ("BILLS", True, False, "BILLS"),
+    ],
+)
+def test_a_rented_machine_keeps_the_timer_that_it_was_rented_with(
+    new, has_outputs, can_stop, rented
+):
+    terms = UnattendedBehaviour(True, None, UnattendedMachineFate[new], has_outputs)
+
+    assert on_machine(terms, can_stop=can_stop).machine_end is UnattendedMachineFate[rented]

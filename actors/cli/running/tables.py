@@ -117,9 +117,24 @@ def ps_warnings(runs: Sequence[RunInfo]) -> Iterator[str]:
             and not run.ended_at
             and (bills := costs.unattended_charges_text(run.spend))
         ):
-            yield f"run {run.name} has no reconciler: {bills}"
+            yield f"run {run.name} has no reconciler: {bills}; {_how_to_end_charges(run)}"
         elif run.pid is not None and run.left:
             yield f"run {run.name}: {_cleanup_retry_text(run)}"
+        elif run.spend and (disks := [disk for disk in run.spend.disks if disk.is_stranded]):
+            abandon = hint(RunFolder(Path(run.folder)), "down --abandon-outputs")
+            yield (
+                f"run {run.name} waits for stopped machines to start: "
+                f"{costs.kept_disks_text(disks)}; {abandon} ends the run without those results"
+            )
+
+
+def _how_to_end_charges(run: RunInfo) -> str:
+    """Return the commands that remove the rented machines of a run without a reconciler."""
+    folder = RunFolder(Path(run.folder))
+    down = f"{hint(folder, 'down')} fetches the outputs and removes the machines"
+    if run.finishes_jobs and run.file and not folder.is_ending():
+        return f"{hint(folder, 'wait')} collects the results, or {down} now"
+    return down
 
 
 def older_runs_hint() -> Iterator[str]:

@@ -272,8 +272,14 @@ def _self_destruct_warnings(
     for earlier in first.attempts:
         node, bill = earlier.node, earlier.node.bill
         if bill is not None and node.lasts is not None and not (earlier.is_listed or node.ending):
-            away, alone = datetime.now(UTC) - bill.since, listings[node.spec.provider].unattended
-            if alone is not None and away > min(alone, node.lasts):
+            listing = listings[node.spec.provider]
+            # A job that may finish keeps its machine for longer than `unattended`.
+            alone = (
+                node.lasts
+                if listing.finishes_jobs and node.spec.boot.is_job
+                else listing.unattended
+            )
+            if alone is not None and datetime.now(UTC) - bill.since > min(alone, node.lasts):
                 yield f"the machine of {earlier.identity.node} is gone; {DESTROYED_BY_TIMER}"
 
 

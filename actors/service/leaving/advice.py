@@ -26,8 +26,8 @@ class SwitchOffFacts(Struct, frozen=True, kw_only=True):
     awaits_passes: bool
     """Whether Slurm will run the reconciler once its trial job has succeeded."""
     is_on_controller: bool
-    is_finish_useless: bool
-    """Whether `unattended = "finish"` is set already, or would not help."""
+    finishes_jobs: bool
+    """Whether started jobs run to their end, as they do unless `unattended` is a time."""
     other_host: str
     """How to move the reconciler off the user's computer."""
     logout_remedy: str

@@ -48,7 +48,7 @@ def _advice_line(advice: SwitchOffAdvice, facts: SwitchOffFacts) -> str:
             return f"{verdict}; {words.SHARE_DISK}"
         case SwitchOffAdvice.STAY_OR_CHANGE_SETTINGS:
             remedy = words.how_to_switch_off_sooner(
-                facts.cases, finishes=facts.is_finish_useless, other_host=facts.other_host
+                facts.cases, finishes=facts.finishes_jobs, other_host=facts.other_host
             )
             return f"{verdict}; {remedy}" if remedy else verdict
         case _:

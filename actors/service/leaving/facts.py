@@ -23,6 +23,7 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages.money import ALONE_MAX, Budget
 from cluster_reconciler.messages.pools import group_of_pool
 from cluster_reconciler.messages.shape import first_node
 
@@ -35,7 +36,7 @@ _CAPACITY_WAITS = FOR_CAPACITY | {
 
 
 def unattended_behaviour_of(
-    group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry | None
+    group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry | None, budget: Budget | None
 ) -> UnattendedBehaviour:
     """Return how a group behaves without a reconciler.  `entry` is its provider's table, if any."""
     job, can = lifecycle_of(group), Capabilities.of(provider)
@@ -49,17 +50,29 @@ def unattended_behaviour_of(
         spec = first_node(group)
         end = (
             UnattendedMachineFate.BILLS
-            if unattended_lifetime(provider, spec) is None
+            if unattended_lifetime(provider, spec, budget) is None
             else UnattendedMachineFate.VANISHES
         )
         if alone := can.timers.left_alone(spec) if can.timers else None:
             has_time = alone.lets_finish
-            end = UnattendedMachineFate.STOPS if alone.keeps_disk else end
+            if alone.keeps_disk:
+                end = UnattendedMachineFate.STOPS
+            elif finishes and alone.after >= ALONE_MAX:
+                end = UnattendedMachineFate.WAITS
+    elif can.lacks_shared_disk and finishes and job.outputs:
+        end = UnattendedMachineFate.WAITS
     elif can.lacks_shared_disk or (kind.is_ephemeral and job.outputs and not finishes):
         end = UnattendedMachineFate.VANISHES
+    has_total = budget is not None and budget.total is not None
     is_here = kind.runs_here(entry.settings if entry else {})
     return UnattendedBehaviour(
-        job.is_job, None if has_time else period, end, bool(job.outputs), is_here, is_rented
+        job.is_job,
+        None if has_time else period,
+        end,
+        bool(job.outputs),
+        is_here,
+        is_rented,
+        may_end_sooner=has_total if is_rented else can.lacks_shared_disk,
     )
 
 

@@ -15,7 +15,7 @@ from cluster_reconciler.decider.leaving import (
 )
 from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.text import join_first_few
-from cluster_reconciler.messages.money import dollars
+from cluster_reconciler.messages.money import ALONE_MAX, dollars
 
 NAMED_MAX = 3
 CONTROLLER = 'set controller = "HOST"'
@@ -31,8 +31,10 @@ VERDICTS = {
     SafeToLeave.AT_END: "this computer must stay on until the jobs have ended",
     SafeToLeave.NEVER: "this computer must stay on while the run is up",
 }
+_ALONE_MAX = format_duration(ALONE_MAX)
 _BILLED_UNTIL = {
     UnattendedMachineFate.BILLS: "until `down`, and never end by themselves",
+    UnattendedMachineFate.WAITS: "until they destroy themselves, also after their jobs",
     UnattendedMachineFate.VANISHES: "until they destroy themselves",
     UnattendedMachineFate.STOPS: "until their timers stop them",
 }
@@ -68,6 +70,10 @@ def _unattended_outcome_text(terms: UnattendedBehaviour, outlook: UnattendedOutl
     loss = " and lose all unfetched outputs" * outlook.loses_outputs
     if outlook.fate is UnattendedFate.KEEPS_MACHINE:
         return f"not be shut down{loss}"
+    if outlook.fate is UnattendedFate.FINISHES and terms.machine_end is UnattendedMachineFate.WAITS:
+        limit = "budget.total is spent" if terms.is_rented else "the wall time ends"
+        sooner = f" and before {limit}" * terms.may_end_sooner
+        return f"finish, but lose the result unless it is fetched within {_ALONE_MAX}{sooner}"
     if outlook.fate is UnattendedFate.FINISHES:
         return f"finish{loss or ' (without retries)'}"
     if terms.is_here or not terms.stops_after:
@@ -95,8 +101,8 @@ def how_to_switch_off_sooner(
     """Return advice on which setting lets the user switch their computer off sooner, or "" if none
     would help.
 
-    `finishes` says that `unattended = "finish"` is already set, or would not help.  `other_host` is
-    the advice on how to move the reconciler to another host.
+    `finishes` is false if the user has given `unattended` a time, which also stops jobs.
+    `other_host` is the advice on how to move the reconciler to another host.
     """
     late = [
         case for case in cases if case.outlook.safe > SafeToLeave.SOON and not case.terms.is_here
@@ -107,5 +113,5 @@ def how_to_switch_off_sooner(
         return f"to leave sooner, {other_host}"
     if not any(case.terms.is_job for case in late):
         return f"to be away for longer, {other_host} or raise `unattended` at the top of the file"
-    finish = "" if finishes else 'set unattended = "finish" at the top of the file, or '
+    finish = "" if finishes else "leave `unattended` unset, or "
     return f"to leave sooner, {finish}{other_host}"

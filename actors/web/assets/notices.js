@@ -23,11 +23,18 @@ export function notices(status) {
       notice("warn", "The budget has ended the rentals.", "The free providers go on. To rent again, raise `budget.total` and `apply`."),
     run.left > 0 && notice("bad", `${counted(run.left, "machine")} could not be removed.`,
       run.pid ? "The reconciler keeps trying." : "Run `cluster-reconciler gc` to find what is left."),
+    !isSilent && stranded(run.spend?.disks?.filter((disk) => disk.is_stranded) ?? []),
     status.refusal && notice("bad", "The run gets no machines.", sentence(status.refusal)),
     status.stalled && notice("warn", "A change has stalled.", status.stalled),
     status.leaving && !status.finished && leaving(status.leaving),
     [...status.unfetched, ...(isSilent ? [] : status.warnings)].map((text) => notice("warn", null, text)),
   ];
+}
+
+/** Without a reconciler, the warnings name these machines instead. */
+function stranded(disks) {
+  const lines = disks.map(({ node, machine, per_day: price }) => `${node} (machine ${machine}): ${price ? `${dollars(price)} a day` : "price unknown"}`);
+  return disks.length > 0 && notice("warn", "Stopped machines bill until their results are fetched.", lines.join("\n"));
 }
 
 /** What happens if the user leaves now.  Only a loss of outputs is worth a warning's colour. */

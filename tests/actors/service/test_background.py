@@ -207,11 +207,12 @@ def test_the_setting_to_finish_jobs_without_a_reconciler_is_saved_with_the_run_a
 @pytest.mark.parametrize(
     ("top", "kind", "keys", "fate"),
     [
-        ("", "ssh", "", "be stopped after 1h"),
-        ("", "kubernetes", "outputs = ['a']", "after 1h and lose all unfetched outputs"),
-        ("", "ssh", "time_limit = '9h'", "finish (without retries)"),
-        ('unattended = "finish"', "process", "", "be stopped"),
-        ('unattended = "finish"', "kubernetes", "outputs = ['a']", "finish (without retries)"),
+        ('unattended = "1h"', "ssh", "", "be stopped after 1h"),
+        ('unattended = "1h"', "kubernetes", "outputs = ['a']", "1h and lose all unfetched outputs"),
+        ('unattended = "9h"', "ssh", "time_limit = '9h'", "finish (without retries)"),
+        ("", "ssh", "", "finish (without retries)"),
+        ("", "process", "", "be stopped"),
+        ("", "kubernetes", "outputs = ['a']", "finish (without retries)"),
     ],
 )
 def test_the_fate_of_a_job_that_is_left_follows_from_its_kind_and_settings(
@@ -227,7 +228,9 @@ def test_the_fate_of_a_job_that_is_left_follows_from_its_kind_and_settings(
     # A local provider with the same times stands in, since the other kinds need their servers.
     local = replace(start, providers={"process": ProviderEntry("process", {})})
     with closing(local.make_provider("process")) as provider:
-        terms = unattended_behaviour_of(start.shape.groups[-1], provider, start.providers[kind])
+        terms = unattended_behaviour_of(
+            start.shape.groups[-1], provider, start.providers[kind], None
+        )
 
     (said,) = words.unattended_outcome_clauses(
         [words.UnattendedCase(["job"], terms, outlook_if_user_leaves(terms, NodeProgress.BEGUN))]

@@ -31,7 +31,7 @@ PLAIN = SwitchOffFacts(
     lacks_shared_disk=False,
     awaits_passes=False,
     is_on_controller=False,
-    is_finish_useless=False,
+    finishes_jobs=True,
     other_host="add -H HOST",
     logout_remedy="",
 )

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.service.costs.needs import ExistingNode
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt
 from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.life import Life
+from cluster_reconciler.messages.money import Spend
 from cluster_reconciler.messages.shape import Pin
 from tests.kits.cli import selling_plug_in
 from tests.kits.trace.trace_kit import run_verb
@@ -63,7 +64,7 @@ def shops(loaded):
 
 def start(loaded):
     with shops(loaded) as providers:
-        return quotes.quote_start(loaded, providers, None, reruns=False, background=False)
+        return quotes.quote_start(loaded, providers, None, reruns=False)
 
 
 def task(loaded, index, provider, *, price=None, is_done=False):
@@ -78,7 +79,7 @@ def change(old, new, *known, spent=0.0):
         cluster = SimpleNamespace(
             shape=old.shape,
             internals=SimpleNamespace(providers=providers, state=lambda: state),
-            status=lambda **_: SimpleNamespace(spend=SimpleNamespace(total=spent)),
+            status=lambda **_: SimpleNamespace(spend=Spend(spent, 0.0, 0)),
         )
         shape = replace(new.shape.with_orders_of(old.shape), pinned=new.shape.pinned)
         return quotes.quote_change(cluster, old, shape)
@@ -94,6 +95,9 @@ def test_the_quote_names_each_paid_entry_with_its_wait_and_its_highest_cost():
         "  w on dear: up to 2 new machines for $4.00 per hour",
         "    rents once a task has waited 40m, at the prices of that time, for at most $30.00 in all",
         "budget: $30.00 in total; that lasts about 6h7m",
+        "if this computer is off or offline once the commands run, w on cheap, w on dear would be stopped",
+        "  machines bill until `down`, and never end by themselves, so nothing limits what an absence costs",
+        '  to leave sooner, set controller = "HOST"',
     )
 
 
@@ -270,7 +274,7 @@ def test_a_takeover_is_quoted_with_the_earlier_price_of_a_begun_task():
     stored = Stored(shape, attempts=(begun,), specs={0: spec})
 
     with shops(new) as providers:
-        quote = quotes.quote_start(new, providers, stored, reruns=False, background=False)
+        quote = quotes.quote_start(new, providers, stored, reruns=False)
 
     assert "w-0 rents by the earlier settings, for up to $3.00 per hour" in quote.warnings[0]
 

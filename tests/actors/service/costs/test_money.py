@@ -47,7 +47,7 @@ def test_the_price_is_shown_before_renting_and_then_in_status_and_ps(user, shop)
     assert (code, shop.machines) == (0, 2)
     assert "rents 2 machines; the run costs $1.00 per hour" in shown
     assert "$25.00 in total; that lasts about 25h" in shown
-    assert "until they destroy themselves, within 2h; that costs at most $2.00" in shown
+    assert "destroy themselves, at the latest within 2h; an absence costs at most $2.00" in shown
     assert "if this computer is off or offline once the commands run, w would be stopped" in shown
     assert "raise `unattended` at the top of the file rent them?" in shown
     assert "cost: $1.00 per hour (at most $2.00) for 2 machines; about $" in user("status")
@@ -103,7 +103,7 @@ def test_the_spend_and_an_edited_budget_are_restored_after_the_reconciler_is_kil
 
     # and a takeover needs no offers, rents nothing, and keeps spend and budget
     shop.knobs(no_offers="the search is broken")
-    assert "or when the budget is spent; that costs at most $1.50" in user("up -d")
+    assert "or when the budget is spent; an absence costs at most $1.50" in user("up -d")
     after = user.json("status")["run"]["spend"]
     assert (shop.orders, after["budget_total"]) == (3, 1.5)
     assert after["total"] > before["total"] > 0
@@ -122,7 +122,7 @@ def test_declining_to_rent_machines_creates_neither_a_machine_nor_a_run(
 
     assert (code, shop.orders, active_run_folders()) == (expected, 0, [])
     assert "budget: none" in shown
-    assert ("never end by themselves" in shown) == ("-d" in line)
+    assert "never end by themselves, so nothing limits what an absence costs" in shown
 
 
 @pytest.mark.parametrize(
@@ -214,7 +214,7 @@ def test_the_prompt_to_rent_spot_machines_says_how_long_the_budget_lasts_and_how
     _, shown = shop.asked("up -d", "n")
 
     assert "that lasts about 10h at the bid limit of the spot machines, and longer" in shown
-    assert 'to leave sooner, set unattended = "finish" at the top of the file' in shown
+    assert 'to leave sooner, set controller = "HOST"' in shown
 
 
 @pytest.mark.process

@@ -57,8 +57,8 @@ def test_kubernetes_docs_show_the_example_role_and_valid_pod_templates(tmp_path)
 @pytest.mark.parametrize(
     ("top", "template", "limit"),
     [
-        ("unattended = 'finish'", "spec: {}", "without a time limit"),
-        ("unattended = 'finish'", "spec: {activeDeadlineSeconds: 7200}", "at most 2h from"),
+        ("unattended = 'finish'", "spec: {}", "at most 72h after the job;"),
+        ("unattended = 'finish'", "spec: {activeDeadlineSeconds: 7200}", "and 2h from"),
         ("unattended = '9h'", "spec: {}", None),
     ],
 )

@@ -49,7 +49,7 @@ def test_a_job_without_a_shared_disk_cannot_be_left(is_unshared, safe):
 
         assert (
             outlook_if_user_leaves(
-                unattended_behaviour_of(Mock(), provider, None), NodeProgress.BEGUN
+                unattended_behaviour_of(Mock(), provider, None, None), NodeProgress.BEGUN
             ).safe
             is safe
         )
