@@ -492,6 +492,28 @@ def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(p
     until(lambda: not project.machines(), "the end of the rental")
 
 
+_UP = """
+from cluster_reconciler import up
+job = {"command": 'exec sh "$SCRIPT"', "env": {"SCRIPT": "env:NODE_SCRIPT"}, "restart": "never"}
+up({"groups": {"job": job}}, name="generated")
+"""
+
+
+@files_of("eccc0e8e")
+def test_a_repeated_up_from_python_finds_the_run_with_its_generated_finish(project):
+    """The released build writes `unattended = "finish"` into the file that it generates."""
+    project.hold("job-0")
+    project.python("-c", _UP, build=project.use_release())
+    await_states("generated", {"job-0": "running"})
+
+    project.python("-c", _UP)
+    project.kill(project.one("status generated", "status"), signal.SIGKILL)
+    project.release("job-0")
+
+    assert project.one("wait generated", "status")["run"]["succeeded"] == 1
+    assert project.lines("ran") == ["job-0"]
+
+
 @files_of("9567853")
 def test_a_killed_script_gets_its_calls_back(project):
     """docs/reference/executor.md, "Resuming": one call has returned, one runs, and one waits."""

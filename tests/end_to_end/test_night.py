@@ -274,6 +274,20 @@ def test_ctrl_c_after_a_hangup_is_the_first_signal_and_ends_the_run(night):
 
 
 @pytest.mark.parametrize("kind", ["process"])
+@pytest.mark.parametrize("order", ["down", "cancel job"])
+def test_an_order_ends_a_run_whose_terminal_was_closed(night, order):
+    night.write()
+    up = night.up()
+    up.send_signal(signal.SIGHUP)
+    night.works_for(0)
+
+    subprocess.run([*PROGRAM, *order.split()], timeout=DEADLINE_S, check=False, **PIPES)
+
+    up.wait(DEADLINE_S)
+    assert not [*active_run_folders()]
+
+
+@pytest.mark.parametrize("kind", ["process"])
 @pytest.mark.parametrize(
     ("option", "number"), [("--keep", signal.SIGHUP), ("--unattended=finish", signal.SIGTERM)]
 )
