@@ -218,7 +218,7 @@ def test_init_with_the_job_flag_writes_a_shape_file_whose_job_runs_once_in_the_p
     assert "1 of 1 job succeeded" in user("up")
 
     assert Path("model.pt").read_text() == "worker-0\n"
-    assert tomllib.loads(Path("cluster.toml").read_text())["unattended"] == "finish"
+    assert "unattended" not in tomllib.loads(Path("cluster.toml").read_text())
 
 
 @pytest.mark.process

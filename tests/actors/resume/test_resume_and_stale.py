@@ -375,7 +375,7 @@ def test_resuming_a_finished_sweep_shows_its_results_and_records_no_further_star
 
 def test_a_job_that_died_with_a_killed_foreground_run_continues_from_its_outputs(user):
     on = user.folder / "on"
-    write_sweep(user, "a", then=f"test -e {on} || (touch {on}; sleep 60)")
+    write_sweep(user, "a", then=f"test -e {on} || (touch {on}; sleep 60)", top="unattended = 0")
     with subprocess.Popen([sys.executable, "-m", "cluster_reconciler", "up", "-q"]) as first:
         until(on.exists)
         first.kill()
