@@ -211,7 +211,9 @@ def test_a_passing_failure_does_not_cost_the_save_that_a_job_made_on_its_stop_si
 
 def test_a_job_killed_with_its_reconciler_is_not_recorded_as_running_until_the_resume(user):
     write("sleep 600")
-    with subprocess.Popen([sys.executable, "-m", "cluster_reconciler", "up"]) as up:
+    with subprocess.Popen(
+        [sys.executable, "-m", "cluster_reconciler", "up", "--unattended=0"]
+    ) as up:
         try:
             user.commands(1)
         finally:
