@@ -252,10 +252,10 @@ def _archive_python_api_run(run: Connection) -> DownReport:
     archives the run's folder, and lists the remaining machines in the report.
     """
     from cluster_reconciler.actors.control.run_dir.archiving import archive_run_folder  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.control.run_dir.killed import machines_left  # noqa: PLC0415  # slow
 
-    folder = run.folder
-    nodes = (node for node in StoredSource(folder).last_status().nodes if node.state != "stopped")
-    left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)
+    folder, source = run.folder, StoredSource(run.folder)
+    left = machines_left(source.last_status().nodes, source.state_file())
     if not folder.acquire(create=False):
         raise RequestRefused(
             f"run {run.name} was not ended, because another process has just started it again; "

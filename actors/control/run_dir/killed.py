@@ -13,25 +13,30 @@ from cluster_reconciler.actors.control.api.reports import NodeView
 from cluster_reconciler.actors.control.run_dir.results import with_job_outcome
 from cluster_reconciler.actors.reports.accounts import job_accounts_at_shutdown
 from cluster_reconciler.actors.reports.versions import CodeVersionComparer
-from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.state import has_unfetched_outputs
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.accounts import JobAccount
 
 
+def _read_if_usable(store: Path) -> Stored | None:
+    try:
+        return RunStore(store).read()
+    except StoreRefused:
+        return None
+
+
 def with_remaining_nodes_unknown(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
     """Change "stopped" to "unknown" for the nodes whose commands may run, by the state file.
 
     A run saves its unfinished nodes as "stopped" when its shutdown begins.  If the shutdown does
-    not finish, their commands may still be running.
+    not finish, their commands may still be running.  Without a state file, that holds for all.
     """
-    try:
-        stored = RunStore(store).read()
-    except StoreRefused:
-        return views
-    attempts = stored.attempts if stored else ()
-    remaining = {one.node for one in attempts if one.life is None or one.life.may_run}
+    if stored := _read_if_usable(store):
+        remaining = {one.node for one in stored.attempts if one.life is None or one.life.may_run}
+    else:
+        remaining = {LogicalNodeId(view.node) for view in views}
     return tuple(
         replace(view, state="unknown")
         if view.state == "stopped" and view.node in remaining
@@ -40,12 +45,26 @@ def with_remaining_nodes_unknown(views: tuple[NodeView, ...], store: Path) -> tu
     )
 
 
+def machines_left(views: tuple[NodeView, ...], store: Path) -> tuple[str, ...]:
+    """Name each machine whose removal is not recorded, given the last status of a run's nodes."""
+    stored = _read_if_usable(store)
+    left = {
+        view.node: (view.provider, view.machine)
+        for view in views
+        if view.state == "unknown" or (stored is None and view.state != "stopped")
+    }
+    if stored is not None:
+        for one in stored.attempts:
+            left[one.node] = stored.specs[one.spec].provider, one.lease and one.lease.lease_id
+    return tuple(
+        f"{node} at provider {provider}: {machine or 'unknown'}"
+        for node, (provider, machine) in left.items()
+    )
+
+
 def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
     """Update the node statuses `views` with the job results in the state file `store`."""
-    try:
-        stored = RunStore(store).read()
-    except StoreRefused:
-        return views
+    stored = _read_if_usable(store)
     if stored is None or not stored.shape.groups:
         return views
     now = datetime.now(UTC)

@@ -1,8 +1,10 @@
 """Reads a run's status from the files in its folder, without asking a reconciler."""
 
+import os
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, Union
 
 import msgspec
@@ -51,6 +53,13 @@ class StoredSource:
     def files(self) -> RunFolder:
         """Return the run's folder."""
         return self._folder
+
+    def state_file(self) -> Path:
+        """Return where the run's state file belongs.  A Python program may choose that place."""
+        record = self._folder.record()
+        if record and os.path.isfile(record.program):
+            return Path(record.program)
+        return self._folder.store
 
     def has_ended(self) -> bool:
         """Return whether the run is over, so that its folder has moved among the ended runs."""
@@ -131,7 +140,7 @@ class StoredSource:
         with suppress(OSError):
             alone = max(0.0, time.time() - folder.lock.stat().st_mtime)
             left = max(0.0, record.unattended - alone)
-        spend = estimate_spend_from_state_file(folder.store, record.machines_last, alone)
+        spend = estimate_spend_from_state_file(self.state_file(), record.machines_last, alone)
         queue = folder.slurm_queue()
         run = self._info_from_record(record, "running", None)
         run = replace(run, spend=spend, next_pass=queue.next_pass if queue else "")
@@ -145,7 +154,7 @@ class StoredSource:
 
     def spend(self) -> SpendView | None:
         """Return the run's estimated spending, from its state file."""
-        return self.info().spend or estimate_spend_from_state_file(self._folder.store, None, 0.0)
+        return self.info().spend or estimate_spend_from_state_file(self.state_file(), None, 0.0)
 
     def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
         """Read the final status that the run saved when it began to shut down, or return None if it
@@ -174,7 +183,7 @@ class StoredSource:
                 return results
             from cluster_reconciler.actors.control.run_dir import killed  # noqa: PLC0415  # slow
 
-            nodes = killed.with_remaining_nodes_unknown(results.nodes, self._folder.store)
+            nodes = killed.with_remaining_nodes_unknown(results.nodes, self.state_file())
             run = with_job_counts(results.run, nodes, groups=results.groups)
             return replace(results, run=run, nodes=nodes)
         last = self._read_status_with_changes()
@@ -189,7 +198,7 @@ class StoredSource:
         if any(node.is_job for node in nodes) and self._folder.pid() is None:
             from cluster_reconciler.actors.control.run_dir import killed  # noqa: PLC0415  # slow
 
-            nodes = killed.with_stored_results(nodes, self._folder.store)
+            nodes = killed.with_stored_results(nodes, self.state_file())
         has_all_results = all(node.result for node in nodes if node.is_job)
         return RunStatus(
             with_job_counts(replace(info, wanted=last.run.wanted), nodes, groups=last.groups),
