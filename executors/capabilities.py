@@ -55,6 +55,21 @@ from cluster_reconciler.messages.provider_lists import Supply
 T = TypeVar("T")
 
 
+class RentalAccount(Struct, frozen=True):
+    """Where a provider rents its machines, in the terms of a shape file and without any secret."""
+
+    kind: str
+    settings: dict[str, str]
+    """The keys of the provider's table that decide which machines it sees."""
+    owner: str = ""
+
+
+def rental_account_of(source: object) -> RentalAccount | None:
+    """Return the account that a provider or its `Machines` declare, if any."""
+    account = getattr(source, "rental_account", None)
+    return account if isinstance(account, RentalAccount) else None
+
+
 class Capabilities(Struct, frozen=True):
     """Says which optional features a provider supports, and gives typed access to them.
 
@@ -144,6 +159,8 @@ class Capabilities(Struct, frozen=True):
     """Whether the provider was given neither `unattended` nor `finishes_jobs`.  A program's stored
     run then lets its jobs finish.
     """
+    rental_account: RentalAccount | None = None
+    """Where `gc` finds the provider's machines without a shape file, for the built-in clouds."""
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -176,6 +193,7 @@ class Capabilities(Struct, frozen=True):
             work_on_login=getattr(provider, "work_on_login", None),
             destroys_at_any_time=_declares(provider, "destroys_at_any_time"),
             finishes_if_stored=getattr(provider, "finishes_if_stored", False) is True,
+            rental_account=rental_account_of(provider),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),

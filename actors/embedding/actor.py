@@ -20,6 +20,7 @@ from cluster_reconciler.actors.embedding.host_messages import (
     handle_host_message,
 )
 from cluster_reconciler.actors.embedding.inbox import Inbox, QueuedMessage
+from cluster_reconciler.actors.embedding.unclosed import leave_at_exit
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError, DriverDied
 from cluster_reconciler.actors.runtime.orders import ClusterRequests
 from cluster_reconciler.actors.system.actor import name_sender
@@ -72,6 +73,8 @@ class ClusterActor(pykka.ThreadingActor):
         self._inbox = Inbox(self._system.ticks, self._reject, is_synchronous=self._handle.is_test)
         super().__init__()
         self._handle.call_at_end(self._stop_after_cluster)
+        if not drain:
+            leave_at_exit(cluster)
 
     def _create_actor_inbox(self) -> Inbox:  # type: ignore[override]  # pykka's is static
         return self._inbox

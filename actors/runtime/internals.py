@@ -161,6 +161,11 @@ class ClusterInternals:
         return self.before_drain is not None and self.before_drain.status is not None
 
     @property
+    def has_state_file(self) -> bool:
+        """Return whether the cluster saves its state, so that another process can take it over."""
+        return self.assembly.has_state_file
+
+    @property
     def is_closed(self) -> bool:
         """Return whether `Cluster.close` has stopped the driver."""
         return self.assembly.host.news.closed

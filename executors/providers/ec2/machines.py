@@ -14,6 +14,7 @@ from time import monotonic
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.capabilities import RentalAccount
 from cluster_reconciler.executors.machines import (
     Machine,
     OfferGone,
@@ -118,6 +119,7 @@ class Ec2Machines:
         """Set up access to a region, with boto3's usual credentials.  Raises ProviderError."""
         require_openssh("ssh")
         self._api = AwsApi(region, profile)
+        self.rental_account = RentalAccount("ec2", {"region": region, "profile": profile or ""})
         self._keys = Ec2KeyStore()
         self._catalog = InstanceCatalog(self._api)
         self._groups = security_group.SecurityGroups(self._api)

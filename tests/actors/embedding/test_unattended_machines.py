@@ -1,4 +1,4 @@
-"""The warnings about machines that a program no longer attends to."""
+"""What becomes of the machines that a program no longer attends to."""
 
 import os
 import subprocess
@@ -13,14 +13,14 @@ from tests.kits.runtime.cluster_kit import started
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 PROGRAM = """
-import atexit, threading, loguru, pykka
+import atexit, os, pathlib, signal, sys, threading, loguru, pykka
 from cluster_reconciler import Cluster, ClusterActor, ClusterShape, Group
 from cluster_reconciler.executors import MemoryProvider
 
 provider = MemoryProvider()
 provider.script.destroy("w-0").play(lambda _call, destroy: print("destroyed") or destroy(), 1)
 shape = ClusterShape(groups=[Group("w", command="serve", provider="memory")])
-cluster = Cluster.start(shape, providers=[provider])
+cluster = Cluster.start(shape, providers=[provider], **OPTIONS)
 cluster.wait_converged(100)
 """
 NO_THREADS_AT_EXIT = """
@@ -33,35 +33,63 @@ atexit.register(lambda: logger.complete(100) and setattr(threading.Thread, "star
 """
 
 
-@pytest.mark.process
-@pytest.mark.parametrize(
-    ("end", "warns", "destroys"),
-    [
-        ("", True, False),
-        ("raise KeyError", True, False),
-        ("ClusterActor.start(cluster)", True, False),
-        ("ClusterActor.start(cluster); pykka.ActorRegistry.stop_all()", False, True),
-        ("cluster.close(drain=False)", False, False),
-        ("atexit.register(cluster.close, drain=False)", False, False),
-        ("cluster.drain()", False, True),
-        (NO_THREADS_AT_EXIT, True, False),
-        ("loguru.logger.add(lambda _: threading.Event().wait(), level='WARNING')", True, False),
-    ],
-)
-def test_a_program_that_ends_with_an_open_cluster_names_its_machines(
-    tmp_path, end, warns, destroys
-):
+FORK = """
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+cluster.close(drain=False)
+"""
+
+
+def run_program(folder, end, options="{}", state=None):
+    """Return whether the program's machine was named as left, and whether it was destroyed."""
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM + end],
-        env=os.environ | {"XDG_STATE_HOME": str(tmp_path)},
+        [sys.executable, "-c", PROGRAM.replace("OPTIONS", options) + end],
+        cwd=folder,
+        env=os.environ | {"XDG_STATE_HOME": str(state or folder)},
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=False,
     )
+    print(done.stderr)
+    return "may keep running: w-0 at provider memory" in done.stderr, done.stdout == "destroyed\n"
 
-    assert ("may keep running: w-0 at provider memory" in done.stderr) is warns, done.stderr
-    assert done.stdout == ("destroyed\n" if destroys else "")
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("end", "warns", "destroys"),
+    [
+        ("", False, True),
+        ("raise KeyError", False, True),
+        ("signal.default_int_handler(signal.SIGINT, None)", False, True),
+        ("ClusterActor.start(cluster)", False, True),
+        ("ClusterActor.start(cluster, drain=False)", True, False),
+        ("ClusterActor.start(cluster); pykka.ActorRegistry.stop_all()", False, True),
+        ("cluster.close(drain=False)", False, False),
+        ("atexit.register(cluster.close, drain=False)", False, False),
+        ("cluster.drain()", False, True),
+        (FORK, False, False),
+        (NO_THREADS_AT_EXIT, True, False),
+        ("loguru.logger.add(lambda _: threading.Event().wait(), level='WARNING')", False, True),
+    ],
+)
+def test_a_cluster_without_a_state_file_drains_when_its_program_ends(
+    tmp_path, end, warns, destroys
+):
+    assert run_program(tmp_path, end) == (warns, destroys)
+
+
+@pytest.mark.process
+def test_a_cluster_with_a_state_file_keeps_and_names_its_machines_when_its_program_ends(tmp_path):
+    assert run_program(tmp_path, "", "dict(store=pathlib.Path('run.json'))") == (True, False)
+
+
+@pytest.mark.process
+def test_a_program_without_a_usable_state_directory_drains_too(tmp_path):
+    (tmp_path / "file").touch()
+
+    assert run_program(tmp_path, "", state=tmp_path / "file" / "state") == (False, True)
 
 
 class Fragile(pykka.ThreadingActor):

@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address, SshAddress
@@ -35,6 +35,28 @@ BOOT_S = 5.0
 RETRY_S = 1.0
 ALIVE_S = 10.0
 """The seconds between the signs of life that the event loop gives to the watchdog."""
+
+
+class _LastingThreadPool(ThreadPoolExecutor):
+    """A thread pool that still takes work after the program's main thread has ended.
+
+    Python shuts all pools down at that point, but a cluster may yet have to reach its machines.
+    """
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:  # noqa: ANN401
+        if threading.main_thread().is_alive():
+            return super().submit(fn, *args, **kwargs)
+        result: Future[T] = Future()
+        result.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                result.set_result(fn(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - the caller gets it from the future
+                result.set_exception(error)
+
+        threading.Thread(target=run, name="links", daemon=True).start()
+        return result
 
 
 class LinkPool:
@@ -102,7 +124,7 @@ class LinkPool:
         loop = new_event_loop()
         # The loop runs DNS lookups in these threads.  Allow many threads, so that a few slow
         # lookups do not block the others.
-        loop.set_default_executor(ThreadPoolExecutor(64, "links"))
+        loop.set_default_executor(_LastingThreadPool(64, "links"))
         thread = threading.Thread(
             target=self._run_event_loop, args=[loop], name="links", daemon=True
         )

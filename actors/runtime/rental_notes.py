@@ -1,0 +1,86 @@
+"""Notes where a Python program rents machines, so that `gc` looks there if the program is killed.
+
+A shape file tells `gc` about its providers, but nothing else records those that a program builds.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.executors.capabilities import Capabilities, RentalAccount
+from cluster_reconciler.executors.kinds import VARIABLES
+from cluster_reconciler.executors.node.trust import make_private_folder
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.providers.run_lock import RunFileLock, RunHeld
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+_FOLDER = "rentals"
+
+
+class RentalNote(Struct, frozen=True):
+    """What `gc` needs to make a provider that sees the same machines.  It holds no secret."""
+
+    provider: str
+    account: RentalAccount
+    variables: dict[str, str]
+    store: str = ""
+    """The state file of a cluster that `ps` does not list.  Its machines may hold results."""
+
+
+class OwnRentalNotes:
+    """The notes of one cluster.  They are locked while it runs, so that `gc` leaves them alone."""
+
+    def __init__(self, providers: Iterable[Provider], store: Path | None) -> None:
+        """Write a note for each provider that rents.  Skip that if the state directory is unusable,
+        since a cluster needs none.
+        """
+        self._store = os.path.abspath(store) if store else ""
+        self._paths: list[Path] = []
+        self._locks = ExitStack()
+        for provider in providers:
+            if account := Capabilities.of(provider).rental_account:
+                with suppress(OSError, ProviderError):
+                    self._write(provider.kind, account)
+
+    def _write(self, provider: str, account: RentalAccount) -> None:
+        names = VARIABLES.get(account.kind, ())
+        variables = {name: os.environ[name] for name in names if name in os.environ}
+        path = default_state_dir() / _FOLDER / f"{os.urandom(8).hex()}.json"
+        make_private_folder(path.parent)
+        self._locks.callback(_lock(path).close)
+        self._paths.append(path)
+        path.write_bytes(msgspec.json.encode(RentalNote(provider, account, variables, self._store)))
+
+    def close(self, *, may_leave_machines: bool) -> None:
+        """Hand the notes over to `gc`, or delete them if the cluster has left no machine."""
+        if not may_leave_machines:
+            for path in self._paths:
+                delete_note(path)
+        self._locks.close()
+
+
+def notes_of_ended_programs() -> Iterator[tuple[Path, RentalNote]]:
+    """Yield each note whose cluster no longer runs, with its path."""
+    with suppress(ProviderError):
+        for path in sorted((default_state_dir() / _FOLDER).glob("*.json")):
+            try:
+                with closing(_lock(path)):
+                    note = msgspec.json.decode(path.read_bytes(), type=RentalNote)
+            except (RunHeld, OSError, msgspec.DecodeError):
+                continue
+            yield path, note
+
+
+def delete_note(path: Path) -> None:
+    """Delete a note and its lock file, if possible."""
+    for file in path, path.with_suffix(".lock"):
+        with suppress(OSError):
+            file.unlink()
+
+
+def _lock(note: Path) -> RunFileLock:
+    return RunFileLock(note.with_suffix(".lock"))

@@ -1,0 +1,208 @@
+"""Programs with real providers that end, or are killed, while their nodes run."""
+
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, list_runs
+from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.waiting import DEADLINE_S, until
+
+HEAD = """
+import os, sys, threading
+from pathlib import Path
+from cluster_reconciler import *
+"""
+JOB = """
+here = os.getcwd()
+command = f"echo >> {here}/began; until [ -e {here}/go ]; do sleep 0.05; done; echo 7 > out"
+job = Group("job", command=f"{command}; touch {here}/ended", outputs=["out"])
+shape = ClusterShape(groups=[job])
+"""
+
+
+@contextmanager
+def program(text, **options):
+    """Run a program until the end of the block, and kill it then."""
+    with subprocess.Popen([sys.executable, "-c", HEAD + text], text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "start",
+    [
+        "Cluster.start(shape, providers=[ProcessProvider()], store=Path('run.json'))",
+        "Cluster.start(shape, providers=[ProcessProvider()], store=Path('run.json'), resume=True)",
+        "Cluster.start(shape, providers=[ProcessProvider()], serve='night')",
+        "Cluster.start(shape, providers=[ProcessProvider()], serve=True)",
+        "Cluster.from_file('job.toml', store=Path('run.json'))",
+        "Cluster.from_file('job.toml', serve=True)",
+    ],
+)
+def test_a_job_of_a_stored_run_finishes_after_its_program_is_killed(user, start):
+    # given a program that is killed while its job runs
+    file = "Path('job.toml').write_text(f'[groups.job]\\ncommand = \"{command}; touch {here}/ended\"\\noutputs = [\"out\"]')"
+    text = f"{JOB}{file}\ncluster = {start}\n"
+    with program(text + "threading.Event().wait()"):
+        until(Path("began").exists, "the job begins")
+
+    # when the job ends alone, and the program is started again
+    Path("go").touch()
+    until(Path("ended").exists, "the job ends")
+    with program(text + f"cluster.wait_finished({DEADLINE_S}); cluster.close()") as again:
+        assert again.wait(DEADLINE_S) == 0
+
+    # then it has the result of the only try
+    assert [path.read_text() for path in Path("outputs").rglob("out")] == ["7\n"]
+    assert Path("began").read_text() == "\n"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("arguments", "options", "finishes", "retries_elsewhere"),
+    [
+        ({}, {"serve": "night"}, True, True),
+        ({}, {"store": Path("run.json")}, True, True),
+        ({"finishes_jobs": True}, {"serve": "night"}, True, False),
+        ({"finishes_jobs": False}, {"serve": "night"}, False, False),
+        ({"unattended": 0}, {"serve": "night"}, False, False),
+        ({"unattended": 60}, {"store": Path("run.json")}, False, False),
+        ({}, {}, False, False),
+    ],
+)
+def test_the_default_begins_with_the_first_job_and_yields_to_an_explicit_value(
+    user, arguments, options, finishes, retries_elsewhere
+):
+    provider, service = ProcessProvider(**arguments), Group("web", command="sleep 1000")
+    with Cluster.start(ClusterShape(groups=[service]), providers=[provider], **options) as cluster:
+        assert provider.finishes_jobs is arguments.get("finishes_jobs", False)
+
+        job = Group("job", command="true", restart="never")
+        cluster.update_desired(ClusterShape(groups=[service, job]))
+
+        assert provider.finishes_jobs is finishes
+        assert cluster.internals.hosts.retries_elsewhere is retries_elsewhere
+        assert [run.finishes_jobs for run in list_runs()] == [finishes] * ("serve" in options)
+
+
+@pytest.mark.process
+def test_another_program_with_the_default_id_does_not_remove_a_job_that_finishes_alone(user):
+    start = JOB + "cluster = Cluster.start(shape, providers=[ProcessProvider()], store=Path('a'))\n"
+    with program(start + "threading.Event().wait()"):
+        until(Path("began").exists, "the job begins")
+
+    Cluster.start(ClusterShape(groups=[]), providers=[ProcessProvider()], store=Path("b")).close()
+
+    Path("go").touch()
+    with program(start + f"cluster.wait_finished({DEADLINE_S}); cluster.close()") as again:
+        assert again.wait(DEADLINE_S) == 0
+    assert Path("began").read_text() == "\n"
+
+
+KILLED_IN_DRAIN = """
+class Doomed(ProcessProvider):
+    def destroy_lease(self, *_):
+        os._exit(9)
+
+jobs = Group("job", count=2, command="echo >> %s/began; exec sleep 1000" % os.getcwd(), restart="never")
+cluster = Cluster.start(ClusterShape(groups=[jobs]), providers=[Doomed(ARGUMENTS)], serve="night", OPTIONS)
+sys.stdin.readline()
+cluster.close()
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("arguments", "options"), [("", ""), ("", "store=Path('run.json')"), ("unattended=60", "")]
+)
+def test_down_names_the_machines_of_a_program_that_was_killed_while_it_drained(
+    user, arguments, options
+):
+    text = KILLED_IN_DRAIN.replace("ARGUMENTS", arguments).replace("OPTIONS", options)
+    with program(text, stdin=subprocess.PIPE) as process:
+        user.commands(2)
+        process.communicate("\n", DEADLINE_S)
+    assert process.returncode == 9
+
+    said = user("down", 1)
+
+    assert "job-0 at provider process" in said and "job-1 at provider process" in said
+    assert "job-1" in user("gc --yes")
+    user.commands(0)
+
+
+RENTING = """
+from cluster_reconciler.messages import DesiredNodeShape
+group = Group(
+    "w", provider="vast", shape=DesiredNodeShape(image="pytorch/pytorch"),
+    command="echo 7 > out; echo > /run/began; sleep 1000", outputs=["out"],
+)
+provider = VastProvider(**SETTINGS)
+cluster = Cluster.start(ClusterShape(groups=[group]), providers=[provider], OPTIONS)
+sys.stdin.readline()
+raise KeyError
+"""
+
+
+@pytest.fixture
+def cloud(tmp_path):
+    with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+        yield project
+
+
+@contextmanager
+def renting_program(cloud, options=""):
+    text = RENTING.replace("SETTINGS", repr(cloud.fake.settings())).replace("OPTIONS", options)
+    with program(text, cwd=cloud.folder, env=cloud.env, stdin=subprocess.PIPE) as process:
+        until(
+            lambda: (
+                process.poll() is not None
+                or any(one.box and one.box.read("/run/began") for one in cloud.fake.running())
+            ),
+            "the job begins",
+        )
+        assert process.returncode is None
+        yield process
+
+
+def notes(cloud):
+    return os.listdir(Path(cloud.env["XDG_STATE_HOME"], "cluster-reconciler", "rentals"))
+
+
+@pytest.mark.server
+def test_an_exception_in_a_program_removes_its_rented_machine_after_fetching_the_outputs(cloud):
+    with renting_program(cloud) as process:
+        process.communicate("\n", DEADLINE_S)
+
+    assert process.returncode == 1 and not cloud.fake.existing() and not notes(cloud)
+    assert [path.read_text() for path in (cloud.folder / "outputs").rglob("out")] == ["7\n"]
+
+
+@pytest.mark.server
+def test_gc_finds_the_rented_machine_of_a_program_only_once_that_is_killed(cloud):
+    with renting_program(cloud):
+        assert cloud.run("gc", "--yes")[0] == 0 and cloud.fake.existing()
+
+    assert "w-0" in cloud.run("gc")[1] and cloud.fake.existing()
+    assert cloud.run("gc", "--yes")[0] == 0
+    assert not cloud.fake.existing() and not notes(cloud)
+
+
+@pytest.mark.server
+def test_gc_names_but_spares_rented_machines_that_a_state_file_keeps_for_a_takeover(cloud):
+    with renting_program(cloud, "store=Path('run.json')"):
+        pass
+
+    code, said = cloud.run("gc", "--yes")
+    assert code == 1 and "run.json" in said and cloud.fake.existing()
+
+    (cloud.folder / "run.json").unlink()
+    assert cloud.run("gc", "--yes")[0] == 0 and not cloud.fake.existing()
