@@ -55,7 +55,8 @@ def machines_left(views: tuple[NodeView, ...], store: Path) -> tuple[str, ...]:
     }
     if stored is not None:
         for one in stored.attempts:
-            left[one.node] = stored.specs[one.spec].provider, one.lease and one.lease.lease_id
+            machine_id = one.lease.lease_id if one.lease else None
+            left[one.node] = stored.specs[one.spec].provider, machine_id
     return tuple(
         f"{node} at provider {provider}: {machine or 'unknown'}"
         for node, (provider, machine) in left.items()
