@@ -29,7 +29,7 @@ def ran():
 def bring_about(situation):
     """Start the last run, and leave it in this situation."""
     here = Path.cwd()
-    unattended = "" if situation == "cut off" else 'unattended = "10m"'
+    unattended = 'unattended = "0s"' if situation == "cut off" else ""
     command = f"echo $x >>{here}/ran; until [ $x = 1 ] || [ -e {here}/go ]; do sleep 0.05; done"
     Path(FILE).write_text(
         f'name = "job"\n{unattended}\n[groups.t]\ncommand = "{command}"\n'
