@@ -234,7 +234,9 @@ def mistake(name, folder, file, old, new, cause):
     with recipe(name, folder) as project:
         edit(folder / file, old, new)
         shape = (folder / "cluster.toml").read_text().replace('restart = "on-failure"\n', "")
-        (folder / "cluster.toml").write_text(shape.replace("\ncopy =", '\nrestart = "never"\ncopy ='))
+        (folder / "cluster.toml").write_text(
+            shape.replace("\ncopy =", '\nrestart = "never"\ncopy =')
+        )
         if name == "accelerate":
             edit(folder / "train.py", *AS_ON_A_GPU)
 

@@ -163,7 +163,9 @@ def test_a_finished_jobs_machine_is_kept_until_the_success_is_written_to_the_sta
 
 @pytest.mark.process
 def test_a_drain_keeps_a_machine_with_unfetchable_outputs_until_abandon_outputs_is_called(project):
-    cluster = start(Group("web", command="echo 1 > log; exec sleep 100", outputs="log"))
+    cluster = start(
+        Group("web", command="echo 1 > log; exec sleep 100", outputs="log", restart="always")
+    )
     cluster.wait_converged(DEADLINE_S)
     Path("outputs").write_text("a file is in the way")
 

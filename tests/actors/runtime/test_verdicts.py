@@ -21,7 +21,9 @@ def node_after(world, seconds=5):
     return world.cluster.status().nodes[0]
 
 
-@pytest.mark.parametrize("keys", [{}, {"outputs": "x", "restart_on": "new-machine"}])
+@pytest.mark.parametrize(
+    "keys", [{}, {"outputs": "x", "restart": "always", "restart_on": "new-machine"}]
+)
 def test_a_service_without_a_verdict_is_replaced_and_a_late_verdict_is_ignored(keys):
     world = world_of(is_judged=True, **keys)
     first = node_after(world)

@@ -57,6 +57,7 @@ outputs = ["ckpt"]
 [groups.moves]
 copy = "."
 command = "sh look.sh"
+restart = "always"
 restart_on = "new-machine"
 outputs = ["ckpt"]
 [groups.job]
