@@ -16,6 +16,18 @@ class Break(NamedTuple):
 
 BREAKS = [
     Break(
+        "Jobs outlive their reconciler and its terminal, unless `unattended` has a time.",
+        "docs/upgrading.md#jobs-finish-by-default",
+    ),
+    Break(
+        "A group with outputs and no `restart` is a job.",
+        "docs/upgrading.md#groups-with-outputs-are-jobs",
+    ),
+    Break(
+        "A cluster without a state file is drained when its program ends.",
+        "docs/upgrading.md#programs-that-leave-a-cluster-open",
+    ),
+    Break(
         "Logins need the program `ssh`. The extra `ssh`, which installed asyncssh, is gone.",
         "docs/upgrading.md#opensshs-client",
         ("extra ssh",),
