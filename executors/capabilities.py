@@ -221,6 +221,7 @@ class MachinesCapabilities(Struct, frozen=True):
     first_offers: bool
     resume: bool
     boot_log: bool
+    is_gone: bool
 
     @staticmethod
     def of(machines: object) -> "MachinesCapabilities":

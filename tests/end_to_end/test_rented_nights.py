@@ -77,6 +77,12 @@ class Vast:
     def cost(self):
         return self.fake.cost()
 
+    def hide_machines(self, hides):
+        self.fake.outage = "empty" if hides else None
+
+    def destroy_machine(self):
+        self.fake._destroy(self.machines()[0].id, key=self.machines()[0].key)
+
     def set_price(self, per_hour):
         for offer in self.fake.offers:
             offer["dph_base"] = per_hour
@@ -106,6 +112,9 @@ class Ec2:
 
     def cost(self):
         return self.fake.bill()
+
+    def hide_machines(self, hides):
+        self.fake.lag = NEVER_S if hides else 0
 
     def set_price(self, per_hour):
         self.fake.prices["m5.large"] = per_hour
@@ -225,6 +234,123 @@ def test_a_short_lost_after_does_not_shorten_the_time_to_log_in_to_a_restarted_m
     cloud.fake.wake(cloud.machines()[0].id)
 
     assert until(lambda: seconds_left(box), "the timer runs again") == LOGIN_S
+
+
+SPOT = f"spot = true\n{RETRIES}"
+DOUBT = "which may hold its work, although provider"
+
+
+def await_second_try(cloud):
+    """Wait until the job runs on a new machine, and the first machine is destroyed."""
+    cloud.project.until(lambda: cloud.project.said().count("| began") == 2, "a second try")
+    cloud.project.until(lambda: cloud.left() == cloud.machines()[1:], "the first machine is gone")
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("how", ["up", "frozen"])
+def test_a_spot_machine_stops_with_its_result_which_is_fetched_in_the_morning(cloud, how):
+    cloud.configure(SOON_LOST)
+    box = start(cloud, SPOT)
+    leave(cloud, "frozen" if how == "frozen" else "killed")
+    deadline = time.time() + 2.5 * 2
+
+    end_and_stop(cloud, box)
+    until(lambda: time.time() > deadline, "the timer's deadline has passed on our clock too")
+    code, said = morning(cloud, how)
+
+    assert code == 0, said
+    assert_collected(cloud)
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("listed_as", ["outbid", "stop"])
+def test_a_spot_machine_that_stops_before_its_deadline_is_replaced_at_once(cloud, listed_as):
+    start(cloud, SPOT)
+
+    getattr(cloud.fake, listed_as)(cloud.machines()[0].id)
+
+    await_second_try(cloud)
+    assert "it is being started" not in cloud.project.said()
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("waits_as", ["exited", "scheduling"])
+def test_a_spot_machine_that_is_found_stopped_gets_fetch_timeout_to_start(cloud, waits_as):
+    start(cloud, f"{SPOT}fetch_timeout = '3s'")
+    leave(cloud, "killed")
+    cloud.fake.outbid(number := cloud.machines()[0].id)
+    if waits_as == "scheduling":
+        cloud.fake.gpus_taken.add(number)
+
+    cloud.project.up()
+
+    await_second_try(cloud)
+    assert "It is kept for at most 3s (fetch_timeout)" in cloud.project.said()
+
+
+def await_doubt(cloud):
+    cloud.project.until(lambda: DOUBT in cloud.project.run("status")[1], "the status shows a wait")
+
+
+@pytest.mark.parametrize(
+    ("cloud", "way_out"), [("vast", False), ("vast", True), ("ec2", False)], indirect=["cloud"]
+)
+def test_a_stopped_machine_is_kept_while_the_listing_is_empty(cloud, way_out):
+    box = start(cloud)
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+    cloud.hide_machines(True)
+
+    cloud.project.up()
+    await_doubt(cloud)
+    assert cloud.left() == cloud.machines()
+    assert "gone;" not in cloud.project.said()
+
+    if way_out:
+        said = cloud.project.run("down", "--abandon-outputs")[1]
+        assert cloud.project.process.wait(DEADLINE_S) != 0, said
+    else:
+        cloud.hide_machines(False)
+        assert cloud.project.process.wait(DEADLINE_S) == 0
+        assert_collected(cloud)
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("is_away", [False, True])
+def test_the_only_machine_of_a_job_is_replaced_once_a_lookup_confirms_its_loss(cloud, is_away):
+    start(cloud)
+    if is_away:
+        leave(cloud, "killed")
+
+    cloud.destroy_machine()
+    if is_away:
+        cloud.project.up()
+
+    await_second_try(cloud)
+
+
+@pytest.mark.parametrize("cloud", ["vast", "ec2"], indirect=True)
+def test_a_machine_that_the_state_file_and_the_first_listing_lack_is_removed(cloud):
+    # given a state file from before the rental of a second machine
+    start(cloud)
+    [store] = cloud.project.folder.parent.glob("state/cluster-reconciler/runs/*/store.json")
+    behind = store.read_bytes()
+    cloud.write(f"unattended = 'finish'\n{BUDGET}", f"{JOB}{RETRIES}count = 2")
+    assert cloud.project.run("apply", "--yes", "--no-wait")[0] == 0
+    cloud.project.until(lambda: cloud.project.said().count("| began") == 2, "both jobs run")
+    leave(cloud, "killed")
+    store.write_bytes(behind)
+    first, stray = cloud.machines()
+
+    # when the takeover does not see that machine
+    cloud.hide_machines(True)
+    cloud.project.up()
+    cloud.project.until(lambda: len(cloud.machines()) == 3, "its node gets another")
+    cloud.hide_machines(False)
+
+    # then a later listing removes it
+    cloud.project.until(lambda: stray not in cloud.left(), "it is destroyed", takes_s=30)
+    assert first in cloud.left()
 
 
 def leaving(cloud):

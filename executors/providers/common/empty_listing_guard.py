@@ -3,6 +3,9 @@
 At first only one machine is given up, as a test.  If the loss is real, its replacement appears in
 the listing, and the other machines are given up too.  That machine may never be replaced, so the
 number of machines tested doubles over time.
+
+The test must cost no work.  The source of cloud machines therefore leaves out those that may hold a
+job's work, and the driver looks a machine up there before it believes the periodic check.
 """
 
 from cluster_reconciler.messages import AttemptIdentity
@@ -61,6 +64,7 @@ class EmptyListingGuard:
             return None
         return (
             f"provider {kind} lists none of this run's machines, which may be a fault of the "
-            "service; one machine is replaced as a trial, and that number doubles every "
-            f"{DOUBLES_S / 60:g} minutes until a listing shows a machine; check the account there"
+            "service; of the machines that hold no job's work, one is replaced as a trial, and "
+            f"that number doubles every {DOUBLES_S / 60:g} minutes until a listing shows a "
+            "machine; check the account there"
         )

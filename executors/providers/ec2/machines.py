@@ -533,7 +533,7 @@ class Ec2Machines:
             # denies access to a missing instance if the IAM policy requires our tags.
             if not (error.code.startswith("InvalidInstanceID") or error.code in DENIED):
                 raise
-            if not self._is_gone(machine):
+            if not self._is_absence_final(machine):
                 if error.code in DENIED:
                     raise
                 return False
@@ -545,7 +545,21 @@ class Ec2Machines:
         self._keys.forget(machine)
         return True
 
-    def _is_gone(self, machine: str) -> bool:
+    def is_gone(self, machine: str) -> bool:
+        """Return whether EC2, asked for this id, says that the instance has ended or is unknown.
+
+        An empty answer does not count, because it proves no more than an empty listing.
+        """
+        try:
+            answer = self._api.call("ec2:DescribeInstances", InstanceIds=[machine])
+        except AwsRefused as error:
+            if error.code != "InvalidInstanceID.NotFound":
+                raise
+            return self._is_absence_final(machine)
+        found = (one for reservation in answer["Reservations"] for one in reservation["Instances"])
+        return any(_instance_state(instance) in _ENDED for instance in found)
+
+    def _is_absence_final(self, machine: str) -> bool:
         """Return whether an instance that EC2 does not find is really gone.
 
         EC2 gives the same answer for a very new instance, and for an instance of another account.

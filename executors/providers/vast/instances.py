@@ -254,9 +254,10 @@ def _time_left_and_wall_time(row: Row) -> tuple[float | None, float | None]:
 def _can_resume(row: Row) -> bool:
     """Return whether a stopped Vast.ai instance may start again, so that its disk is worth keeping.
 
-    It will not if its container fails to start, or if it was rented by bidding, because a higher
-    bidder has taken its GPUs.  An expired instance starts if its host extends the rental, and the
-    user can copy its files meanwhile.
+    It will not if its container fails to start.  A spot instance is taken to be outbid here, and is
+    waited for only if its own timer may have stopped it, which `CloudMachineSource` decides.  An
+    expired instance starts if its host extends the rental, and the user can copy its files
+    meanwhile.
     """
     return not (row.get("is_bid") or _has_container_start_failed(row))
 

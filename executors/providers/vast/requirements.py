@@ -24,12 +24,8 @@ from cluster_reconciler.messages.money import MAX_PRICE
 URL = "https://console.vast.ai"
 DISK_GB, DISK_GB_MIN = 20, 8
 IMAGE_MAX = 1024
-DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
-"""The default seconds for which an offered machine must stay available.  FINISH_DURATION_S applies
-to jobs that finish without a reconciler, whose results may wait on the machine for days.
-A shape file's `min_duration = "24h"` equals the key's default and counts as unset, so such jobs
-still require FINISH_DURATION_S.
-"""
+DURATION_S = 24 * 3600.0
+"""The default seconds for which an offered machine must stay available."""
 EXAMPLE_IMAGE = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 PORTS_MAX = 63
 """The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
@@ -148,14 +144,11 @@ class Requirements(Struct, frozen=True):
     """
 
 
-def build_search_requirements(
-    shape: DesiredNodeShape, *, finishes_jobs: bool = False
-) -> Requirements:
+def build_search_requirements(shape: DesiredNodeShape) -> Requirements:
     """Convert a node's machine settings into conditions for a Vast.ai search.  Raises ProviderError
     for an invalid setting.
     """
-    default = {"min_duration": str(FINISH_DURATION_S)} if finishes_jobs else {}
-    options = VastOptions.of({**default, **shape.options})
+    options = VastOptions.of(shape.options)
     gpus = parse_gpu_alternatives(options.gpu) if options.gpu else [(None, 0)]
     if not gpus:
         raise _invalid_setting("gpu", EXPECTED, options.gpu)

@@ -72,6 +72,19 @@ def need(call, *arguments, **more):
     return str(error)
 
 
+def test_only_a_definite_answer_confirms_that_an_instance_is_gone(cloud, ec2):
+    name = running(cloud, ec2)
+    assert not ec2.is_gone(name)
+
+    cloud.lag = 3600
+    assert not ec2.is_gone(name)
+
+    cloud.lag = 0
+    cloud.end(name, "Server.SpotInstanceTermination")
+    assert ec2.is_gone(name)
+    assert ec2.is_gone("i-0123456789abcdef0")
+
+
 def our_group(cloud):
     [group] = cloud.backend.describe_security_groups(filters={"group-name": ["cluster-reconciler"]})
     return group

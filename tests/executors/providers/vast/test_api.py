@@ -517,9 +517,9 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("finishes", "options", "days"),
-    [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
+    [(False, {}, 2), (True, {}, 2), (True, {"min_duration": "604800"}, 8)],
 )
-def test_jobs_that_may_outlive_the_reconciler_skip_vast_offers_that_expire_soon(
+def test_vast_offers_that_last_for_days_are_skipped_only_if_min_duration_asks_for_more(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]

@@ -7,11 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, EventKind, MachinesProvider, ProviderError
+from cluster_reconciler import Cluster, EventKind, JobsFailed, MachinesProvider, ProviderError
 from cluster_reconciler.actors.runtime.monitors.leases import MissingMachineDetector
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.machines import CommandAddress
@@ -423,6 +424,86 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
 
         first(cluster, EventKind.PROGRESS, "answers again")
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
+
+
+@contextmanager
+def unlisted_job(tmp_path, cloud):
+    """A job that ends when the file `go` exists.  Its machine is silent, and nothing is listed."""
+    job = Lifecycle(restart="never", outputs=("a",), outputs_to=str(tmp_path / "out"))
+    line = f"echo ran >>a; until test -e {tmp_path}/go; do sleep 0.05; done"
+    shape = workers(1, f"sh -c '{line}'", lifecycle=job)
+    provider = MachinesProvider(cloud, lost_after=LOST_AFTER_S, finishes_jobs=True)
+    with Cluster.start(shape, providers=[provider], retry=RETRY, lease_check=0.05) as cluster:
+        cluster.wait_converged(DEADLINE_S)
+        cloud.is_blind = True
+        cloud.cut("m0")
+        await_listings(cloud, 20)
+        yield cluster
+
+
+@pytest.mark.process
+def test_an_empty_listing_does_not_end_the_silent_machine_of_a_job(tmp_path, hasty):
+    cloud = Cuttable(tmp_path)
+    with unlisted_job(tmp_path, cloud) as cluster:
+        assert cloud.calls["destroy"] == 0
+        until(lambda: "lists no machine" in str(cluster.status().nodes[0].waits_for), "it shows")
+
+        cloud.is_blind = False
+        (tmp_path / "m0").touch()
+        (tmp_path / "go").touch()
+
+        assert cluster.wait_finished(DEADLINE_S).counts.succeeded == 1
+    assert ((tmp_path / "out/w-0/a").read_text(), len(cloud.made)) == ("ran\n", 1)
+
+
+@pytest.mark.process
+def test_an_unlisted_machine_that_cannot_keep_its_disk_is_given_up_after_fetch_timeout(
+    clock, tmp_path, hasty
+):
+    cloud = Cuttable(tmp_path)
+    with unlisted_job(tmp_path, cloud) as cluster:
+        clock.advance(Lifecycle().fetch_timeout.total_seconds() / 2)
+        await_listings(cloud, 20)
+        assert cloud.calls["destroy"] == 0
+
+        clock.advance(Lifecycle().fetch_timeout.total_seconds() / 2)
+
+        with pytest.raises(JobsFailed, match="m0 is gone"):
+            cluster.wait_finished(DEADLINE_S)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_alive", [True, False], ids=["running", "stopped"])
+def test_a_machine_that_a_failed_first_listing_hides_is_removed_before_its_node_gets_another(
+    tmp_path, hasty, is_alive
+):
+    # given a state file from before the rental of a second machine
+    cloud, store = Cloud(), tmp_path / "store.json"
+    provider = MachinesProvider(cloud, unattended=NEVER)
+    earlier = Cluster.start(workers(1), providers=[provider], retry=RETRY, store=store)
+    try:
+        earlier.wait_converged(DEADLINE_S)
+        until(lambda: '"m0"' in store.read_text(), "the first machine is stored")
+        behind = store.read_bytes()
+        earlier.update_desired(workers(2))
+        earlier.wait_converged(DEADLINE_S)
+    finally:
+        earlier.close(drain=False)
+    store.write_bytes(behind)
+    cloud.change("m1", alive=is_alive)
+
+    # when the next reconciler gets no listing, then it rents nothing
+    cloud.list = Mock(side_effect=ProviderError("it is down"))
+    cloud.create = lambda *given: (beside.extend(cloud.machines), Cloud.create(cloud, *given))[1]
+    beside = []
+    with running(cloud, workers(2), store=store, lease_check=0.1) as cluster:
+        until(lambda: "a listing from provider" in str(cluster.status().nodes), "the node waits")
+
+        # and it removes the machine as soon as a listing shows it
+        del cloud.list
+        until(lambda: beside, "the node gets another machine")
+        cluster.wait_converged(DEADLINE_S)
+        assert (beside, [*cloud.machines]) == (["m0"], ["m0", "m2"])
 
 
 @pytest.mark.process
