@@ -366,6 +366,7 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
         life.resumes,
         named,
         move=life.move,
+        has_lived=life.needs_earlier_folder,
     )
     if life.shared and spec.boot.lifecycle:
         return replace(asked, shared=life.shared, checkpoints=spec.boot.lifecycle.checkpoints)

@@ -89,6 +89,11 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     """
     secret_files: tuple[str, ...] = ()
     """The files with secrets that any group names.  No link in an input is followed to them."""
+    has_lived: bool = False
+    """Whether the command or its `setup` is known to have begun on this machine.  If the machine
+    has no record of any start, it has lost the node's folder.  The node must then fail, and not
+    start.
+    """
 
     @property
     def has_inputs(self) -> bool:
