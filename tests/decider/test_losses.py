@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.losses import EXCUSES_MAX
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import (
+    NEXT_GENERATION,
     CommandEnded,
     Disposition,
     EndCause,
@@ -17,8 +18,9 @@ from cluster_reconciler.messages import (
     NotFetched,
     Saved,
 )
+from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.decider.broken.budget import Rented
-from tests.kits.decider.lives_kit import World, gang, job, service
+from tests.kits.decider.lives_kit import World, gang, job, refuses, service
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -368,3 +370,64 @@ def test_outputs_that_are_lost_after_the_job_was_removed_are_still_reported_as_l
 
     assert (len(world.commands()), world.told("failed")) == (1, [])
     assert any("it was evicted" in warning for warning in world.told("warning"))
+
+
+def test_a_later_reconciler_tells_the_machine_that_the_command_had_begun():
+    world = World(job())
+    assert not world.running["g-0"].life.has_lived
+
+    world.take_over()
+
+    assert world.node("g-0").life.needs_earlier_folder
+
+
+def cancelled_on_a_silent_machine():
+    world = Rented(job(outputs=("a",), fetch_timeout=3600))
+    world.provider.script.stop("g-0").play(refuses("no answer"), None)
+    world.provider.script.fetch("g-0").play(refuses("no answer"), None)
+    world.order("cancel", "g-0")
+    return world
+
+
+@pytest.mark.parametrize("seconds", [5, 300], ids=["stopping", "fetching"])
+def test_the_status_of_a_cancelled_job_says_until_when_its_silent_machine_is_kept(seconds):
+    world = cancelled_on_a_silent_machine()
+    world.run(seconds)
+
+    status = world.status("g-0")
+
+    assert "lower fetch_timeout" in status.waits_for
+    world.run((status.until - world.now).total_seconds() - 1)
+    assert world.live
+    world.run(90)
+    assert not world.live
+
+
+def test_a_lower_fetch_timeout_ends_the_wait_for_the_machine_of_a_cancelled_job():
+    world = cancelled_on_a_silent_machine()
+    world.run(300)
+
+    edited = replace(world.cluster.desired, generation=NEXT_GENERATION)
+    groups = (job(outputs=("a",), fetch_timeout=1),)
+    world.cluster.update_desired(replace(edited, groups=groups))
+    world.run(90)
+
+    assert not world.live and world.states == {"g-0": "cancelled"}
+
+
+def test_the_status_of_a_cancelled_job_says_that_its_silent_machine_keeps_its_disk():
+    def keep_disk(identity):
+        (lease,) = world.provider.world.leases
+        lease.facts.provider_metadata[KEEPS_DISK] = "0.01"
+
+    world = Rented()
+    world.provider.rented = keep_disk
+    world.change(job(outputs=("a",)), budget=None)
+    world.provider.script.stop("g-0").play(refuses("no answer"), None)
+
+    world.order("cancel", "g-0")
+    world.run(300)
+
+    status = world.status("g-0")
+    assert status.until is None and world.live
+    assert "keeps its disk" in status.waits_for and "--abandon-outputs" in status.waits_for

@@ -162,6 +162,9 @@ class ProviderNotices:
             (wait, since), until = waits[key], node.until
             if wait.detail:
                 return replace(node, waits_for=node.waits_for and f"{node.waits_for} {wait.detail}")
+            # The provider does not know how long a silent machine is kept for its outputs.
+            if wait.unreachable and node.wait_kind is WaitKind.FETCH:
+                return replace(node, unreachable=True)
             # Hide `until`, which here is the time of the next poll and not the end of the wait.
             if node.wait_kind is WaitKind.POLL:
                 until = None
