@@ -18,7 +18,6 @@ __all__ = ["project"]
 proof = pytest.mark.proof
 
 SLURM = {"hosts": 3, "accounting": True}
-FINISH = 'unattended = "finish"'
 FACTS = "echo $RANK/$WORLD_SIZE $(uname -n) $MASTER_ADDR"
 WAITS = "echo $RANK >> ~/starts; until [ -e ~/go ]; do sleep 0.1; done"
 
@@ -320,7 +319,7 @@ def test_a_reconciler_killed_during_sbatch_neither_leaks_nor_duplicates_the_gang
 def test_the_up_and_gc_commands_find_a_gangs_slurm_job_after_the_local_state_is_lost(
     project, slurm, submitted, then
 ):
-    project.write(gang(f"{WAITS}; {FACTS} > result", 3), top=FINISH)
+    project.write(gang(f"{WAITS}; {FACTS} > result", 3))
     project.start("up")
     until_started(slurm, 3)
 
@@ -344,7 +343,7 @@ def test_a_slurm_gang_members_failure_during_a_reconciler_outage_is_reported_aft
     project, slurm
 ):
     project.write(
-        gang(f"{WAITS}; [ $RANK = 0 ] && exec sleep 600; exit 3"), project.through_login(), FINISH
+        gang(f"{WAITS}; [ $RANK = 0 ] && exec sleep 600; exit 3"), project.through_login()
     )
     project.start("up")
     until_started(slurm)
@@ -361,7 +360,7 @@ def test_a_slurm_gang_members_failure_during_a_reconciler_outage_is_reported_aft
 
 @pytest.mark.timeout(300)
 def test_a_finished_gang_releases_its_slurm_job_even_while_the_reconciler_is_down(project, slurm):
-    project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login(), FINISH)
+    project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login())
     project.start("up")
     until_started(slurm)
     [job] = slurm.jobs()
