@@ -18,6 +18,11 @@ JOB = {
     "command": "echo x >>~/starts; until test -f ~/go; do sleep 0.1; done; basename ~ >model",
     "outputs": ["model"],
 }
+DROPS_CONNECTIONS = """#!/bin/sh
+test -f ~/drops || exec python3 "$@"
+echo >>~/drops
+exec timeout --foreground -s KILL 3 python3 "$@"
+"""
 STEPPED_CHECKS = """
 def adapt(module, adapt_deadlines=adapt):
     adapt_deadlines(module)
@@ -119,3 +124,27 @@ def test_a_job_that_must_not_move_waits_for_its_host_and_runs_once(user, lab, cl
     until(lambda: {node["state"] for node in user.json("status")["nodes"]} == {"running"})
     finish(user, lab)
     assert starts(lab) == [1, int(why == "full")]
+
+
+def test_a_job_moves_off_a_host_that_drops_each_connection(user, lab, clock):
+    # given
+    old, _ = lab.host(), lab.host()
+    for host in lab.hosts:
+        (host.home / "python").write_text(DROPS_CONNECTIONS)
+        (host.home / "python").chmod(0o755)
+    write_project(user.folder, lab, {"job": JOB}, "python = '~/python'")
+    user("up -d")
+    until(lambda: starts(lab) == [1, 0], "the job runs")
+    (drops := old.home / "drops").touch()
+    old.hang_up()
+    until(lambda: "each connection ends" in " ".join(user("status").split()), "the host flaps")
+
+    # when it has answered briefly between the two halves of the wait
+    clock.pass_minutes(0)
+    clock.pass_minutes(5)
+    before = drops.stat().st_size
+    until(lambda: drops.stat().st_size > before + 1, "further connections are dropped")
+    clock.pass_minutes(5)
+
+    # then
+    until(lambda: starts(lab) == [1, 1], lambda: user("status"))
