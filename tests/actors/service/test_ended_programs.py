@@ -8,7 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, list_runs
+from cluster_reconciler import (
+    Cluster,
+    ClusterShape,
+    Group,
+    MachinesProvider,
+    ProcessProvider,
+    collect_garbage,
+    list_runs,
+)
+from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
+from tests.kits.clouds.ec2_kit import cloud_in, shape_of
+from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -206,3 +217,17 @@ def test_gc_names_but_spares_rented_machines_that_a_state_file_keeps_for_a_takeo
 
     (cloud.folder / "run.json").unlink()
     assert cloud.run("gc", "--yes")[0] == 0 and not cloud.fake.existing()
+
+
+@pytest.mark.server
+def test_gc_finds_the_instance_that_a_program_has_left_at_ec2(tmp_path):
+    shape = ClusterShape(groups=[Group("w", provider="ec2", command="serve", shape=shape_of())])
+    with cloud_in(tmp_path):
+        provider = MachinesProvider(Ec2Machines(REGION), owner="me")
+        with Cluster.start(shape, providers=[provider]) as cluster:
+            until(lambda: any(left.lease_id for left in cluster.possibly_left()), cluster.status)
+            cluster.close(drain=False)
+
+        report = collect_garbage()
+
+    assert [(orphan.provider, orphan.node) for orphan in report.machines] == [("ec2", "w-0")]
