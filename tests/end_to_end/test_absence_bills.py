@@ -165,6 +165,51 @@ def test_a_stopped_disk_bills_beyond_the_total_as_the_quote_says(cloud, clock):
     assert (model(cloud), cloud.left()) == (["ran", "saved"], [])
 
 
+@pytest.mark.server
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_ps_names_a_stopped_machine_that_a_running_reconciler_cannot_start(cloud, clock):
+    project, absence = cloud.project, Absence(cloud, clock, "")
+    absence.finish_job()
+    absence.bill_after(NIGHT)
+    (rental,) = cloud.machines()
+    cloud.fake.gpus_taken.add(rental.id)
+
+    project.up()
+    project.until(lambda: rental.status == "scheduling", "its start is asked for")
+    clock.advance(125)
+
+    shown = f"waits for stopped machines to start: worker-0 (machine {rental.id}) stays rented"
+    project.until(lambda: shown in words(project.run("ps")[1]), "`ps` names the machine")
+    assert f"stopped machine {rental.id}" in words(project.run("status")[1])
+
+
+@pytest.mark.server
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cloud", proofs("vast"), indirect=True)
+def test_a_machine_that_was_rented_with_a_timer_that_cannot_stop_is_quoted_for_its_wait(
+    cloud, clock
+):
+    # given a machine with the timer that 0.11.0 gave by default
+    absence = Absence(cloud, clock, "", top="unattended = '1h'")
+    assert "leave `unattended` unset" in absence.quote
+
+    # when its run is taken over with today's default
+    cloud.write("", JOB + OUTPUTS)
+    said = words(cloud.project.run("up", "-d")[1])
+    status = words(cloud.project.run("status")[1])
+    end_reconciler(cloud.project)
+    absence.finish_job()
+
+    # then
+    fate = "would finish, but lose the result unless it is fetched within 72h"
+    assert (fate in said, fate in status, "within 144h" in said) == (True, True, True), said
+    absence.bill_after(71 * HOUR)
+    assert cloud.left()
+    assert absence.bill_after(HOLIDAY) <= amount("an absence costs at most $", said)
+    assert not cloud.left()
+
+
 @pytest.mark.process
 def test_a_plug_in_without_a_timer_is_quoted_without_a_bound(user, shop, tmp_path):
     # given a machine at $0.50 an hour, which only a reconciler can remove
@@ -184,7 +229,6 @@ def test_a_plug_in_without_a_timer_is_quoted_without_a_bound(user, shop, tmp_pat
     holiday = estimate()
 
     # then
-    print(f"\nbill: plug-in: ${night:.2f} after 9 hours, ${holiday:.2f} after 2 weeks")
     assert "never end by themselves, so nothing limits what an absence costs" in quote
     assert (night, holiday) == pytest.approx((4.50, 168.00), abs=0.05)
     assert "never end by themselves" in words(user("ps"))

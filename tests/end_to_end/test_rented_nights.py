@@ -748,7 +748,7 @@ def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unatten
     told = project.run("wait" if how == "frozen" else "up", seconds=200)[1]
 
     assert "worker would finish and lose all unfetched outputs" in said
-    assert 'set unattended = "finish"' in said
+    assert "leave `unattended` unset" in said
     assert "its timer has probably destroyed it" in told
 
 

@@ -13,9 +13,11 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.costs import spend_view
 from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.control.api.reports import UsageView
 from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.messages.money import KeptDisk, Spend
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 from tests.kits.runtime import cluster_kit
 from tests.kits.waiting import until
@@ -603,6 +605,22 @@ def test_the_dashboard_says_that_succeeded_jobs_lack_outputs(page, address):
     visit(page, address, "sweep")
 
     expect(page.locator(".verdict")).to_contain_text("Outputs missing")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_the_dashboard_names_a_stopped_machine_that_still_bills(page, address):
+    disks = KeptDisk("trial-0", "i-7", 0.12, is_stranded=True), KeptDisk("trial-1", "i-8", 0.12)
+
+    def stranded(route):
+        status = route.fetch().json()
+        status["run"] |= {"spend": to_builtins(spend_view(Spend(1.0, 0.4, 2, disks=disks)))}
+        route.fulfill(json=status)
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), stranded)
+    visit(page, address, "sweep")
+
+    expect(page.locator(".notices")).to_contain_text("trial-0 (machine i-7): $0.12 a day")
+    expect(page.locator(".notices")).not_to_contain_text("i-8")
     page.unroute_all(behavior="ignoreErrors")
 
 
