@@ -26,7 +26,7 @@ class DefaultFinishing:
             if can.finishing and (is_file_silent or can.finishes_if_stored):
                 self._providers.append(can.finishing)
             elif can.finishing:
-                self._is_asked |= can.finishing.finishes_jobs
+                self._is_asked |= bool(can.finishing.finishes_jobs)
 
     @property
     def may_leave_jobs(self) -> bool:
