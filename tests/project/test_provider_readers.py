@@ -62,7 +62,7 @@ READERS = {
     "actors/service/costs/quotes:_request_account_balances",
     "actors/service/costs/quotes:_unattended_behaviour",
     "actors/service/costs/quotes:_low_credit_warnings",
-    "actors/service/costs/quotes:unattended_lines",
+    "actors/service/costs/quotes:_absence_lines",
     "actors/shapes/comparison:_effect_on_provider",
     "executors/kinds/ssh:_check_selectors_match",
     "executors/providers/slurm/machines:_groups_on_this_provider",
