@@ -345,11 +345,11 @@ def test_a_machine_that_the_state_file_and_the_first_listing_lack_is_removed(clo
     # when the takeover does not see that machine
     cloud.hide_machines(True)
     cloud.project.up()
-    cloud.project.until(lambda: len(cloud.machines()) == 3, "its node gets another")
+    cloud.project.until(lambda: "found 1 machine" in cloud.project.said(), "it has taken over")
     cloud.hide_machines(False)
 
     # then a later listing removes it
-    cloud.project.until(lambda: stray not in cloud.left(), "it is destroyed", takes_s=30)
+    until(lambda: stray not in cloud.left(), "it is destroyed", takes_s=30)
     assert first in cloud.left()
 
 
