@@ -699,7 +699,8 @@ def test_fully_fetched_files_are_kept_when_the_budget_runs_out_in_the_middle_of_
 ):
     clock.stay_awake()
     top = f"budget = {{ total = 0.25, margin = {10 * CENT_S} }}\n{PATIENT}"
-    cloud.write(top, LARGE_JOB + PATIENT_FETCH)
+    # With an `unattended` time, the machine is destroyed at the budget's end instead of stopped.
+    cloud.write(f"unattended = '1h'\n{top}", LARGE_JOB + PATIENT_FETCH)
     cloud.project.up()
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
 
