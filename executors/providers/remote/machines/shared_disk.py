@@ -20,7 +20,13 @@ from cluster_reconciler.executors.node.agent.caches import cache_name_from_tags
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_S
 from cluster_reconciler.executors.node.protocol import CommandEndReport
 from cluster_reconciler.executors.node.task_directories import machine_folder_of_task
-from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    LeaseState,
+    ListedLease,
+    ProviderError,
+    Stream,
+)
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.remote.agent.download import OutputsDownload
 from cluster_reconciler.executors.providers.remote.agent.link import (
@@ -384,13 +390,19 @@ class SharedDisk:
         entry = listed.find(identity, machine) if listed else None
         return entry if entry is not None and entry.id == machine else None
 
-    async def forward_remaining_output(self, identity: AttemptIdentity, machine: str) -> None:
-        """Read from the shared disk the node's log lines that we have missed, and forward them."""
+    async def forward_remaining_output(
+        self, identity: AttemptIdentity, machine: str, context: BootstrapContext | None = None
+    ) -> None:
+        """Read from the shared disk the node's log lines that we have missed, and forward them.
+
+        `context` gets the lines of a command that has ended before we could connect to it.
+        """
         remains = self._remains[identity]
         node = self._nodes.get(identity)
         name = self._directory_name(identity, machine)
         session = node.session if node else None
         position = session.position if session else 0
+        context = session.context if session else context
         heard = node.heard if node else remains.heard
         with suppress(ProviderError):
             while not remains.has_lines:
@@ -402,8 +414,8 @@ class SharedDisk:
                         if number <= heard.get(stream, 0):
                             continue
                         heard[stream] = number
-                        if session is not None:
-                            session.context.output(Stream(stream), number, line)
+                        if context is not None:
+                            context.output(Stream(stream), number, line)
                         elif self._links.unread is not None:
                             self._links.unread(
                                 self._runner.task_machines.tasks.get(identity, identity),

@@ -83,6 +83,14 @@ def test_the_reconciler_starts_a_queued_slurm_jobs_command_itself_if_no_disk_is_
     assert paths_under(slurm.home, "cr-*") + paths_under(project.folder, "cr-*") == []
 
 
+def test_up_shows_the_output_of_a_job_that_has_ended_between_two_polls(project):
+    job = 'command = "echo brief"\nrestart = "never"'
+    project.write(job, project.through_login() + 'poll_interval = "20s"')
+
+    assert project.run("up", "--logs").count("| brief") == 1
+    assert project.run("logs", "w-0").count("brief") == 1
+
+
 SWEEP = """
 name = "t"
 providers.hpc = {{ kind = "slurm", sbatch = "--hold", {login} }}
