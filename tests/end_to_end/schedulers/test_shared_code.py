@@ -43,7 +43,8 @@ def bytes_to_hosts(slurm):
 def test_code_is_uploaded_once_for_all_slurm_tasks_and_each_task_gets_an_isolated_copy(tmp_path):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         write_app(alice)
-        alice.write(f"{SWEEP}count = 5\ncommand = '{LOOK_AND_SPOIL}'")
+        # With a time, no task starts by itself, so the upload passes the hosts' network.
+        alice.write(f"unattended = 0\n{SWEEP}count = 5\ncommand = '{LOOK_AND_SPOIL}'")
         before = bytes_to_hosts(alice.cluster)
 
         assert alice.up().outer.wait(300) == 0
