@@ -9,9 +9,12 @@ import re
 import pytest
 
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
-from tests.end_to_end.test_rented_nights import (
+from tests.kits.cli.reconciler_clock import ReconcilerClock
+from tests.kits.clouds.rented_job import (
+    HOUR,
     JOB,
     OUTPUTS,
+    SPOT,
     STOP_S,
     await_job_end,
     clock,
@@ -19,16 +22,13 @@ from tests.end_to_end.test_rented_nights import (
     end_reconciler,
     model,
 )
-from tests.kits.cli.reconciler_clock import ReconcilerClock
 from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
 from tests.kits.control.customer import shop
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 __all__ = ["clock", "cloud", "shop"]
-HOUR = 3600
 NIGHT, HOLIDAY = 9 * HOUR, 14 * 24 * HOUR
-SPOT = "spot = true\n"
 
 
 def words(text):

@@ -8,149 +8,47 @@ import os
 import re
 import signal
 import time
-from contextlib import suppress
 from datetime import datetime
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import size_text
 from cluster_reconciler.executors.node.keeper import timer
-from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_S, RELEASE_S
 from cluster_reconciler.executors.providers.remote.transport.channel import PING_S, PINGS_MAX
-from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
-from tests.kits.clouds.ec2_kit import project_at_ec2
-from tests.kits.clouds.held_fetch import HELD_AT_BYTES, allow_held_fetches, held_fetch
+from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE
+from tests.kits.clouds.held_fetch import HELD_AT_BYTES, held_fetch
+from tests.kits.clouds.rented_job import (
+    HOUR,
+    JOB,
+    OUTPUTS,
+    SPOT,
+    STOP_S,
+    await_job_end,
+    clock,
+    cloud,
+    end_reconciler,
+    has_job_ended,
+    model,
+)
 from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
-from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.process.process_kit import paths_under
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
+__all__ = ["clock", "cloud"]
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 ON_VAST = pytest.mark.parametrize("cloud", ["vast", *proofs("ec2")], indirect=True)
 ON_EC2 = pytest.mark.parametrize("cloud", ["ec2", *proofs("vast")], indirect=True)
 """Both clouds run the same timer, so CI checks most cases on one, and the other is a proof."""
 STATED_S = 300
 """The seconds for which a machine stays on after its job."""
-STOP_S = 120
-HOUR = 3600
 ALONE_S = 72 * HOUR
-SPOT = "spot = true\n"
 SOON_LOST = "lost_after = '2s'"
 """The provider's setting for tests in which a machine must be kept although that time has passed."""
 BUDGET = "budget = { total = 5.00 }"
-JOB = (
-    "command = '''trap 'echo saved >>model; exit 1' TERM; echo ran >>model; echo began\n"
-    "until test -s /run/code; do sleep 0.1; done; echo ended; exit $(cat /run/code)'''\n"
-    f"stop_time = {STOP_S}\n"
-)
 SECOND = "test $CLUSTER_RECONCILER_INDEX = 1 && exit; until"
-OUTPUTS = "outputs = ['model']\n"
 RETRIES = f"restart = 'on-failure'\n{OUTPUTS}"
-
-
-class Vast:
-    def __init__(self, project):
-        self.project, self.fake = project, project.fake
-        self._settings = ""
-
-    def configure(self, line):
-        self._settings += f"\n{line}"
-
-    def write(self, top, keys):
-        self.project.write(f"image = 'pytorch/pytorch'\n{keys}", top, self._settings)
-
-    def machines(self):
-        return [*self.fake.rentals.values()]
-
-    def left(self):
-        return self.fake.existing()
-
-    def stops(self):
-        return [at for at, status in self.machines()[0].history if status == "exited"]
-
-    def is_stopped(self):
-        return self.machines()[0].status == "exited"
-
-    def cost(self):
-        return self.fake.cost()
-
-    def hide_machines(self, hides):
-        self.fake.outage = "empty" if hides else None
-
-    def destroy_machine(self):
-        self.fake._destroy(self.machines()[0].id, key=self.machines()[0].key)
-
-    def set_price(self, per_hour):
-        for offer in self.fake.offers:
-            offer["dph_base"] = per_hour
-
-
-class Ec2:
-    def __init__(self, project):
-        self.project, self.fake = project, project.cloud
-
-    def configure(self, line):
-        self.project.settings += f"\n{line}"
-
-    def write(self, top, keys):
-        self.project.write(f"name = 'train'\n{top}\n[groups.worker]\n{keys}")
-
-    def machines(self):
-        return [*self.fake.instances.values()]
-
-    def left(self):
-        return self.fake.billing()
-
-    def stops(self):
-        return [at for at, _ in self.machines()[0].stops]
-
-    def is_stopped(self):
-        return self.machines()[0].state == "stopped"
-
-    def cost(self):
-        return self.fake.bill()
-
-    def hide_machines(self, hides):
-        self.fake.lag = NEVER_S if hides else 0
-
-    def set_price(self, per_hour):
-        self.fake.prices["m5.large"] = per_hour
-
-
-@pytest.fixture
-def cloud(request, tmp_path):
-    if request.param == "ec2":
-        with project_at_ec2(tmp_path) as project:
-            project.cloud.rack.pauses_uptime = True
-            allow_held_fetches(project.cloud.rack)
-            yield Ec2(project)
-            end_reconciler(project)
-    else:
-        with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
-            project.fake.rack.pauses_uptime = True
-            allow_held_fetches(project.fake.rack)
-            yield Vast(project)
-            end_reconciler(project)
-
-
-@pytest.fixture
-def clock(cloud, tmp_path, monkeypatch):
-    """The clock of the reconciler, the machines and the ledger.  A cent lasts for `CENT_S`."""
-    clock = CloudClock(tmp_path / "clock", cloud.fake, monkeypatch)
-    monkeypatch.setitem(getattr(cloud.project, "env", os.environ), "PYTHONPATH", str(clock.folder))
-    cloud.set_price(PRICE)
-    return clock
-
-
-def end_reconciler(project):
-    """Kill a background reconciler, which would outlive a failed test."""
-    for path in project.folder.parent.glob("state/cluster-reconciler/runs/*"):
-        if pid := RunFolder(path).pid():
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
 
 
 def start(cloud, keys=RETRIES, top=BUDGET, job=JOB):
@@ -167,14 +65,6 @@ def leave(cloud, how):
         cloud.project.process.wait()
 
 
-def has_job_ended(box):
-    return box.run(f"""grep -rhs '"cause"' --include {LIFE_FILE} ~ /home""", check=False)
-
-
-def await_job_end(box):
-    until(lambda: has_job_ended(box), "the keeper records the job's end")
-
-
 def end_and_stop(cloud, box, code=0, clock=None):
     """Let the job exit with `code`, and wait until its machine has stopped itself."""
     box.run(f"echo {code} >/run/code")
@@ -189,10 +79,6 @@ def morning(cloud, how):
         return project.run(how)
     project.process.send_signal(signal.SIGCONT)
     return project.process.wait(DEADLINE_S), project.said()
-
-
-def model(cloud):
-    return (cloud.project.folder / "outputs/worker-0/model").read_text().split()
 
 
 def assert_collected(cloud, lines=("ran",)):
@@ -236,7 +122,6 @@ def test_a_short_lost_after_does_not_shorten_the_time_to_log_in_to_a_restarted_m
     assert until(lambda: seconds_left(box), "the timer runs again") == LOGIN_S
 
 
-SPOT = f"spot = true\n{RETRIES}"
 DOUBT = "which may hold its work, although provider"
 
 
@@ -250,7 +135,7 @@ def await_second_try(cloud):
 @pytest.mark.parametrize("how", ["up", "frozen"])
 def test_a_spot_machine_stops_with_its_result_which_is_fetched_in_the_morning(cloud, how):
     cloud.configure(SOON_LOST)
-    box = start(cloud, SPOT)
+    box = start(cloud, SPOT + RETRIES)
     leave(cloud, "frozen" if how == "frozen" else "killed")
     deadline = time.time() + 2.5 * 2
 
@@ -265,7 +150,7 @@ def test_a_spot_machine_stops_with_its_result_which_is_fetched_in_the_morning(cl
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("listed_as", ["outbid", "stop"])
 def test_a_spot_machine_that_stops_before_its_deadline_is_replaced_at_once(cloud, listed_as):
-    start(cloud, SPOT)
+    start(cloud, SPOT + RETRIES)
 
     getattr(cloud.fake, listed_as)(cloud.machines()[0].id)
 
@@ -276,7 +161,7 @@ def test_a_spot_machine_that_stops_before_its_deadline_is_replaced_at_once(cloud
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("waits_as", ["exited", "scheduling"])
 def test_a_spot_machine_that_is_found_stopped_gets_fetch_timeout_to_start(cloud, waits_as):
-    start(cloud, f"{SPOT}fetch_timeout = '3s'")
+    start(cloud, f"{SPOT}{RETRIES}fetch_timeout = '3s'")
     leave(cloud, "killed")
     cloud.fake.outbid(number := cloud.machines()[0].id)
     if waits_as == "scheduling":

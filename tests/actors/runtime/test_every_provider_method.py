@@ -35,7 +35,7 @@ from cluster_reconciler.executors.providers.memory import CallKind
 from cluster_reconciler.executors.providers.memory_rentals import MemoryRentals
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.watchdog import TICK_S, WATCHDOG
-from cluster_reconciler.messages.money import STARTS_ALONE
+from cluster_reconciler.messages.money import STARTS_ALONE, UNTIL_SPENT
 from tests.kits.background import refusing_threads
 from tests.kits.clocks import SteppedClock
 from tests.kits.decider.lives_kit import job, service
@@ -422,6 +422,13 @@ def take_over_a_vanished_rental(rig):
     take_over(rig, rig.provider.remove)
 
 
+def take_over_a_vanished_rental_without_a_limit(rig):
+    rig.provider.ends_after = lambda _spec: UNTIL_SPENT
+    for name in members_of(PROTOCOLS["renting"]) - {*dir(rig.provider)}:
+        setattr(rig.provider, name, lambda *_: None)
+    take_over_a_vanished_rental(rig)
+
+
 def look_for_edits(rig):
     rig.start()
     rig.cluster.edited_code()
@@ -512,6 +519,7 @@ CASES = {
     "finishes_jobs": Caller(start_with_a_list),
     **dict.fromkeys(["expect", "noted_turn"], Caller(take_over)),
     "ends_after": Caller(take_over_a_vanished_rental),
+    "left_alone": Caller(take_over_a_vanished_rental_without_a_limit),
     "image_of": Caller(look_for_edits),
     "limit_rescues": Caller(drain),
     "unchecked": Caller(close),
@@ -523,7 +531,7 @@ CASES = {
     **dict.fromkeys(["list_runs", "destroy_namesake"], Commands("checks/orphans.py")),
     **dict.fromkeys(["list_offers", "first_offers", "shape_to_rent"], Commands("prices/offers.py")),
     "read_ends": Commands("start/waiting_results.py"),
-    **dict.fromkeys(["credit", "left_alone"], Commands("service/costs/quotes.py")),
+    "credit": Commands("service/costs/quotes.py"),
     **dict.fromkeys(["open_node", "sync_node"], Commands("service/exec.py")),
     **dict.fromkeys(["mark_host", "kept_outputs"], Commands("service/hosts.py")),
     **dict.fromkeys(["owns", "tries"], Commands("service/given_up.py")),
