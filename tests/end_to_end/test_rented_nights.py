@@ -122,7 +122,7 @@ def test_a_short_lost_after_does_not_shorten_the_time_to_log_in_to_a_restarted_m
     assert until(lambda: seconds_left(box), "the timer runs again") == LOGIN_S
 
 
-DOUBT = "which may hold its work, although provider"
+DOUBT = "which may hold its work. Provider"
 
 
 def await_second_try(cloud):

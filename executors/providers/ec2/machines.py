@@ -65,6 +65,8 @@ The type is not requested again for `NO_QUOTA_S` seconds.  If all suitable types
 """
 RELEASE_S = 600.0
 """The seconds for which a terminated instance may still count against the quota."""
+FORGOTTEN_S = 300.0
+"""The seconds for which EC2 must answer a lookup by id with nothing before that is believed."""
 
 _FILTER_MAX = 200
 """The most instance ids to look up in one EC2 request, because EC2 limits a filter's size."""
@@ -127,6 +129,8 @@ class Ec2Machines:
         """The latest description of each instance that we have seen and not yet destroyed."""
         self._rented: dict[str, float] = {}
         self._destroyed: dict[str, float] = {}
+        self._empty_since: dict[str, float] = {}
+        """The time since which every lookup of an instance by its id has had an empty answer."""
         self._unconfirmed: dict[str, _InstanceRequest] = {}
         self._no_quota: dict[tuple[str, bool], _QuotaRefusal] = {}
 
@@ -316,6 +320,7 @@ class Ec2Machines:
             instance["InstanceId"]: instance for instance in self._describe_instances(wanted)
         }
         for name, instance in (instances | self._find_missed_instances(tags, instances)).items():
+            self._empty_since.pop(name, None)
             is_known = name in self._seen or self._keys.load_instance_record(name) is not None
             if name not in self._destroyed and (
                 is_known or _instance_state(instance) not in _ENDED
@@ -542,13 +547,15 @@ class Ec2Machines:
         self._destroyed = recent | {machine: now}
         self._seen.pop(machine, None)
         self._rented.pop(machine, None)
+        self._empty_since.pop(machine, None)
         self._keys.forget(machine)
         return True
 
     def is_gone(self, machine: str) -> bool:
         """Return whether EC2, asked for this id, says that the instance has ended or is unknown.
 
-        An empty answer does not count, because it proves no more than an empty listing.
+        About an hour after an instance has ended, EC2 gives an empty answer instead of an error.  A
+        fault of the service looks the same, so that answer counts only after `FORGOTTEN_S`.
         """
         try:
             answer = self._api.call("ec2:DescribeInstances", InstanceIds=[machine])
@@ -556,8 +563,12 @@ class Ec2Machines:
             if error.code != "InvalidInstanceID.NotFound":
                 raise
             return self._is_absence_final(machine)
-        found = (one for reservation in answer["Reservations"] for one in reservation["Instances"])
-        return any(_instance_state(instance) in _ENDED for instance in found)
+        found = [one for reservation in answer["Reservations"] for one in reservation["Instances"]]
+        if found:
+            self._empty_since.pop(machine, None)
+            return _instance_state(found[0]) in _ENDED
+        since = self._empty_since.setdefault(machine, monotonic())
+        return monotonic() >= since + FORGOTTEN_S and self._is_absence_final(machine)
 
     def _is_absence_final(self, machine: str) -> bool:
         """Return whether an instance that EC2 does not find is really gone.

@@ -144,6 +144,7 @@ class Instance:
         self.user_data = yaml.safe_load(text)
         self.state, self.reason, self.box, self.console = "pending", "", None, ""
         self.public = self.private = self.termination = ""
+        self.has_aged_out = False
         self.made_at, self.began_at, self.ended_at = time.time(), None, None
         disk = sum(int(size) for key, size in request.items() if key.endswith(".VolumeSize"))
         self.disk_price, self.stops = disk * GB_MONTH / 730, []
@@ -266,6 +267,11 @@ class FakeEc2(ExitStack):
                 one.state, one.reason, one.ended_at = "terminated", reason, time.time()
         if one.box is not None:
             one.box.remove()
+
+    def age_out(self, name):
+        """An hour after its end, EC2 omits an instance, without an error even if asked by id."""
+        assert self.instances[name].ended_at
+        self.instances[name].has_aged_out = True
 
     def obey(self, line):
         """`ledger`, `preempt ID`, `reboot ID`, `run ID COMMAND`, `lose OPERATION`, `deny ACTION`,
@@ -456,7 +462,7 @@ class FakeEc2(ExitStack):
         return "shutting-down" if is_ending else one.state
 
     def _is_hidden(self, one):
-        return time.time() < one.made_at + self.lag
+        return one.has_aged_out or time.time() < one.made_at + self.lag
 
     def _as_it_is(self, text, *, is_new=False):
         """Puts our state and our addresses in place of moto's."""
@@ -481,6 +487,8 @@ class FakeEc2(ExitStack):
                     for tag, inner in ours.items()
                     if inner
                 ]
+        for reservations in root.iter("reservationSet"):
+            reservations[:] = [one for one in reservations if len(one.find("instancesSet"))]
         return ElementTree.tostring(root, encoding="unicode")
 
     def _describe_instances(self, request, forward):

@@ -4,6 +4,7 @@ import os
 import stat
 from contextlib import ExitStack, closing
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -83,6 +84,60 @@ def test_only_a_definite_answer_confirms_that_an_instance_is_gone(cloud, ec2):
     cloud.end(name, "Server.SpotInstanceTermination")
     assert ec2.is_gone(name)
     assert ec2.is_gone("i-0123456789abcdef0")
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    where = "cluster_reconciler.executors.providers.ec2.machines.monotonic"
+    monkeypatch.setattr(where, lambda: clock.now)
+    return clock
+
+
+def aged_out(cloud, ec2):
+    name = running(cloud, ec2)
+    cloud.end(name, "Client.UserInitiatedShutdown")
+    cloud.age_out(name)
+    return name
+
+
+def test_an_instance_that_ec2_has_forgotten_is_gone_after_minutes_of_empty_answers(
+    cloud, new, clock
+):
+    name, morning = aged_out(cloud, new()), new()
+
+    assert not morning.list(TAGS) and not morning.is_gone(name)
+    clock.now += 299
+    assert not morning.is_gone(name)
+    clock.now += 1
+
+    assert morning.is_gone(name) and morning.destroy(name)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_empty_answers_count_anew_once_ec2_has_shown_the_instance(cloud, ec2, clock, is_listed):
+    name = running(cloud, ec2)
+    cloud.lag = 3600
+    assert not ec2.is_gone(name)
+    cloud.lag = 0
+    assert ec2.list(TAGS) if is_listed else not ec2.is_gone(name)
+
+    clock.now += 600
+    cloud.lag = 3600
+
+    assert not ec2.is_gone(name)
+
+
+def test_empty_answers_to_another_account_never_confirm_a_loss(cloud, new, clock, monkeypatch):
+    name = aged_out(cloud, new())
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", fake_ec2.OTHER_KEY_ID)
+    other = new()
+    cloud.faults["DescribeInstances"] += [(200, "<R><reservationSet/></R>")] * 2
+
+    assert not other.is_gone(name)
+    clock.now += 600
+
+    assert f"belongs to the AWS account {cloud.account}" in need(other.is_gone, name)
 
 
 def our_group(cloud):
