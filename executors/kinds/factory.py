@@ -41,6 +41,7 @@ def make_provider(
     *,
     owner: str = "",
     names_table: bool = True,
+    is_finish_implied: bool = False,
 ) -> Provider:
     """Create a provider from `entry`, the `[providers.NAME]` table of the configuration `file`.
 
@@ -66,7 +67,7 @@ def make_provider(
         arguments = _resolve_secrets(entry.arguments, "", file, secrets)
         of_the_file = file, run_name, unattended, owner, finishes_jobs
         request = ProviderRequest(
-            name, entry.kind, settings, arguments, secrets, *of_the_file, unread
+            name, entry.kind, settings, arguments, secrets, *of_the_file, unread, is_finish_implied
         )
         return kind.make(request)
     except (ProviderError, ValueError) as error:

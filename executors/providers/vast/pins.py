@@ -68,12 +68,15 @@ def local_package_dependencies(
 
 
 def shape_to_rent(shape: DesiredNodeShape, boot: BootSpec) -> DesiredNodeShape:
-    """Return `shape` with options added for the CUDA releases that the group's packages need.
+    """Return `shape` with options added for the job's time limit and its packages' CUDA releases.
 
     Use the result only to choose an offer.  Stored in a node's spec, it would look like a change of
     the machine's settings.
     """
     job = boot.lifecycle
+    if job is not None and job.time_limit:
+        limit = {"pinned_time_limit": str(job.time_limit.total_seconds())}
+        shape = replace(shape, options=shape.options | limit)
     if job is None or not job.environment_digest:
         return shape
     packed = requirements.find_by_digest(job.requirements_digest, job.requirements)

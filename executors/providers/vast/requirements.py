@@ -24,8 +24,11 @@ from cluster_reconciler.messages.money import MAX_PRICE
 URL = "https://console.vast.ai"
 DISK_GB, DISK_GB_MIN = 20, 8
 IMAGE_MAX = 1024
-DURATION_S = 24 * 3600.0
-"""The default seconds for which an offered machine must stay available."""
+DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
+"""The default seconds for which an offered machine must stay available.  DURATION_S is added to a
+job's time limit.  FINISH_DURATION_S is the least if the user has asked for "finish", because
+results may then wait on the machine for days.
+"""
 EXAMPLE_IMAGE = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 PORTS_MAX = 63
 """The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
@@ -87,7 +90,8 @@ class VastOptions(ProviderOptions, frozen=True):
     rent_exclude_hosts: tuple[str, ...] = ()
     pinned_cuda: str = ""
     pinned_torch_cuda: str = ""
-    """The two `pinned_` options are never in a node's spec.  `pins.py` adds them for a search."""
+    pinned_time_limit: str = ""
+    """The `pinned_` options are never in a node's spec.  `pins.py` adds them for a search."""
 
 
 class OfferRequirement(Struct, frozen=True):
@@ -144,7 +148,9 @@ class Requirements(Struct, frozen=True):
     """
 
 
-def build_search_requirements(shape: DesiredNodeShape) -> Requirements:
+def build_search_requirements(
+    shape: DesiredNodeShape, *, is_finish_asked: bool = False
+) -> Requirements:
     """Convert a node's machine settings into conditions for a Vast.ai search.  Raises ProviderError
     for an invalid setting.
     """
@@ -165,6 +171,7 @@ def build_search_requirements(shape: DesiredNodeShape) -> Requirements:
         model = "" if parse_gpu_model(models[0]).specifies_only_memory else ",".join(models)
         conditions = (
             *_hardware_and_price_requirements(shape, options, count, disk, len(ports), price),
+            _duration_requirement(options, is_finish_asked=is_finish_asked),
             *_location_requirements(options),
             *_gpu_memory_requirements(models[0]),
             *_default_minimums(shape, options, model),
@@ -390,10 +397,19 @@ def _hardware_and_price_requirements(
     ):
         if least:
             yield OfferRequirement(f"{key} = {least:g}", field, "gte", least)
-    seconds = _parse_positive_setting("min_duration", options.min_duration) or DURATION_S
-    yield OfferRequirement(f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds)
     yield OfferRequirement(
         f"the open ports ({ports + 1} with SSH)", "direct_port_count", "gte", ports + 1
+    )
+
+
+def _duration_requirement(options: VastOptions, *, is_finish_asked: bool) -> OfferRequirement:
+    """Return the search condition on the time until an offer's end date."""
+    given = _parse_positive_setting("min_duration", options.min_duration)
+    for_job = (parse_positive(options.pinned_time_limit) or 0) + DURATION_S
+    seconds = given or max(for_job, FINISH_DURATION_S if is_finish_asked else 0)
+    how = "a lower min_duration" if not given and seconds > DURATION_S else ""
+    return OfferRequirement(
+        f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds, how
     )
 
 

@@ -517,9 +517,9 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("finishes", "options", "days"),
-    [(False, {}, 2), (True, {}, 2), (True, {"min_duration": "604800"}, 8)],
+    [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "90000"}, 2)],
 )
-def test_vast_offers_that_last_for_days_are_skipped_only_if_min_duration_asks_for_more(
+def test_a_provider_that_is_told_to_finish_jobs_skips_vast_offers_that_expire_within_a_week(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
@@ -529,6 +529,13 @@ def test_vast_offers_that_last_for_days_are_skipped_only_if_min_duration_asks_fo
     provider.close()
 
     assert cheapest.id == str(1000 + days)
+
+
+@pytest.mark.parametrize(("keys", "warns"), [("", False), ('min_duration = "30h"', True)])
+def test_only_a_min_duration_below_the_time_limit_gets_a_warning(keys, warns):
+    loading = read(file(f'command = "true"\nrestart = "never"\ntime_limit = "48h"\n{keys}'))
+
+    assert loading.loaded and ("raise min_duration" in str(loading.cautions)) is warns
 
 
 def test_a_vast_groups_settings_are_parsed_into_its_machine_requirements():
