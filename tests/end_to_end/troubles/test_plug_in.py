@@ -9,7 +9,8 @@ from tests.kits.troubles.plug_in import PlugIn
 SLOW = (
     table.an_outage_during_the_upload_uses_no_try,
     table.a_job_whose_spot_machines_are_always_taken_rents_six_and_fails,
-    table.a_machine_whose_agent_dies_after_each_greeting_is_left,
+    table.a_job_whose_agent_dies_after_each_greeting_is_awaited_until_its_restart,
+    table.with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_left,
     table.a_login_that_waits_for_a_browser_is_quoted,
 )
 WITH_SSHD = (table.a_result_is_fetched_from_the_new_address_of_its_machine,)

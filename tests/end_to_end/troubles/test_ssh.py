@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.kits.cli.in_process import printed_by
 from tests.kits.troubles.absence import nights
 from tests.kits.troubles.ssh import Ssh
 from tests.kits.troubles.table import cells, expect, start_and_hold
@@ -18,6 +17,7 @@ def test_on_ssh_hosts(trouble, tmp_path):
 
 def test_a_host_that_recovers_while_it_is_left_undialled_is_asked_for_the_result(tmp_path):
     with Ssh(tmp_path) as site:
+        site.stop_jobs_without_reconciler()
         start_and_hold(site, "command", retries=1)
         site.stage.offer_ticket("death")
         site.until(lambda: "until its nodes have stopped" in site.said(), "it is left", takes_s=40)
@@ -36,7 +36,7 @@ def test_a_job_runs_again_if_its_host_is_declared_gone_during_the_download(tmp_p
 
         with site.stop() as shown:
             site.until(lambda: shown in site.said(), "the download fails")
-            printed_by("hosts", "gone", "h0", folder=site.project, **site.variables)
+            site.run("hosts", "gone", "h0")
 
             expect(site, succeeds=True, runs=[1, 2], machines={2})
 

@@ -53,6 +53,7 @@ def install(stage):
             has_greeted = has_greeted or b'"aliases"' in bytes(data)
             if has_greeted and has_ticket("death"):
                 os.write = real_write
+                os.close(os.open(f"{stage}/died.{os.urandom(8).hex()}", os.O_CREAT))
                 signal.signal(signal.SIGALRM, lambda *_: os.kill(agent, signal.SIGKILL))
                 signal.setitimer(signal.ITIMER_REAL, LAST_WORDS_S)
         return written

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -88,6 +89,9 @@ class Site(ExitStack):
         self.stage.use_stepped_clock()
         return self
 
+    def stop_jobs_without_reconciler(self):
+        self._top += "\nunattended = 0"
+
     def new_clock(self):
         return ReconcilerClock(self.folder / "clock")
 
@@ -139,10 +143,22 @@ class Site(ExitStack):
     def failures(self):
         return sum(event["kind"] == "failed" for event in self.events())
 
+    def run(self, *words):
+        """Run a subcommand, and return its stdout."""
+        return printed_by(*words, folder=self.project, **self.variables)[0]
+
+    def shows(self, pattern):
+        """Return whether the status or a message of `up` matches the regular expression."""
+        return bool(re.search(pattern, self.run("status", "--json") + self.said()))
+
+    def leave_silent_machine(self):
+        """Take the way out that the status names."""
+        self.until(lambda: self.shows("`restart job-0` starts it elsewhere"), "it is named")
+        self.run("restart", "job-0")
+
     def warnings(self):
         """Return the lasting warnings, which `status` shows."""
-        status, _ = printed_by("status", "--json", folder=self.project, **self.variables)
-        return "\n".join(json.loads(status or "{}").get("warnings", ()))
+        return "\n".join(json.loads(self.run("status", "--json") or "{}").get("warnings", ()))
 
     def said(self):
         """Return what `up` has told the user, without the stages that every machine passes."""

@@ -52,6 +52,10 @@ class Ssh(Site):
             file.write(f"[{self._host.address}]:{self._host.port} {self._lab.host_key}")
         self._lab.configure_first(f"Host {self._host.name}\n Port {self._host.port}")
 
+    def leave_silent_machine(self):
+        assert self.shows(f"`hosts gone .*{self._host.name}` starts its nodes elsewhere")
+        self.run("hosts", "gone", self._host.name)
+
     def add_spare_machine(self):
         self.provider["hosts"].append(self._lab.host().name)
 

@@ -87,6 +87,10 @@ class Stage:
         """Return a line such as "try 1" for each time that the command has begun."""
         return (self.folder / "runs").read_text().splitlines()
 
+    def deaths(self):
+        """Return how many agents the ticket `death` has killed."""
+        return len([*self.folder.glob("died.*")])
+
     def is_job_running(self):
         with (self.folder / "runs").open() as runs:
             return _is_locked(runs, fcntl.flock)

@@ -25,6 +25,7 @@ A cause is a regular expression.
 """
 
 import re
+from functools import partial
 
 import pytest
 
@@ -121,8 +122,9 @@ def a_job_whose_spot_machines_are_always_taken_rents_six_and_fails(site):
 def a_job_without_retries_does_not_run_again_after_its_machine_is_taken(site):
     start_and_hold(site, "command", retries=0, fetch_timeout="3s")
 
+    # An SSH host that is off may just be cut off, so the loss shows only when the host returns.
     with site.take():
-        site.until_failures(1)
+        site.until(lambda: re.search(site.taken_cause, site.said()), "the trouble is reported")
 
     expect(site, succeeds=False, runs=[1], machines={1}, cause=site.taken_cause)
 
@@ -161,7 +163,28 @@ def a_result_is_fetched_from_the_new_address_of_its_machine(site):
 
 
 @needs("add_spare_machine")
-def a_machine_whose_agent_dies_after_each_greeting_is_left(site):
+def a_job_whose_agent_dies_after_each_greeting_is_awaited_until_its_restart(site):
+    site.add_spare_machine()
+    start_and_hold(site, "command", retries=1)
+
+    site.stage.offer_ticket("death")
+    for shown in site.death_cause, "may still run":
+        site.until(partial(site.shows, shown), f"the status shows: {shown}")
+    deaths, warnings = site.stage.deaths(), site.said().count("may still run")
+    site.until(lambda: site.stage.deaths() >= deaths + 2, "the machine is dialled twice more")
+    assert site.stage.runs() == ["try 1"]
+    assert site.said().count("may still run") <= max(1, warnings), "the warning is repeated"
+    site.leave_silent_machine()
+
+    # If a short connection is enough to restart the job, it keeps its machine and its try.
+    site.until(site.has_ended, "`up` ends", takes_s=60)
+    second_try = 2 if "try 2" in site.stage.runs() else 1
+    expect(site, succeeds=True, runs=[1, second_try], machines={1, 2})
+
+
+@needs("add_spare_machine")
+def with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_left(site):
+    site.stop_jobs_without_reconciler()
     site.add_spare_machine()
     start_and_hold(site, "command", retries=1)
 
