@@ -173,6 +173,28 @@ def test_a_spot_machine_that_is_found_stopped_gets_fetch_timeout_to_start(cloud,
     assert "It is kept for at most 3s (fetch_timeout)" in cloud.project.said()
 
 
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_spot_machine_keeps_its_result_while_a_lack_of_credit_prevents_its_start(cloud):
+    box = start(cloud, f"{SPOT}{RETRIES}fetch_timeout = '5s'")
+    assert "a spot machine that then does not start within 5s" in " ".join(
+        cloud.project.said().split()
+    )
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+    cloud.fake.credit = 0
+
+    cloud.project.up()
+    cloud.project.until(lambda: "cannot be started now" in cloud.project.said(), "it is refused")
+    deadline = time.time() + 2 * 5
+    until(lambda: time.time() > deadline, "fetch_timeout has passed")
+    assert cloud.left() == cloud.machines()[:1]
+    assert "It is kept until that is fetched" in cloud.project.said()
+    cloud.fake.credit = 100
+
+    assert cloud.project.process.wait(2 * DEADLINE_S) == 0, cloud.project.said()
+    assert_collected(cloud)
+
+
 def await_doubt(cloud):
     cloud.project.until(lambda: DOUBT in cloud.project.run("status")[1], "the status shows a wait")
 
