@@ -3,9 +3,10 @@
 A shape file tells `gc` about its providers, but nothing else records those that a program builds.
 """
 
+import fcntl
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
@@ -16,9 +17,7 @@ from cluster_reconciler.executors.kinds import VARIABLES
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.run_lock import RunFileLock, RunHeld
-from cluster_reconciler.executors.providers.state_dir import default_state_dir
-
-_FOLDER = "rentals"
+from cluster_reconciler.executors.providers.state_dir import RENTALS, default_state_dir
 
 
 class RentalNote(Struct, frozen=True):
@@ -28,7 +27,7 @@ class RentalNote(Struct, frozen=True):
     account: RentalAccount
     variables: dict[str, str]
     store: str = ""
-    """The state file of a cluster that `ps` does not list.  Its machines may hold results."""
+    """The state file of a cluster that `ps` has no row for.  Its machines may hold results."""
 
 
 class OwnRentalNotes:
@@ -49,7 +48,7 @@ class OwnRentalNotes:
     def _write(self, provider: str, account: RentalAccount) -> None:
         names = VARIABLES.get(account.kind, ())
         variables = {name: os.environ[name] for name in names if name in os.environ}
-        path = default_state_dir() / _FOLDER / f"{os.urandom(8).hex()}.json"
+        path = default_state_dir() / RENTALS / f"{os.urandom(8).hex()}.json"
         make_private_folder(path.parent)
         self._locks.callback(_lock(path).close)
         self._paths.append(path)
@@ -63,16 +62,40 @@ class OwnRentalNotes:
         self._locks.close()
 
 
-def notes_of_ended_programs() -> Iterator[tuple[Path, RentalNote]]:
-    """Yield each note whose cluster no longer runs, with its path."""
-    with suppress(ProviderError):
-        for path in sorted((default_state_dir() / _FOLDER).glob("*.json")):
-            try:
-                with closing(_lock(path)):
-                    note = msgspec.json.decode(path.read_bytes(), type=RentalNote)
-            except (RunHeld, OSError, msgspec.DecodeError):
-                continue
-            yield path, note
+def notes_of_ended_programs() -> list[tuple[Path, RentalNote]]:
+    """Return each note whose cluster no longer runs, with its path."""
+    return [(path, note) for path, note, is_running in _read_notes() if not is_running]
+
+
+def notes_awaiting_a_takeover() -> list[RentalNote]:
+    """Return the notes of ended clusters with a state file that no running cluster has noted."""
+    notes = _read_notes()
+    in_use = {note.store for _, note, is_running in notes if is_running}
+    return [note for _, note, _ in notes if note.store and note.store not in in_use]
+
+
+def _read_notes() -> list[tuple[Path, RentalNote, bool]]:
+    """Return each readable note with its path, and whether its cluster still runs."""
+    notes = []
+    with suppress(ProviderError), ExitStack() as cleanup:
+        folder = default_state_dir() / RENTALS
+        # Let readers take turns, because each would mistake another's lock for a running cluster.
+        with suppress(OSError):
+            cleanup.callback(os.close, turn := os.open(folder, os.O_RDONLY))
+            fcntl.flock(turn, fcntl.LOCK_EX)
+        for path in sorted(folder.glob("*.json")):
+            with suppress(OSError, msgspec.DecodeError):
+                note = msgspec.json.decode(path.read_bytes(), type=RentalNote)
+                notes.append((path, note, _is_locked(path)))
+    return notes
+
+
+def _is_locked(note: Path) -> bool:
+    try:
+        _lock(note).close()
+    except RunHeld:
+        return True
+    return False
 
 
 def delete_note(path: Path) -> None:

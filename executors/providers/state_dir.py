@@ -8,6 +8,8 @@ from cluster_reconciler.executors.node import trust
 
 RUNS = "runs"
 """The subfolder of the state directory that holds a folder for each run."""
+RENTALS = "rentals"
+"""The subfolder of the state directory in which Python programs note where they rent machines."""
 UNFETCHED = "unfetched"
 """The subfolder of the state directory that keeps files which a node wrote outside its fetched
 `outputs`, so that the user can still recover them.

@@ -67,7 +67,8 @@ def print_ps_listing(
     record_notes = [*tables.older_runs_hint()] if options.all and not options.controller else []
     table = tables.history_table if options.all else tables.runs_table
     output.data(table(runs))
-    output.inform_escaped(*notes, *record_notes, *tables.ps_warnings(runs))
+    left = () if options.controller else tables.ended_program_warnings()
+    output.inform_escaped(*notes, *record_notes, *tables.ps_warnings(runs), *left)
 
 
 def _run_sort_key(run: RunInfo) -> tuple[float, str]:

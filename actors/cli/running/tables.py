@@ -47,6 +47,7 @@ from cluster_reconciler.actors.control.client.selection import (
 )
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted, printable, short_name_list, size_text
+from cluster_reconciler.executors.providers.state_dir import RENTALS, default_state_dir
 from cluster_reconciler.executors.support.durations import FINISH, format_duration, format_seconds
 from cluster_reconciler.executors.support.text import join_first_few, shortened
 from cluster_reconciler.messages import WaitKind
@@ -135,6 +136,14 @@ def _how_to_end_charges(run: RunInfo) -> str:
     if run.finishes_jobs and run.file and not folder.is_ending():
         return f"{hint(folder, 'wait')} collects the results, or {down} now"
     return down
+
+
+def ended_program_warnings() -> Iterator[str]:
+    """Yield the warnings of `ps` about rented machines that Python programs have left."""
+    if any((default_state_dir() / RENTALS).glob("*.json")):
+        from cluster_reconciler.actors.cli.running import ended_programs  # noqa: PLC0415  # slow
+
+        yield from ended_programs.left_machine_warnings()
 
 
 def older_runs_hint() -> Iterator[str]:

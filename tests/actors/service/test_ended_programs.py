@@ -17,6 +17,7 @@ from cluster_reconciler import (
     collect_garbage,
     list_runs,
 )
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
@@ -217,6 +218,36 @@ def test_gc_names_but_spares_rented_machines_that_a_state_file_keeps_for_a_takeo
 
     (cloud.folder / "run.json").unlink()
     assert cloud.run("gc", "--yes")[0] == 0 and not cloud.fake.existing()
+
+
+@pytest.mark.server
+def test_ps_warns_of_the_machines_in_a_programs_state_file_while_that_program_is_dead(cloud):
+    def warning():
+        code, said = cloud.run("ps")
+        assert code == 0, said
+        return " ".join(said.split()).partition("an ended Python program")[2]
+
+    store = cloud.folder / "run.json"
+    with renting_program(cloud, "store=Path('run.json')"):
+        until(lambda: any(one.stopped_price for one in RunStore(store).read().attempts), "stored")
+        assert not warning()
+    [machine], listings = cloud.fake.existing(), len(cloud.fake.calls("list"))
+
+    said = warning()
+
+    assert f"w-0 (machine {machine.id}); stopped, its disk costs $" in said
+    assert "start the program again" in said and f"delete {store} and" in said
+    assert len(cloud.fake.calls("list")) == listings
+
+    with renting_program(cloud, "store=Path('run.json')") as again:
+        until(lambda: sum(name.endswith(".json") for name in notes(cloud)) == 2, "it has started")
+        assert not warning()
+        again.kill()
+    assert warning().count("w-0") == 1
+
+    store.unlink()
+    assert cloud.run("gc", "--yes")[0] == 0 and not cloud.fake.existing()
+    assert not warning()
 
 
 @pytest.mark.server
