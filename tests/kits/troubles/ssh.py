@@ -54,6 +54,7 @@ class Ssh(Site):
 
     def leave_silent_machine(self):
         assert self.shows(f"`hosts gone .*{self._host.name}` starts its nodes elsewhere")
+        self._host.power_off()
         self.run("hosts", "gone", self._host.name)
 
     def add_spare_machine(self):
