@@ -306,6 +306,18 @@ def test_a_reconciler_that_leaves_its_jobs_says_how_to_return(night, option, num
 
 
 @pytest.mark.parametrize("kind", ["process"])
+def test_a_reconciler_that_leaves_because_its_reader_has_gone_gives_that_reason(night):
+    night.write()
+    with night.starts("up", "--keep") as up:
+        night.works_for(0)
+
+        up.stdout.close()
+
+        assert up.wait(DEADLINE_S) == 141
+    assert "for the next one: its stdout cannot be written" in night("events").out
+
+
+@pytest.mark.parametrize("kind", ["process"])
 @pytest.mark.parametrize(("options", "is_default"), [((), True), (["--unattended=finish"], False)])
 def test_a_takeover_by_wait_keeps_whether_finishing_was_asked_for(night, options, is_default):
     night.write()
