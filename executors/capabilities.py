@@ -155,6 +155,10 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional method that begins the work which only a reconciler on the login node
     can do.  It returns what is unfinished, or "".  It must neither wait for that work nor raise.
     """
+    doubts_loss: Callable[[AttemptIdentity], bool] | None = None
+    """The provider's optional method that says whether a machine which its latest listing omits may
+    still exist.  It must neither block nor raise.
+    """
     finishes_if_stored: bool = False
     """Whether the provider was given neither `unattended` nor `finishes_jobs`.  A program's stored
     run then lets its jobs finish.
@@ -191,6 +195,7 @@ class Capabilities(Struct, frozen=True):
             why_never_starts_unwatched=getattr(provider, "why_never_starts_unwatched", None),
             withdraw_start=getattr(provider, "withdraw_start", None),
             work_on_login=getattr(provider, "work_on_login", None),
+            doubts_loss=getattr(provider, "doubts_loss", None),
             destroys_at_any_time=_declares(provider, "destroys_at_any_time"),
             finishes_if_stored=getattr(provider, "finishes_if_stored", False) is True,
             rental_account=rental_account_of(provider),

@@ -122,6 +122,21 @@ def test_a_short_lost_after_does_not_shorten_the_time_to_log_in_to_a_restarted_m
     assert until(lambda: seconds_left(box), "the timer runs again") == LOGIN_S
 
 
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_job_that_is_edited_after_its_machine_has_stopped_is_not_reported_as_failed(cloud):
+    box = start(cloud)
+    assert cloud.project.run("wait", "--can-leave")[0] == 0
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+
+    cloud.write(BUDGET, f"command = 'echo second >model'\n{RETRIES}")
+    code, said = cloud.project.run("up", "--yes")
+
+    assert (code, model(cloud)) == (0, ["second"]), said
+    assert "its machine has stopped; asking for its result" in said
+    assert not re.search("failed|restart", said), said
+
+
 DOUBT = "which may hold its work. Provider"
 
 
@@ -220,6 +235,55 @@ def test_a_stopped_machine_is_kept_while_the_listing_is_empty(cloud, way_out):
         cloud.hide_machines(False)
         assert cloud.project.process.wait(DEADLINE_S) == 0
         assert_collected(cloud)
+
+
+def start_jobs(cloud, count):
+    start(cloud, f"{RETRIES}count = {count}")
+    cloud.project.until(lambda: cloud.project.said().count("| began") == count, "all jobs run")
+    assert cloud.project.run("wait", "--can-leave")[0] == 0
+    return cloud.machines()
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_listing_that_omits_some_machines_ends_only_those_whose_loss_a_lookup_confirms(cloud):
+    # given a stopped machine with its result, one that is gone, and one that runs on
+    stopped, gone, running = start_jobs(cloud, 3)
+    leave(cloud, "killed")
+    end_and_stop(cloud, stopped.box)
+    cloud.fake._destroy(gone.id, key=gone.key)
+
+    # when the next reconciler sees only the last
+    stopped.is_listed = False
+    cloud.project.up()
+
+    # then it replaces the lost machine, and waits for the stopped one
+    cloud.project.until(lambda: len(cloud.machines()) > 3, "the lost machine is replaced")
+    await_doubt(cloud)
+    new = cloud.machines()[3]
+    assert cloud.left() == [stopped, running, new]
+    assert re.search("earlier start: 1 kept, (1 gone, 1|2) unknown", cloud.project.said())
+
+    # and every job leaves one result
+    stopped.is_listed = True
+    until(lambda: new.box and new.status == "running", "the new machine runs")
+    for machine in running, new:
+        machine.box.run("echo 0 >/run/code")
+    assert cloud.project.process.wait(DEADLINE_S) == 0, cloud.project.said()
+    models = [path.read_text() for path in cloud.project.folder.glob("outputs/*/model")]
+    assert (models, len(cloud.machines()), cloud.left()) == (["ran\n"] * 3, 4, [])
+
+
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_one_listing_confirms_the_loss_of_many_machines(cloud):
+    machines = start_jobs(cloud, 3)
+    leave(cloud, "killed")
+    for machine in machines:
+        cloud.fake._destroy(machine.id, key=machine.key)
+
+    cloud.project.up()
+
+    cloud.project.until(lambda: len(cloud.left()) == 3, "all are replaced")
+    assert "earlier start: 3 gone" in cloud.project.said()
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)

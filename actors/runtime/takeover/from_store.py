@@ -458,12 +458,14 @@ def _build_listing(
     provider: Provider, leases: Leases | None, announced: _Announced
 ) -> ProviderListing:
     """Bundle a provider's machines with the facts about the provider that a takeover needs."""
+    doubts_loss = Capabilities.of(provider).doubts_loss
     return ProviderListing(
         leases,
         unattended_time_of(provider),
         partial(unattended_lifetime, provider),
         finishes_jobs_unattended(provider),
         _recorded_task_placements(provider, announced),
+        frozenset(filter(doubts_loss, announced) if doubts_loss else ()),
     )
 
 

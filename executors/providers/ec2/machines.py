@@ -131,6 +131,8 @@ class Ec2Machines:
         self._destroyed: dict[str, float] = {}
         self._empty_since: dict[str, float] = {}
         """The time since which every lookup of an instance by its id has had an empty answer."""
+        self._lists_any = False
+        """Whether the latest listing has shown any instance."""
         self._unconfirmed: dict[str, _InstanceRequest] = {}
         self._no_quota: dict[tuple[str, bool], _QuotaRefusal] = {}
 
@@ -327,6 +329,7 @@ class Ec2Machines:
             ):
                 self._seen[name] = instance
                 listed.append(self._to_machine(instance))
+        self._lists_any = bool(listed)
         return listed
 
     def _find_missed_instances(
@@ -555,7 +558,8 @@ class Ec2Machines:
         """Return whether EC2, asked for this id, says that the instance has ended or is unknown.
 
         About an hour after an instance has ended, EC2 gives an empty answer instead of an error.  A
-        fault of the service looks the same, so that answer counts only after `FORGOTTEN_S`.
+        fault of the service looks the same, so that answer counts only if EC2 lists other
+        instances, or after `FORGOTTEN_S`.
         """
         try:
             answer = self._api.call("ec2:DescribeInstances", InstanceIds=[machine])
@@ -568,7 +572,8 @@ class Ec2Machines:
             self._empty_since.pop(machine, None)
             return _instance_state(found[0]) in _ENDED
         since = self._empty_since.setdefault(machine, monotonic())
-        return monotonic() >= since + FORGOTTEN_S and self._is_absence_final(machine)
+        counts = self._lists_any or monotonic() >= since + FORGOTTEN_S
+        return counts and self._is_absence_final(machine)
 
     def _is_absence_final(self, machine: str) -> bool:
         """Return whether an instance that EC2 does not find is really gone.

@@ -77,6 +77,9 @@ def refusal(status, error, message):
 class MachineRecord:
     """One instance.  Its GPU is billed while it runs, and its disk unless its host is offline."""
 
+    is_listed: bool = True
+    """False for an instance that exists, but that a faulty listing omits."""
+
     def __init__(self, number, offered, request, account=1):
         self.account = account
         self.id, self.offer, self.request = number, offered, request
@@ -472,6 +475,7 @@ class FakeVast(ExitStack):
             rental
             for rental in ([] if self.outage else self._seen_with(key).values())
             if rental.began <= then < (rental.ended or float("inf")) and rental.id > after
+            if rental.is_listed
         ]
         page = shown[: min(int(query.get("limit", 25)), 25)]
         token = str(page[-1].id) if len(shown) > len(page) else None

@@ -114,6 +114,14 @@ def test_an_instance_that_ec2_has_forgotten_is_gone_after_minutes_of_empty_answe
     assert morning.is_gone(name) and morning.destroy(name)
 
 
+def test_an_instance_that_ec2_has_forgotten_is_gone_at_once_if_others_are_listed(cloud, new):
+    name, other, morning = aged_out(cloud, new()), running(cloud, new()), new()
+
+    assert [machine.id for machine in morning.list(TAGS)] == [other]
+
+    assert morning.is_gone(name)
+
+
 @pytest.mark.parametrize("is_listed", [False, True])
 def test_empty_answers_count_anew_once_ec2_has_shown_the_instance(cloud, ec2, clock, is_listed):
     name = running(cloud, ec2)

@@ -446,7 +446,7 @@ def test_an_empty_listing_does_not_end_the_silent_machine_of_a_job(tmp_path, has
     cloud = Cuttable(tmp_path)
     with unlisted_job(tmp_path, cloud) as cluster:
         assert cloud.calls["destroy"] == 0
-        until(lambda: "lists no machine" in str(cluster.status().nodes[0].waits_for), "it shows")
+        until(lambda: "does not list it" in str(cluster.status().nodes[0].waits_for), "it shows")
 
         cloud.is_blind = False
         (tmp_path / "m0").touch()
