@@ -215,7 +215,8 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether a wall time came before the command or `setup` began, as during a build."""
     is_unsent: bool = False
     """Whether the provider can prove that no request to start `setup` or the command has been sent
-    to this machine for the node, or still can be.
+    to this machine for the node, or still can be.  A start that was stored on a shared disk counts
+    as unsent if that disk proves that it has not begun, and never will.
 
     This answers a stop, with the cause LOST.  If the machine was lost, that then uses no try.
     """

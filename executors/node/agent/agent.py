@@ -38,6 +38,7 @@ from cluster_reconciler.executors.node.agent.stored_start import (
     is_starting_by_itself,
     prepare_keeper,
     store_start_request,
+    take_over_start,
     withdraw,
 )
 from cluster_reconciler.executors.node.agent.uploads import Upload
@@ -387,6 +388,7 @@ class Agent:
         life = request.get("life")
         folder = directories.folder(name)
         verdict, has_ended = None, False
+        was_stored = life is not None and take_over_start(folder)
         is_busy = life is not None and (
             is_starting_by_itself(folder) or directories.has_keeper(name)
         )
@@ -438,6 +440,7 @@ class Agent:
             "fits": fits,
             "start": start,
             "verdict": verdict,
+            "was_stored": was_stored,
             "state": directories.read(name, STATE_FILE),
             "has_lived": directories.has_started_command(name),
             "code": delivered_version(folder),

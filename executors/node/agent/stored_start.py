@@ -33,6 +33,7 @@ from cluster_reconciler.executors.node.keeper.life import (
     STATE_FILE,
     begin_life,
     block_starts_up_to,
+    highest_blocked_start,
     new_end_record,
     read_life_record,
     record_end,
@@ -185,6 +186,7 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
     - "fault": an error message if the folder could not be written, or "".
     - "is_unused": True if the node's job never got as far as using the folder.
+    - "is_unbegun": True if the job took its start, but the command has not begun and never will.
     - "life" and "digest": if a command has started, its sequence number and a hash of its settings.
     - "has_end": whether that command's end is recorded.
     """
@@ -204,7 +206,25 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
         is_claimed and not has_left_scheduler_queue(folder),
         bool(record and record["end"]),
     )
-    return {"is_unused": is_unused, "has_end": has_end, "fault": fault, **latest_life}
+    is_blocked = is_claimed and not record and 0 < life <= highest_blocked_start(folder)
+    return {
+        "is_unused": is_unused,
+        "is_unbegun": is_blocked and _is_taken_without_life(folder),
+        "has_end": has_end,
+        "fault": fault,
+        **latest_life,
+    }
+
+
+def _is_taken_without_life(folder: str) -> bool:
+    """Return whether the job has taken its start from `folder`, and has recorded no life there.
+
+    Only a job that has taken it is known to use this disk.  A damaged record counts as a life.
+    """
+    with suppress(OSError):
+        names = os.listdir(folder)
+        return TAKEN in names and LIFE_FILE not in names
+    return False
 
 
 def bypass_stored_start(folder: str) -> bool:
@@ -241,19 +261,26 @@ def correct_queued_outcome(folder: str, outcome: dict[str, Any]) -> dict[str, An
     }
 
 
-def is_starting_by_itself(folder: str) -> bool:
-    """Return whether the node in `folder` is already starting by itself, from a request that was
-    saved while its job was queued.
+def take_over_start(folder: str) -> bool:
+    """Delete the start request in `folder` unless the job has taken it, and return whether there
+    was one to delete.
 
-    Call this before starting the node for a reconciler.  As a side effect, it deletes a saved
-    request that has not been used yet, so that the node cannot start twice.
+    Call this before starting the node for a reconciler, so that the node cannot start twice.
     """
     try:
-        if _delete_stored_start(folder):
-            _reset_machine_age(folder)
+        was_stored = _delete_stored_start(folder)
     except OSError as error:
         advice = "set state_dir to a folder that compute nodes can write"
         raise OSError(f"{folder} cannot be written: {error.strerror}; {advice}") from None
+    if was_stored:
+        _reset_machine_age(folder)
+    return was_stored
+
+
+def is_starting_by_itself(folder: str) -> bool:
+    """Return whether the node in `folder` is already starting by itself, from a request that was
+    saved while its job was queued.  Call `take_over_start` first.
+    """
     with suppress(FileNotFoundError):
         age = time.time() - os.stat(os.path.join(folder, TAKEN)).st_ctime
         is_recent = age < STARTING_S or is_locked(os.path.join(folder, BUSY))

@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler.executors.node.agent import stored_start
 from cluster_reconciler.executors.node.directories import RECORD_FILE
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 
 
 @pytest.fixture
@@ -35,3 +36,28 @@ def test_cancelling_a_queued_command_too_late_reports_that_it_was_already_picked
     (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)
 
     assert not stored_start.withdraw(str(over_quota), 1)["is_unused"]
+
+
+@pytest.mark.parametrize(
+    ("names", "life", "is_unbegun"),
+    [
+        ([stored_start.TAKEN], 1, True),
+        ([stored_start.TAKEN], 0, False),
+        ([stored_start.TAKEN, LIFE_FILE], 1, False),
+        ([stored_start.BYPASSED], 1, False),
+    ],
+    ids=["taken", "not blocked", "damaged record", "maybe another disk"],
+)
+def test_only_a_taken_and_blocked_start_without_a_record_proves_that_nothing_has_begun(
+    tmp_path, names, life, is_unbegun
+):
+    for name in (RECORD_FILE, *names):
+        (tmp_path / name).touch()
+
+    assert stored_start.withdraw(str(tmp_path), life)["is_unbegun"] is is_unbegun
+
+
+def test_a_taken_start_that_cannot_be_blocked_may_still_begin(over_quota):
+    (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)
+
+    assert not stored_start.withdraw(str(over_quota), 1)["is_unbegun"]

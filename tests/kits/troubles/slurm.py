@@ -108,6 +108,11 @@ class Slurm(Site):
 class SlurmWithSharedDisk(Slurm):
     """`state_dir` is in the user's home, as by default, so the login node can read the outputs."""
 
+    starts_jobs_alone = True
+    """If the machine takes its stored start before the first login, the "upload" is its own copy of
+    the code.  The command then begins even in an outage, so the machine is waited for.
+    """
+
     take_for_good = Impossible("the outputs stay on the shared disk")
     break_first_host = Impossible("the shared disk is equally full for all hosts")
 

@@ -85,7 +85,10 @@ def an_outage_during_the_upload_uses_no_try(site):
 
     with site.outage():
         site.stage.release("upload")
-        site.until_failures(1)
+        if getattr(site, "starts_jobs_alone", False):
+            site.until(lambda: site.failures() or "may still run" in site.said(), "it is noticed")
+        else:
+            site.until_failures(1)
 
     expect(site, succeeds=True, runs=[1], machines={1, 2}, cause=NO_ANSWER)
 

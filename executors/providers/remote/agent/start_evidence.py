@@ -16,10 +16,19 @@ class StartEvidence:
     def __init__(self) -> None:
         self._requested: set[AttemptIdentity] = set()
         self._unrequested_earlier: set[AttemptIdentity] = set()
+        self._stored: set[AttemptIdentity] = set()
 
     def record_request(self, user: AttemptIdentity) -> None:
         """Record that a start request is about to be sent, or that the machine knows of one."""
         self._requested.add(user)
+
+    def record_stored_start(self, user: AttemptIdentity) -> None:
+        """Record that a start request is about to be left on a shared disk for the machine."""
+        self._stored.add(user)
+
+    def record_withdrawal(self, user: AttemptIdentity) -> None:
+        """Record that the stored request was deleted before the machine took it."""
+        self._stored.discard(user)
 
     def record_incomplete_upload(self, user: AttemptIdentity) -> None:
         """Record that the machine still lacks the user's files, and knows of no start.
@@ -35,4 +44,4 @@ class StartEvidence:
         `is_inherited` means that an earlier reconciler, or the machine itself, could have sent one.
         """
         is_known = not is_inherited or user in self._unrequested_earlier
-        return is_known and user not in self._requested
+        return is_known and user not in self._requested and user not in self._stored

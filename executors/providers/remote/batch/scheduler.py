@@ -370,6 +370,8 @@ class SchedulerMachineSource:
             if end is None and (node := self._node_cut_off_by_outage(record)) is not None:
                 cause = f"the node's result cannot be read: {node.link.failure_message()}"
                 raise ProviderError(cause, retry_after=0)
+            if end is None and self._stored is not None:
+                return self._stored.prove_unbegun(record, machine, life)
             return end
 
     def _refresh_self_started_job(self, record: BatchMachineRecord) -> None:

@@ -10,8 +10,8 @@ from cluster_reconciler.messages import EndCause, LifeEnd
 def test_a_result_that_appears_during_the_wait_is_read_from_the_disk(monkeypatch):
     # given a job that has succeeded, while the disk at first shows its start as unused
     record = Mock(is_connected=False, dead_since=None, host="", listed=Mock(exit_code=0))
-    hidden = {"is_unused": True, "has_end": False}
-    shown = {"is_unused": False, "has_end": True, "digest": "same"}
+    hidden = {"is_unused": True, "is_unbegun": False, "has_end": False}
+    shown = {"is_unused": False, "is_unbegun": False, "has_end": True, "digest": "same"}
     disk = Mock(ask=AsyncMock(side_effect=[hidden, shown]))
     leases, context = Mock(), Mock()
     leases.records.runner.links.run = asyncio.run
