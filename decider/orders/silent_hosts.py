@@ -7,7 +7,7 @@ answered, provided that a second copy can start at once, and can do no harm.
 A monitor reports the silent nodes at each check, and asks the provider for a free slot.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -18,6 +18,8 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec
 from cluster_reconciler.messages.boot import NO_TIME
 
 LONE_SILENCE = timedelta(minutes=10)
+WARN_AFTER = timedelta(seconds=10)
+"""The silence after which the user is warned.  A computer that wakes up reconnects sooner."""
 PAUSE = timedelta(seconds=30)
 """The time between two searches for a free slot.  It lets an abandoned job take its new slot, so
 that no second job is abandoned for the same slot.
@@ -55,6 +57,17 @@ def count_silence(
     if due:
         waits = {identity: min(wait, LONE_SILENCE - PAUSE) for identity, wait in waits.items()}
     return SilenceCount(waits, {job: specs[job] for job in due.values()})
+
+
+def count_host_silence(
+    counted: Mapping[str, timedelta], silent: Iterable[str], step: timedelta
+) -> dict[str, timedelta]:
+    """Return for how long the reconciler has watched each host be silent, up to this check.
+
+    `counted` is the result of the previous check, which was `step` ago.
+    """
+    step = min(step, SUSPENSION_THRESHOLD)
+    return {host: counted[host] + step if host in counted else NO_TIME for host in silent}
 
 
 def _may_start_second_copy(node: ManagedNode, desired: ExpandedShape) -> bool:

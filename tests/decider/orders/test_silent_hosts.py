@@ -5,7 +5,11 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.decider.orders.silent_hosts import count_silence
+from cluster_reconciler.decider.orders.silent_hosts import (
+    WARN_AFTER,
+    count_host_silence,
+    count_silence,
+)
 from cluster_reconciler.messages import DesiredNodeShape
 from tests.kits.decider.lives_kit import World, gang, job, service
 
@@ -94,3 +98,17 @@ def test_a_job_that_has_succeeded_or_is_cancelled_does_not_run_again(end):
         world.order("cancel", "g-0")
 
     assert checks.due_within(11 * MINUTE) == {}
+
+
+def test_only_the_silence_that_the_reconciler_has_watched_counts_for_the_warning():
+    night = timedelta(hours=9)
+
+    # when the computer wakes up, and finds one host silent as before, and another newly silent
+    watched = count_host_silence({"old": SECOND, "back": SECOND}, ["old", "new"], night)
+
+    # then
+    assert watched.keys() == {"old", "new"}
+    assert watched["new"] < SECOND < watched["old"] < WARN_AFTER
+    for _ in range(10):
+        watched = count_host_silence(watched, ["new"], SECOND)
+    assert watched == {"new": WARN_AFTER}

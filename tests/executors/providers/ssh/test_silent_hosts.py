@@ -148,3 +148,20 @@ def test_a_job_moves_off_a_host_that_drops_each_connection(user, lab, clock):
 
     # then
     until(lambda: starts(lab) == [1, 1], lambda: user("status"))
+
+
+def test_a_connection_that_is_back_at_once_brings_no_advice_to_give_the_host_up(user, lab, clock):
+    # given
+    host = lab.host()
+    write_project(user.folder, lab, {"job": JOB})
+    user("up -d")
+    until((host.home / "starts").exists, "the job runs")
+
+    # when
+    mend = cut_off(lab, host)
+    until(lambda: user.json("status")["silent_hosts"], "the reconciler has seen the silence")
+    said = user("events")
+    mend()
+
+    # then
+    assert "may still run" not in said
