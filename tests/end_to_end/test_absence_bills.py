@@ -4,10 +4,13 @@ Run with `-s` to see the figures in docs/reference/costs.md.
 """
 
 import json
+import os
 import re
+from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
 from tests.kits.cli.reconciler_clock import ReconcilerClock
 from tests.kits.clouds.rented_job import (
@@ -54,7 +57,7 @@ class Absence:
         end_reconciler(cloud.project)
         self._left_at, self._before, self._job_runs = self._box.paused_uptime, cloud.cost(), True
         self.most = amount("an absence costs at most $", self.quote)
-        self.disk_per_day = amount("its disk costs $ a day until", self.quote)
+        self.disk_per_day = amount("once it has stopped, its disk costs $ a day until", self.quote)
 
     def finish_job(self):
         self._box.run("echo 0 >/run/code")
@@ -136,6 +139,26 @@ def test_an_absence_costs_no_more_than_the_quote_says(cloud, clock, market, job)
         assert "should have destroyed themselves by now" in words(project.run("ps")[1])
 
 
+@pytest.mark.server
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
+def test_ps_counts_down_and_says_when_a_machine_that_cannot_stop_loses_its_result(cloud, clock):
+    Absence(cloud, clock, SPOT)
+    (run,) = json.loads(cloud.project.run("ps", "--json")[1].splitlines()[0])["runs"]
+
+    # when the reconciler last touched its lock 100 hours ago
+    lock = RunFolder(Path(run["folder"])).lock
+    left_at = lock.stat().st_mtime - 100 * HOUR
+    os.utime(lock, (left_at, left_at))
+
+    # then
+    for verb in "ps", "status":
+        said = words(cloud.project.run(verb)[1])
+        assert "until they destroy themselves, in 44h at the latest" in said
+        assert "a result that is not fetched is lost at most 72h after its job" in said
+        assert "up to $" in said
+
+
 def assert_named_until_fetched(cloud):
     name = f"worker-0 (machine {cloud.machines()[0].id}) stays rented until its result is fetched"
     for verb in "status", "ps":
@@ -181,6 +204,7 @@ def test_ps_names_a_stopped_machine_that_a_running_reconciler_cannot_start(cloud
 
     shown = f"waits for stopped machines to start: worker-0 (machine {rental.id}) stays rented"
     project.until(lambda: shown in words(project.run("ps")[1]), "`ps` names the machine")
+    assert "is fetched; its disk costs $" in words(project.run("ps")[1])
     assert f"stopped machine {rental.id}" in words(project.run("status")[1])
 
 

@@ -116,7 +116,7 @@ def ps_warnings(runs: Sequence[RunInfo]) -> Iterator[str]:
         if (
             run.pid is None
             and not run.ended_at
-            and (bills := costs.unattended_charges_text(run.spend))
+            and (bills := costs.unattended_charges_text(run.spend, finishes_jobs=run.finishes_jobs))
         ):
             yield f"run {run.name} has no reconciler: {bills}; {_how_to_end_charges(run)}"
         elif run.pid is not None and run.left:
@@ -179,7 +179,8 @@ def _cost_cells(spend: SpendView | None) -> tuple[str | None, str | None]:
     if spend is None or not costs.has_cost_or_budget(spend):
         return None, None
     limit = "" if spend.budget_total is None else f" of {dollars(spend.budget_total)}"
-    return dollars(spend.per_hour) + ("+?" if spend.unpriced else ""), dollars(spend.total) + limit
+    spent = "up to " * costs.is_upper_bound(spend) + dollars(spend.total) + limit
+    return dollars(spend.per_hour) + ("+?" if spend.unpriced else ""), spent
 
 
 def cost_lines(status: RunStatus) -> list[str]:

@@ -121,7 +121,7 @@ def test_declining_to_rent_machines_creates_neither_a_machine_nor_a_run(
     code, shown = shop.asked(line, answer)
 
     assert (code, shop.orders, active_run_folders()) == (expected, 0, [])
-    assert "budget: none" in shown
+    assert "budget: none, so nothing limits the bill while a reconciler runs" in shown
     assert "never end by themselves, so nothing limits what an absence costs" in shown
 
 
@@ -571,6 +571,7 @@ def test_ps_command_caps_the_estimated_spend_at_the_budget_when_the_reconciler_i
     said = user("status", 1)
     assert "should have destroyed themselves by now" in said
     assert "its nodes" not in said
+    assert "up to $6.00 of $6.00" in said and "up to $6.00 of $6.00" in user("ps")
 
 
 @pytest.mark.process
