@@ -235,7 +235,7 @@ def test_ps_warns_of_the_machines_in_a_programs_state_file_while_that_program_is
 
     said = warning()
 
-    assert f"w-0 (machine {machine.id}); stopped, its disk costs $" in said
+    assert f"w-0 (machine {machine.id}); once it has stopped, its disk costs $" in said
     assert "start the program again" in said and f"delete {store} and" in said
     assert len(cloud.fake.calls("list")) == listings
 
