@@ -239,6 +239,8 @@ def test_a_result_superseded_by_a_rerun_is_listed_but_excluded_from_averages(use
 
     assert column(all_results(sort="loss"), "state") == ["superseded"] * 2 + ["succeeded"] * 2
     assert column(all_results(mean_over=["seed", "command"]), "loss") == [41.5]
+    noted = column(all_results(sort="loss").with_moves_as_notes(), "note")
+    assert ["moved to" in (note or "") for note in noted] == [True, True, False, False]
 
 
 @pytest.mark.process
