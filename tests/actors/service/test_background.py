@@ -18,6 +18,7 @@ from cluster_reconciler import (
     collect_garbage,
     connect,
     list_runs,
+    up,
 )
 from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
@@ -250,3 +251,31 @@ def test_a_local_service_can_be_left_only_on_a_controller(user, monkeypatch):
 
         assert connect().wait_can_leave().leaving.safe == "now"
         assert "you can leave now: the controller" in user("status")
+
+
+@pytest.mark.process
+def test_a_takeover_names_the_running_jobs_that_an_edit_restarts(user):
+    # given
+    job = 'command = "sleep 300"\nrestart = "on-failure"\n'
+    shape = f'name = "job"\n[groups.a]\n{job}[groups.b]\n{job}'
+    Path("cluster.toml").write_text(shape)
+    user("up -d")
+    until(lambda: {node.state for node in connect().status().nodes} == {"running"})
+    user.kill()
+
+    # when
+    Path("cluster.toml").write_text(shape.replace("300", "301", 1))
+    said = " ".join(user("up -d").split())
+
+    # then
+    assert "2 kept; the edit restarts 1 job that had begun: a-0 " in said
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("user")
+def test_the_job_runs_when_the_function_up_returns():
+    Path("cluster.toml").write_text('[groups.a]\ncommand = "sleep 300"\nrestart = "on-failure"')
+
+    status = up().status()
+
+    assert [node.state for node in status.nodes] == ["running"]
