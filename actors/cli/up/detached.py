@@ -262,7 +262,7 @@ class _DetachedStartTerminal:
         """Say that the run is already active, and that an edited file or new options are unused."""
         options = self._options
         record = last.record
-        where = "" if run.background else ", in a terminal"
+        where = "" if run.background else ", started without -d"
         where = ", a Python program" if record and record.program else where
         keeper = "Slurm runs its reconciler" if run.next_pass else f"process {run.pid}{where}"
         self._inform(printable(f"run {run.name} is up already ({keeper})"))

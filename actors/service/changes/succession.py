@@ -26,7 +26,7 @@ def why_reconciler_cannot_restart(folder: RunFolder) -> str:
             "which leaves the nodes running"
         )
     return (
-        "the reconciler runs in a terminal, not in the background; end it there, "
+        "the reconciler was started without -d; end the run with Ctrl-C or `down`, "
         "and start it again with `up -d`, adding --resume to keep the results of jobs"
     )
 

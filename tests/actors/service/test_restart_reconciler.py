@@ -149,7 +149,7 @@ def test_a_start_that_fails_after_the_old_reconciler_has_ended_names_the_way_out
 
 
 @pytest.mark.parametrize(
-    ("line", "cause"), [("up", "in a terminal"), ("up --service", "its service manager")]
+    ("line", "cause"), [("up", "without -d"), ("up --service", "its service manager")]
 )
 def test_a_reconciler_that_is_not_detached_is_refused(user, shop, line, cause):
     user.write()
