@@ -36,7 +36,7 @@ def make_provider(
     entry: ProviderEntry,
     file: str,
     run_name: str,
-    unattended: timedelta,
+    unattended: timedelta | None,
     finishes_jobs: bool = False,
     *,
     owner: str = "",
@@ -45,7 +45,7 @@ def make_provider(
 ) -> Provider:
     """Create a provider from `entry`, the `[providers.NAME]` table of the configuration `file`.
 
-    `unattended` is how long its nodes may keep running without a reconciler.
+    `unattended` is how long its nodes may keep running without a reconciler, if the file says.
 
     Raises ProviderError on failure, with secrets redacted.  The message names the table, unless
     `names_table` is False or this is the default provider.
@@ -112,8 +112,12 @@ def load_plug_in(path: str, request: ProviderRequest) -> Provider:
         parameters = inspect.signature(make).parameters
     is_whole = hasattr(make, "create_lease")
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
-    for key in {"unattended", "finishes_jobs"}.intersection(parameters or ()):
-        arguments.setdefault(key, getattr(request, key))
+    alone = {
+        "unattended": request.unattended or timedelta(0),
+        "finishes_jobs": request.finishes_jobs,
+    }
+    for key in alone.keys() & (parameters or ()):
+        arguments.setdefault(key, alone[key])
     if parameters is not None:
         _check_plug_in_arguments(kind, parameters, arguments)
     with _wrap_plug_in_errors(f"{kind} could not be made", secrets):
