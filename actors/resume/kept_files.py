@@ -21,6 +21,7 @@ from cluster_reconciler.actors.records.start_files import copy_listings_and_patc
 from cluster_reconciler.actors.records.writer import read_start_record_id
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.keeping import ReuseCandidate
+from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
@@ -204,7 +205,8 @@ class ReusedFilesInstaller:
 
     def copy_logs(self, jobs: Iterable[JobRecord], folder: RunFolder) -> None:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
-        own = (past for past in ended_runs(folder) if past.origin().name in {self._loaded.name, ""})
+        names = {self._loaded.name, "", str(DEFAULT_RUN)}
+        own = (past for past in ended_runs(folder) if past.origin().name in names)
         archived = {read_start_record_id(past.store): past.path for past in own}
         beside_records: dict[tuple[str, str], list[Path]] = {}
         for job in jobs:

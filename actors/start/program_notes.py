@@ -23,6 +23,8 @@ class ProgramStartSettings(Struct, frozen=True):
     """The shape file of `Cluster.from_file`, by which the next start notices a move."""
     inode: int = 0
     """The inode of that file's directory."""
+    is_store_implicit: bool = False
+    """Whether the program asked for no state file, so that the file only serves to collect jobs."""
 
 
 def read_program_settings(folder: RunFolder) -> ProgramStartSettings:

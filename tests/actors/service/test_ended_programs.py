@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,12 @@ from cluster_reconciler import (
     Cluster,
     ClusterShape,
     Group,
+    JobsFailed,
     MachinesProvider,
     ProcessProvider,
     collect_garbage,
     list_runs,
+    load_shape,
 )
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
@@ -117,6 +120,134 @@ def test_another_program_with_the_default_id_does_not_remove_a_job_that_finishes
     with program(start + f"cluster.wait_finished({DEADLINE_S}); cluster.close()") as again:
         assert again.wait(DEADLINE_S) == 0
     assert Path("began").read_text() == "\n"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("serve", ["'night'", "True"])
+@pytest.mark.parametrize("end", ["", "os._exit(0)"])
+def test_a_served_program_that_got_its_results_runs_its_jobs_again(user, serve, end):
+    # given a program that has seen its job end, but has not closed its cluster
+    text = f"""
+job = Group("job", copy="code", command="cp version out", outputs=["out"])
+cluster = Cluster.start(ClusterShape(groups=[job]), providers=[ProcessProvider()], serve={serve})
+cluster.wait_finished({DEADLINE_S})
+{end}
+"""
+    Path("code").mkdir()
+    for version in "123":
+        # when it is started again after an edit
+        Path("code/version").write_text(version)
+        with program(text) as process:
+            assert process.wait(DEADLINE_S) == 0
+
+        # then the result is that of the new code
+        assert Path("outputs/job-0/out").read_text() == version
+
+
+@pytest.mark.process
+def test_a_served_program_that_saw_a_step_fail_tries_that_step_again(user):
+    steps = [
+        Group("first", command=f"test -e {os.getcwd()}/fixed", restart="never"),
+        Group("second", command="true", restart="never", after=["first"]),
+    ]
+    start = partial(Cluster.start, ClusterShape(groups=steps), serve="night")
+    with start(providers=[ProcessProvider()]) as cluster:
+        with pytest.raises(JobsFailed):
+            cluster.wait_finished(DEADLINE_S)
+        cluster.close(drain=False)
+
+    Path("fixed").touch()
+
+    with start(providers=[ProcessProvider()]) as cluster:
+        assert cluster.wait_finished(DEADLINE_S).counts.succeeded == 2
+
+
+@pytest.mark.process
+def test_a_plain_start_takes_over_the_results_in_a_state_file_that_was_asked_for(user):
+    job = Group("job", command=f"echo >> {os.getcwd()}/began", restart="never")
+    for resume in True, False, False:
+        shape, providers = ClusterShape(groups=[job]), [ProcessProvider()]
+        with Cluster.start(shape, providers=providers, serve="night", resume=resume) as cluster:
+            cluster.wait_finished(DEADLINE_S)
+            cluster.close(drain=False)
+
+    assert Path("began").read_text() == "\n"
+
+
+@pytest.mark.process
+def test_an_unnamed_served_job_spares_the_nodes_that_another_program_has_left(user):
+    def start_service():
+        shape = ClusterShape(groups=[Group("web", command="sleep 1000")])
+        return Cluster.start(shape, providers=[ProcessProvider(unattended=60)], store=Path("a"))
+
+    with start_service() as first:
+        first.wait_converged(DEADLINE_S)
+        first.close(drain=False)
+
+    jobs = ClusterShape(groups=[Group("job", command="true", restart="never")])
+    with Cluster.start(jobs, providers=[ProcessProvider()], serve=True) as other:
+        other.wait_finished(DEADLINE_S)
+
+    with start_service() as again:
+        assert [*again.found.kept] == ["web-0"]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("options", [{}, {"store": Path("run.json")}])
+def test_an_unnamed_served_run_with_jobs_goes_by_the_id_in_its_shape(user, options):
+    jobs = ClusterShape(groups=[Group("job", command="echo hello", restart="never")])
+    with Cluster.start(jobs, providers=[ProcessProvider()], serve=True, **options) as cluster:
+        cluster.wait_finished(DEADLINE_S)
+
+        assert [run.name for run in list_runs()] == ["1"]
+        assert "job" in user("status --run 1")
+
+    assert "hello" in user("logs --run 1")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("options", ["", "serve=True", "resume=True"])
+def test_a_program_collects_its_job_after_its_folder_was_renamed(user, options):
+    # given a program that is killed while its job runs
+    text = f"""{JOB}
+os.chdir("old" if os.path.exists("old") else "new")
+shape = ClusterShape(groups=[Group("job", command=command, outputs=["out"])])
+cluster = Cluster.start(shape, providers=[ProcessProvider()], store=Path("run.json"), {options})
+"""
+    Path("old").mkdir()
+    with program(text + "threading.Event().wait()"):
+        until(Path("began").exists, "the job begins")
+
+    # when its folder is renamed, and it is started again
+    Path("old").rename("new")
+    Path("go").touch()
+    with program(text + f"cluster.wait_finished({DEADLINE_S}); cluster.close()") as again:
+        assert again.wait(DEADLINE_S) == 0
+
+    # then it has the result of the only try
+    assert Path("new/outputs/job-0/out").read_text() == "7\n"
+    assert Path("began").read_text() == "\n"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("setting", "options", "finishes"),
+    [
+        ("", {"store": Path("run.json")}, True),
+        ("", {}, False),
+        ("unattended = 0", {"store": Path("run.json")}, False),
+        ("unattended = 60", {"store": Path("run.json")}, False),
+    ],
+)
+def test_the_providers_of_a_file_follow_the_default_unless_it_sets_unattended(
+    user, setting, options, finishes
+):
+    Path("job.toml").write_text(f'{setting}\n[groups.job]\ncommand = "true"\nrestart = "never"')
+    file = load_shape("job.toml")
+    providers = file.make_providers()
+
+    with Cluster.start(file.shape, providers=providers, **options):
+        assert [provider.finishes_jobs for provider in providers] == [finishes]
 
 
 KILLED_IN_DRAIN = """
