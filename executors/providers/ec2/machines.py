@@ -131,8 +131,8 @@ class Ec2Machines:
         self._destroyed: dict[str, float] = {}
         self._empty_since: dict[str, float] = {}
         """The time since which every lookup of an instance by its id has had an empty answer."""
-        self._lists_any = False
-        """Whether the latest listing has shown any instance."""
+        self._listed: set[str] = set()
+        """The ids of the instances in the latest listing."""
         self._unconfirmed: dict[str, _InstanceRequest] = {}
         self._no_quota: dict[tuple[str, bool], _QuotaRefusal] = {}
 
@@ -329,7 +329,7 @@ class Ec2Machines:
             ):
                 self._seen[name] = instance
                 listed.append(self._to_machine(instance))
-        self._lists_any = bool(listed)
+        self._listed = {entry.id for entry in listed}
         return listed
 
     def _find_missed_instances(
@@ -558,7 +558,7 @@ class Ec2Machines:
         """Return whether EC2, asked for this id, says that the instance has ended or is unknown.
 
         About an hour after an instance has ended, EC2 gives an empty answer instead of an error.  A
-        fault of the service looks the same, so that answer counts only if EC2 lists other
+        fault of the service looks the same, so that answer counts only if EC2 lists only other
         instances, or after `FORGOTTEN_S`.
         """
         try:
@@ -572,7 +572,8 @@ class Ec2Machines:
             self._empty_since.pop(machine, None)
             return _instance_state(found[0]) in _ENDED
         since = self._empty_since.setdefault(machine, monotonic())
-        counts = self._lists_any or monotonic() >= since + FORGOTTEN_S
+        lists_others = bool(self._listed) and machine not in self._listed
+        counts = lists_others or monotonic() >= since + FORGOTTEN_S
         return counts and self._is_absence_final(machine)
 
     def _is_absence_final(self, machine: str) -> bool:
