@@ -27,11 +27,12 @@ def left_machine_warnings() -> Iterator[str]:
 
 
 def _describe_machines(stored: Stored, provider: str) -> str:
-    """Name the provider's machines, with the price of the disks that they keep.  May return ""."""
+    """Name the provider's rented machines, with the price of their kept disks.  May return ""."""
     names, prices = [], []
     for entry in stored.attempts:
         is_own_machine = not (entry.life and entry.life.place)
-        if entry.lease and is_own_machine and stored.specs[entry.spec].provider == provider:
+        is_there = is_own_machine and stored.specs[entry.spec].provider == provider
+        if entry.lease and entry.lease.metadata.is_rented and is_there:
             names.append(f"{entry.node} (machine {entry.lease.lease_id})")
             if entry.stopped_price is not None:
                 prices.append(entry.stopped_price)

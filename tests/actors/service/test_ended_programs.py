@@ -22,6 +22,7 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
+from cluster_reconciler.executors.providers.state_dir import RENTALS, default_state_dir
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.vast_kit import project_at_vast
@@ -38,6 +39,7 @@ command = f"echo >> {here}/began; until [ -e {here}/go ]; do sleep 0.05; done; e
 job = Group("job", command=f"{command}; touch {here}/ended", outputs=["out"])
 shape = ClusterShape(groups=[job])
 """
+JOB_FILE = "Path('job.toml').write_text(f'[groups.job]\\ncommand = \"{command}; touch {here}/ended\"\\noutputs = [\"out\"]')"
 
 
 @contextmanager
@@ -64,8 +66,7 @@ def program(text, **options):
 )
 def test_a_job_of_a_stored_run_finishes_after_its_program_is_killed(user, start):
     # given a program that is killed while its job runs
-    file = "Path('job.toml').write_text(f'[groups.job]\\ncommand = \"{command}; touch {here}/ended\"\\noutputs = [\"out\"]')"
-    text = f"{JOB}{file}\ncluster = {start}\n"
+    text = f"{JOB}{JOB_FILE}\ncluster = {start}\n"
     with program(text + "threading.Event().wait()"):
         until(Path("began").exists, "the job begins")
 
@@ -248,6 +249,39 @@ def test_the_providers_of_a_file_follow_the_default_unless_it_sets_unattended(
 
     with Cluster.start(file.shape, providers=providers, **options):
         assert [provider.finishes_jobs for provider in providers] == [finishes]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "start",
+    [
+        "Cluster.start(shape, providers=[ProcessProvider()], store=Path('run.json'))",
+        "Cluster.from_file('job.toml', store=Path('run.json'))",
+    ],
+)
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_gc_spares_the_result_of_a_killed_program_while_its_state_file_exists(user, start, is_kept):
+    # given a job that has ended after its program was killed
+    text = f"{JOB}{JOB_FILE}\ncluster = {start}\n"
+    with program(text + "threading.Event().wait()"):
+        until(Path("began").exists, "the job begins")
+    Path("go").touch()
+    until(Path("ended").exists, "the job ends")
+
+    # when `gc` runs, then it names the state file
+    assert "run.json" in user("gc --yes", 1)
+
+    # and the program can collect the result, or else `gc` removes it once that file is deleted
+    if is_kept:
+        with program(text + f"cluster.wait_finished({DEADLINE_S}); cluster.close()") as again:
+            assert again.wait(DEADLINE_S) == 0
+        assert [path.read_text() for path in Path("outputs").rglob("out")] == ["7\n"]
+        assert Path("began").read_text() == "\n"
+    else:
+        for file in "run.json", "run.json.changes":
+            Path(file).unlink(missing_ok=True)
+        assert "job-0" in user("gc --yes")
+    assert not os.listdir(default_state_dir() / RENTALS)
 
 
 KILLED_IN_DRAIN = """
