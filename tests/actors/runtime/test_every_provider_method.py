@@ -517,7 +517,7 @@ CASES = {
     **dict.fromkeys(["send_notices_to", "pin_images_in", "limit_stop_time"], Caller(start)),
     **dict.fromkeys(["watch_avoided_hosts", "watch_demand", "watch_spending"], Caller(start)),
     "finishes_jobs": Caller(start_with_a_list),
-    **dict.fromkeys(["expect", "noted_turn"], Caller(take_over)),
+    **dict.fromkeys(["expect", "noted_turn", "doubts_loss"], Caller(take_over)),
     "ends_after": Caller(take_over_a_vanished_rental),
     "left_alone": Caller(take_over_a_vanished_rental_without_a_limit),
     "image_of": Caller(look_for_edits),
