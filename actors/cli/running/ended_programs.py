@@ -10,14 +10,19 @@ from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.executors.support.text import join_first_few
 
 
-def left_machine_warnings() -> Iterator[str]:
-    """Yield a warning for each such state file and provider.  This calls no provider."""
+def left_machine_warnings(run_id: int | None = None) -> Iterator[str]:
+    """Yield a warning for each such state file and provider.  This calls no provider.
+
+    With `run_id`, consider only that run.
+    """
     places = {(note.store, note.provider) for note in notes_awaiting_a_takeover()}
     for store, provider in sorted(places):
         # Skip an unusable state file.  Its machines are orphans, which `gc` finds.
         with suppress(StoreRefused, OSError):
             stored = RunStore(Path(store)).read()
-            if stored and (machines := _describe_machines(stored, provider)):
+            if stored is None or run_id not in {None, stored.shape.run_id}:
+                continue
+            if machines := _describe_machines(stored, provider):
                 yield (
                     f"an ended Python program has left machines at provider {provider}, which may "
                     f"hold results and still bill: {machines}. To fetch the results, start the "

@@ -123,6 +123,10 @@ def _print_results(status: RunStatus, options: Options, output: Output) -> None:
 def _print_rerun_hint(status: RunStatus, output: Output) -> None:
     """Suggest the command that runs the failed jobs again, such as `up --resume`."""
     run = status.run
+    if left := tables.killed_program_warnings(run):
+        # Only the program has the state file.  `up` would run the jobs again.
+        output.inform_escaped(*left)
+        return
     folder = locate_run_files(status.run)
     can_restore = bool(run.file) and _would_revert_restore_results(folder)
     mode = Mode.STALE if can_restore else Mode.RESUME

@@ -138,12 +138,17 @@ def _how_to_end_charges(run: RunInfo) -> str:
     return down
 
 
-def ended_program_warnings() -> Iterator[str]:
-    """Yield the warnings of `ps` about rented machines that Python programs have left."""
+def ended_program_warnings(run_id: int | None = None) -> Iterator[str]:
+    """Yield warnings about rented machines that Python programs have left, of one run or of all."""
     if any((default_state_dir() / RENTALS).glob("*.json")):
         from cluster_reconciler.actors.cli.running import ended_programs  # noqa: PLC0415  # slow
 
-        yield from ended_programs.left_machine_warnings()
+        yield from ended_programs.left_machine_warnings(run_id)
+
+
+def killed_program_warnings(run: RunInfo) -> list[str]:
+    """Return the warnings for a run that looks ended, but whose program has left machines."""
+    return [*ended_program_warnings(run.run_id)] if run.state == "ended" and run.run_id else []
 
 
 def older_runs_hint() -> Iterator[str]:
