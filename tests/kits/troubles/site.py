@@ -50,6 +50,9 @@ class Site(ExitStack):
     uses_python = True
     """Whether the provider has the setting `python`, through which the stage steers machines."""
 
+    starts_jobs_alone = False
+    """Whether a machine can begin the command without a reconciler."""
+
     taken_cause = ""
     """A regular expression for what the user is told after `take`."""
 

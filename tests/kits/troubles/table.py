@@ -85,7 +85,7 @@ def an_outage_during_the_upload_uses_no_try(site):
 
     with site.outage():
         site.stage.release("upload")
-        if getattr(site, "starts_jobs_alone", False):
+        if site.starts_jobs_alone:
             site.until(lambda: site.failures() or "may still run" in site.said(), "it is noticed")
         else:
             site.until_failures(1)
