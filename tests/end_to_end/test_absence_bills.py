@@ -200,10 +200,14 @@ def test_ps_names_a_stopped_machine_that_a_running_reconciler_cannot_start(cloud
 
     project.up()
     project.until(lambda: rental.status == "scheduling", "its start is asked for")
-    clock.advance(125)
+
+    def ps_two_minutes_later():
+        # The wait counts from the machine's first answer, which may come after the first step.
+        clock.advance(125)
+        return words(project.run("ps")[1])
 
     shown = f"waits for stopped machines to start: worker-0 (machine {rental.id}) stays rented"
-    project.until(lambda: shown in words(project.run("ps")[1]), "`ps` names the machine")
+    project.until(lambda: shown in ps_two_minutes_later(), "`ps` names the machine")
     assert "is fetched; its disk costs $" in words(project.run("ps")[1])
     assert f"stopped machine {rental.id}" in words(project.run("status")[1])
 
