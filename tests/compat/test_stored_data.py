@@ -305,6 +305,7 @@ def test_a_killed_grid_of_682aad3_goes_on(project):
     assert (found["name"], found["pid"], found["finishes_jobs"]) == ("grid", None, True)
     assert cells(project) == DONE
     project.write("app/code", "edited")
+    project.take_over_lost_machines("wait --timeout 1s", code=4)
     project.ask("wait")
     assert cells(project) == DONE | {"trial-2": ("1e-3", "first first")}
     assert (project.lines("ran"), project.lines("outputs/best-0/all")) == (["1e-3"], ["first"] * 4)
@@ -370,7 +371,8 @@ def test_a_killed_sweep_of_9567853_goes_on(project):
     """`store.json` 6 and `run.json` 4. Its two machines are lost, and it remembers `--provider`."""
     project.use_sweep("")
     project.restore("killed_sweep.json")
-    status = project.one("up -d", "status")
+    project.take_over_lost_machines("up -d")
+    status = project.one("status", "status")
     assert {group["provider"] for group in status["groups"]} == {"shop"}
     finish_the_steered_sweep(project)
     assert sorted(project.lines("ran")) == ["1e-2", "1e-3", "1e-5"], "a success was repeated"

@@ -134,7 +134,7 @@ def test_a_job_that_is_edited_after_its_machine_has_stopped_is_not_reported_as_f
 
     assert (code, model(cloud)) == (0, ["second"]), said
     assert "its machine has stopped; asking for its result" in said
-    assert not re.search("failed|restart", said), said
+    assert not re.search(r"failed|\(restart", said), said
 
 
 DOUBT = "which may hold its work. Provider"

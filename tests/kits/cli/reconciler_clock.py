@@ -32,6 +32,8 @@ def adapt(module):
         module.FIRST_WAIT = module.LONGEST_WAIT = datetime.timedelta(seconds={poll_s})
     elif name.endswith(".machines.timers"):
         module.time = types.SimpleNamespace(time=lambda: time.time() + ahead())
+    elif name.endswith(".remote.clock") and os.path.exists({remote!r}):
+        module.WaitingClock.monotonic = lambda _: time.monotonic() + ahead()
     elif name.endswith(".decider.standstill") and os.path.exists({awake!r}):
         module.SUSPENSION_THRESHOLD = datetime.timedelta.max
 
@@ -61,9 +63,9 @@ class ReconcilerClock:
 
     def __init__(self, folder):
         self.folder, self._file, self._awake = folder, folder / "offset", folder / "awake"
-        self.source = _SOURCE.format(
-            file=str(self._file), awake=str(self._awake), dated=_DATED, poll_s=10 * POLL_S
-        )
+        self._remote = folder / "remote"
+        files = {"file": str(self._file), "awake": str(self._awake), "remote": str(self._remote)}
+        self.source = _SOURCE.format(**files, dated=_DATED, poll_s=10 * POLL_S)
         folder.mkdir()
         self._file.touch()
         (folder / "sitecustomize.py").write_text(self.source)
@@ -71,6 +73,10 @@ class ReconcilerClock:
     def stay_awake(self):
         """Keep the reconcilers that start from now on from taking a step for a suspended laptop."""
         self._awake.touch()
+
+    def step_remote_providers(self):
+        """Let the remote providers of the reconcilers that start from now on follow the steps."""
+        self._remote.touch()
 
     def time(self):
         return time.time() + self._file.stat().st_size
