@@ -220,7 +220,7 @@ def test_a_job_whose_container_was_killed_while_no_reconciler_ran_resumes_from_i
     project.up()
 
     assert project.process.wait(DEADLINE_S) == 0
-    assert "ran out of memory" in project.said()
+    assert "ran out of memory" in project.said(), project.said()
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
 
