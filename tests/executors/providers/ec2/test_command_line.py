@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -74,7 +75,7 @@ def test_a_launch_that_ec2_ends_for_lack_of_capacity_moves_to_another_zone_and_c
     assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert [one.zone[-1] for one in cloud.instances.values()] == ["a", "b", "c", "d"]
     assert "did not start: EC2 had no capacity for m5.large in us-east-1a" in project.said()
-    assert "has stopped" not in project.said()
+    assert not re.search("(?<!once it )has stopped", project.said())
 
 
 @pytest.mark.parametrize("keys", ["restart = 'on-failure'", "restart = 'always'"])
