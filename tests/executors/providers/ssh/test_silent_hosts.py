@@ -92,7 +92,7 @@ def test_a_job_moves_after_ten_minutes_and_its_old_copy_ends_when_the_host_retur
     # given
     mend = start_and_cut_off(user, lab)
     old, new = lab.hosts
-    assert "another host has answered for 10m" in " ".join(user("status").split())
+    assert "after 10m, a job moves to a free slot" in " ".join(user("status").split())
     clock.pass_minutes(5)
     assert starts(lab) == [1, 0]
 
