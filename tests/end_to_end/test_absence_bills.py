@@ -197,6 +197,7 @@ def test_ps_names_a_stopped_machine_that_a_running_reconciler_cannot_start(cloud
     absence.bill_after(NIGHT)
     (rental,) = cloud.machines()
     cloud.fake.gpus_taken.add(rental.id)
+    clock.stay_awake()
 
     project.up()
     project.until(lambda: rental.status == "scheduling", "its start is asked for")
