@@ -145,7 +145,12 @@ def a_job_runs_again_if_its_machine_is_taken_during_the_fetch(site):
 def a_result_is_fetched_from_a_machine_that_stops_and_returns(site):
     # A spot machine that has stopped is not started again.
     site.group.pop("spot", None)
-    start_and_hold(site, "fetch", retries=3)
+    # Hold the command until the first login, or a job that starts by itself could end before it.
+    site.stage.offer_ticket("fetch")
+    start_and_hold(site, "command", retries=3)
+    site.until(lambda: " ready: " in site.said(), "the reconciler sees the job run")
+    site.stage.release("command")
+    site.until_held("fetch")
 
     with site.stop() as cause:
         site.stage.release("fetch")
