@@ -72,7 +72,7 @@ def test_even_the_plainest_run_is_stored_in_the_present_formats(user):
     [records] = user.folder.glob("outputs/.results/*.jsonl")
     record = json.loads((folder.path / "run.json").read_text())
     assert (record["version"], record["name"], "record" in record) == (6, "job", False)
-    assert json.loads(folder.store.read_text())["version"] == 11
+    assert json.loads(folder.store.read_text())["version"] == 12
     user("down")
     assert {json.loads(line)["version"] for line in records.read_text().splitlines()} == {4}
 
