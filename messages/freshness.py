@@ -800,7 +800,10 @@ def _task_verdicts(
 
 
 def _missing_required_outputs(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]:
-    """Return the outputs that a successful job lacks, but that `require_outputs` now requires."""
+    """Return the outputs that a successful job lacks, but that `require_outputs` now requires.
+
+    The default does not count, so that it makes no result of an earlier release stale.
+    """
     if lifecycle is None or not lifecycle.require_outputs:
         return ()
     if success.outputs and not (success.missing_outputs or success.unwritten_outputs):

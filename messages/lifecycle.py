@@ -49,6 +49,8 @@ RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
 WRITTEN = "written"
 """The value of `require_outputs` with which only files that a try has written count."""
+_HYDRA_FOLDER = "hydra-job"
+"""The output that the launcher for Hydra adds.  It stays empty if Hydra's logging is turned off."""
 
 TRIALS_MIN = 3
 """How many trials must have reached a rung before any is pruned there."""
@@ -185,8 +187,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The variables of the `matrix` whose values name a file or folder that belongs to the row."""
     row_folder: str = ""
     """The absolute local path at which those values begin.  `Group` and the loader fill it in."""
-    require_outputs: bool | Literal["written"] = False
-    """Whether a job that exits with 0 has failed if it lacks its results.  See `lacking`."""
+    require_outputs: bool | Literal["written"] | None = None
+    """Whether a job that exits with 0 has failed if it lacks its results.  None is not False; see
+    `required_outputs`.
+    """
     max_failures: int | None = None
     """How many of the group's tasks may fail for good before no further one begins."""
     install: tuple[str, ...] = ()
@@ -305,16 +309,29 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return tuple(filter(None, (self.summary, *self.checkpoints)))
 
     @property
-    def required_outputs(self) -> tuple[str, ...]:
-        """Return the output paths that are checked if `require_outputs` is set: the job's main
-        results, or all `outputs` if there are no main results.
+    def checked_outputs(self) -> tuple[str, ...]:
+        """Return the output paths of which a fetch reports whether the job has written them: the
+        job's main results, or all `outputs` if there are no main results.
         """
         return self.main_outputs or self.outputs
 
     @property
+    def required_outputs(self) -> tuple[str, ...]:
+        """Return the output paths without which a job that exits with 0 has failed.
+
+        The job must write them, unless `require_outputs` is true, with which they need only exist.
+        By default, globs and checkpoints are not required.
+        """
+        if self.require_outputs is not None:
+            return self.checked_outputs if self.require_outputs else ()
+        optional = (*self.checkpoints, _HYDRA_FOLDER)
+        plain = filter(_is_literal_path, self.checked_outputs if self.is_job else ())
+        return tuple(path for path in plain if path not in optional)
+
+    @property
     def requires_written(self) -> bool:
-        """Return whether a job must write its required outputs itself, so that files that were
-        already there do not count.
+        """Return whether the group says `require_outputs = "written"`.  That is stricter than the
+        default: a fetch leaves out a `workdir`'s old files, and a summary does not fill a folder.
         """
         return self.require_outputs == WRITTEN
 
@@ -327,13 +344,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return tuple(path for path in missing if path not in spellings)
 
     def lacking(self, missing: tuple[str, ...], unwritten: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Return those `missing` outputs that make a job fail if `require_outputs` is set.
+        """Return those `missing` or `unwritten` outputs that make a job fail.
 
-        A glob may match nothing, as long as another required output exists.  `unwritten` are
-        outputs that the job did not write itself, which count as missing if the setting is
-        "written".
+        A glob may match nothing, as long as another required output exists.
         """
-        if self.requires_written:
+        if self.require_outputs is not True:
             missing += unwritten
         required = self.required_outputs
         absent = tuple(path for path in required if path in missing)

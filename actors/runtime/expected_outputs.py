@@ -27,7 +27,7 @@ def expected_outputs_of(
     is_follower = job.together and natural_sort_key(node)[1] > 0
     if is_follower or not job.is_job:
         return origins.RequiredOutputs(())
-    required = job.required_outputs
+    required = job.checked_outputs
     files, origin = _resumed_files_and_origin(life)
     written: tuple[str, ...]
     if origin and _was_job_edited(origin, describe()):
@@ -39,13 +39,19 @@ def expected_outputs_of(
         # happens if the files come from a checkpoint download, or from an older release.
         written = job.checkpoints
     proofs = [path for path in files if any(glob_covers(glob, path) for glob in written)]
+    checkpoints = tuple(glob for glob in job.checkpoints if glob not in required)
+    summaries = (escape(job.summary),) if job.summary and job.main_outputs else ()
+    if job.require_outputs is None:
+        # By default, a summary counts for the folder around it, as a checkpoint does.  An
+        # evaluation may write nothing else.
+        checkpoints, summaries = checkpoints + summaries, ()
     return origins.RequiredOutputs(
         required,
         files,
         job.requires_written,
         carried=tuple(glob for glob in required if any(glob_covers(glob, path) for path in proofs)),
-        summaries=(escape(job.summary),) if job.summary and job.main_outputs else (),
-        checkpoints=tuple(glob for glob in job.checkpoints if glob not in required),
+        summaries=summaries,
+        checkpoints=checkpoints,
     )
 
 

@@ -71,7 +71,7 @@ def has_confirmed_success(task: ManagedNode) -> bool:
     if not life.has_succeeded or life.lacks:
         return False
     return not (
-        lifecycle_of(task).require_outputs
+        lifecycle_of(task).required_outputs
         and (has_unfetched_outputs(task) or life.has_lost_outputs)
     )
 

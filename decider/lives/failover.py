@@ -32,6 +32,7 @@ from cluster_reconciler.decider.lives.failing_providers import (
 )
 from cluster_reconciler.decider.lives.groups import may_fetch_new_checkpoint
 from cluster_reconciler.decider.lives.hosts import STRIKES
+from cluster_reconciler.decider.lives.results import lacking_outputs_text
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
     Backlog,
@@ -119,8 +120,7 @@ def _fail_over(task: ManagedNode, targets: Targets) -> ManagedNode:
         # failed by losing its machine has no such record yet.
         life = with_failure_on_provider(task)
     if life.lacks:
-        reason = f"exited with code 0 without making {', '.join(life.lacks)} (require_outputs)"
-        end = replace(end, result=JobResult.FAILED, reason=reason)
+        end = replace(end, result=JobResult.FAILED, reason=lacking_outputs_text(life))
     revived = replace(
         tries.renew_tries(life),
         end=end,

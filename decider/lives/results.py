@@ -104,13 +104,19 @@ def result_of(life: Life) -> Result:
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     if life.lacks:
-        names = ", ".join(life.lacks)
-        cause = f"exited with code 0 without making {names} (require_outputs)"
-        if type(life.fetch) is Fetched and life.fetch.unwritten:
-            rule = "ignores the summary, and files older than the job or its last edit"
-            cause = f"exited with code 0 without writing to {names} (require_outputs {rule})"
-        return Result(JobResult.FAILED, f"{cause}; correct the command or `outputs`")
+        optional = "write an optional output as a glob, or set `require_outputs = false`"
+        remedy = f"correct the command or `outputs`; {optional}"
+        return Result(JobResult.FAILED, f"{lacking_outputs_text(life)}; {remedy}")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
+
+
+def lacking_outputs_text(life: Life) -> str:
+    """Say which required outputs a job that exited with 0 has not written."""
+    names = ", ".join(life.lacks)
+    if type(life.fetch) is Fetched and set(life.fetch.unwritten or ()).intersection(life.lacks):
+        rule = "files from before the job or its last edit do not count"
+        return f"exited with code 0 without writing to {names} ({rule})"
+    return f"exited with code 0 without making {names}"
 
 
 def _is_still_in_group(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:

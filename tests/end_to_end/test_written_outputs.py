@@ -96,7 +96,7 @@ def test_each_kind_tells_the_work_of_a_try_from_what_was_there(user, request, ca
         until(lambda: "saved" in user("logs typo-0"))
         write(user, group("typo", "true", KEYS), table)
         user("apply --yes")
-        assert "older than the job or its last edit" in user("wait", code=5)
+        assert "from before the job or its last edit" in user("wait", code=5)
 
 
 @pytest.mark.server
@@ -127,7 +127,7 @@ def test_an_old_model_in_a_workdir_is_no_result_and_reaches_no_later_step(user):
 def test_a_stricter_key_makes_exactly_the_successes_stale_that_it_would_fail(user):
     command = f"echo $do >>{user.folder}/ran; echo x >stray.pt; $do out"
     matrix = "matrix.do = ['touch', 'mkdir', 'true']\n"
-    write(user, group("t", command, matrix))
+    write(user, group("t", command, matrix + "require_outputs = false"))
     said = user("up")
     assert "wrote nothing to out" in said
     kept = re.search(r"are kept in (\S*-t-1-\S*);", said)[1]
@@ -145,7 +145,12 @@ def test_a_stricter_key_makes_exactly_the_successes_stale_that_it_would_fail(use
 
 def test_an_empty_output_does_not_make_a_large_one_take_twice_the_room(user):
     command = "mkdir out; head -c 2000000 /dev/urandom >model; stat -c %i model >inode"
-    write(user, group("t", command).replace("['out']", "['out', 'model', 'inode']"))
+    write(
+        user,
+        group("t", command, "require_outputs = true").replace(
+            "['out']", "['out', 'model', 'inode']"
+        ),
+    )
 
     user("up")
 

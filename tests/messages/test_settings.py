@@ -25,7 +25,7 @@ def test_a_new_setting_or_a_new_field_inside_one_is_noticed():
     """The last release would ignore it, unless the state file has a newer `VERSION` by now."""
     known = {BootSpec: 17, Lifecycle: 30, ReadyCheck: 9, ProviderMount: 4, Prune: 6, MatrixFiles: 4}
 
-    assert ({table: len(table.__struct_fields__) for table in known}, VERSION) == (known, 11)
+    assert ({table: len(table.__struct_fields__) for table in known}, VERSION) == (known, 12)
 
 
 def test_a_service_gets_a_lifecycle_only_for_a_setting_that_is_not_auxiliary():

@@ -152,7 +152,7 @@ def test_without_a_host_the_same_lines_are_comments(kind):
 
     service_keys = {"count", "restart_on", "max_unavailable", "env"}
     assert {*group()} <= {"command", "restart", "workdir", *service_keys}
-    keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs|require_outputs) ="
+    keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs) ="
     edited = re.sub(rf"(?m)^# (?={keys})|^(workdir|restart) .*", "", FILE.read_text())
     one_node = edited.replace("count = 2", "count = 1").replace("max_unavailable = 1", "")
     assert tomllib.loads(one_node) == remote
@@ -174,11 +174,11 @@ def test_a_service_with_several_nodes_is_updated_one_node_at_a_time(hosts, most)
 
 
 @pytest.mark.parametrize("hosts", ["", "--host me@a:2222 --host 'gpu[1-2]'"])
-def test_a_job_must_write_all_its_outputs(hosts):
+def test_a_job_lists_its_outputs_and_needs_no_key_to_require_them(hosts):
     init(f"""--job {hosts} --outputs 'a "b"' --outputs 'runs/*.json'""")
 
     assert group()["outputs"] == ['a "b"', "runs/*.json"]
-    assert group()["require_outputs"] == "written"
+    assert "require_outputs" not in FILE.read_text()
     assert main(["validate", "--strict"]) == 0
 
 

@@ -172,10 +172,10 @@ def test_a_dependent_job_gets_a_machine_and_inputs_only_after_its_dependencies_s
 
 
 def test_a_dependent_job_reads_its_inputs_from_where_they_were_actually_saved():
-    world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
-    world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
+    world = World(job("a", 2, outputs=("data*",)), job("b", after=("a",)))
+    world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data*",)), 1)
     world.exit("a-0", "a-1")
-    world.change(job("a", 2, outputs=("data",), outputs_to="/other"), job("b", after=("a",)))
+    world.change(job("a", 2, outputs=("data*",), outputs_to="/other"), job("b", after=("a",)))
 
     world.order("restart", "b")
 

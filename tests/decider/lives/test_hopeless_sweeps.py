@@ -29,26 +29,36 @@ def makes_nothing(world):
 
 
 @pytest.mark.parametrize(
-    ("outputs", "missing", "lacking"),
+    ("outputs", "missing", "by_default", "with_the_key"),
     [
-        ("a b", "b", "b"),
-        ("a b*", "b*", ""),
-        ("a* b*", "a* b*", "a* b*"),
-        ("a b[*]", "b[*]", "b[*]"),
-        ("a saves numbers", "saves numbers", ""),
-        ("a* saves", "a*", "a*"),
-        ("saves", "saves", "saves"),
-        ("numbers", "numbers", "numbers"),
+        ("a b", "b", "b", "b"),
+        ("a b*", "b*", "", ""),
+        ("a* b*", "a* b*", "", "a* b*"),
+        ("a b[*]", "b[*]", "b[*]", "b[*]"),
+        ("a saves numbers", "saves numbers", "", ""),
+        ("a* saves", "a*", "", "a*"),
+        ("saves", "saves", "", "saves"),
+        ("numbers", "numbers", "numbers", "numbers"),
+        ("a hydra-job", "hydra-job", "", "hydra-job"),
     ],
 )
-def test_each_plain_name_and_at_least_one_result_is_required(outputs, missing, lacking):
-    keys = Lifecycle(outputs=tuple(outputs.split()), checkpoints=("saves",), summary="numbers")
+def test_plain_names_are_required_and_the_key_also_asks_for_at_least_one_result(
+    outputs, missing, by_default, with_the_key
+):
+    keys = Lifecycle(
+        "never", outputs=tuple(outputs.split()), checkpoints=("saves",), summary="numbers"
+    )
 
-    assert keys.lacking(tuple(missing.split())) == tuple(lacking.split())
+    lacking = [
+        " ".join(replace(keys, require_outputs=key).lacking(tuple(missing.split())))
+        for key in (None, True, "written", False)
+    ]
+
+    assert lacking == [by_default, with_the_key, with_the_key, ""]
 
 
 def test_a_job_without_its_required_output_fails_for_good_and_no_later_step_runs():
-    world = World(job(outputs=("model.pt",), require_outputs=True), job("h", after=("g",)))
+    world = World(job(outputs=("model.pt",)), job("h", after=("g",)))
     makes_nothing(world)
 
     world.exit("g-0")
@@ -56,6 +66,7 @@ def test_a_job_without_its_required_output_fails_for_good_and_no_later_step_runs
 
     assert states(world) == "failed skipped"
     assert "without making model.pt" in world.status("g-0").verdict
+    assert "as a glob, or set `require_outputs = false`" in world.status("g-0").verdict
     assert len(world.commands()) == len(world.told(EventKind.GIVEN_UP)) == 1
     assert not world.told(EventKind.SUCCEEDED)
 
@@ -65,15 +76,21 @@ def test_a_failure_for_lack_of_outputs_outlasts_the_key():
     makes_nothing(world)
     world.exit("g-0")
 
-    world.change(job(outputs=("a",)))
+    world.change(job(outputs=("a",), require_outputs=False))
 
     assert states(world) == "failed"
 
 
 @pytest.mark.parametrize(
-    ("key", "state", "noted"), [(True, "succeeded", ("a",)), ("written", "failed", ())]
+    ("key", "state", "noted"),
+    [
+        (None, "failed", ()),
+        ("written", "failed", ()),
+        (True, "succeeded", ("a",)),
+        (False, "succeeded", ("a",)),
+    ],
 )
-def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted):
+def test_an_unwritten_output_fails_a_job_unless_the_key_is_a_boolean(key, state, noted):
     world = World(job(outputs=("a",)))
     world.provider.fetch_outputs = lambda *_: Fetched(1, unwritten=("a",))
     world.change(job(outputs=("a",), require_outputs=key))
