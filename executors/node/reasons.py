@@ -57,6 +57,10 @@ INSTALL_IS_FIRST = (
 )
 NOT_BUILT = "could not install "
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
+ENDED_AT = "cluster-reconciler: the command ended at line "
+"""What a job's shell prints after a failure, followed by a number.  See `strict_shell.py`."""
+GO_ON = "set +e +o pipefail"
+CLOSED_PIPE = 141
 RAISE = "if it needs longer, raise"
 """The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
 
@@ -81,7 +85,7 @@ def may_explain_failure(line: str) -> bool:
 
     `torchrun` ends its report with a separator, and tqdm redraws its bar after a traceback.
     """
-    is_noise = re.match(FOOTER, line) or re.search(BAR_END, line[-SHOWN_MAX:])
+    is_noise = re.match(f"{FOOTER}|{ENDED_AT}", line) or re.search(BAR_END, line[-SHOWN_MAX:])
     return any(map(str.isalnum, line)) and not is_noise
 
 
@@ -107,6 +111,18 @@ def exit_message(code: int, ran: float, last_words: str) -> str:
         return f"{describe_exit_code(code)}: {last_words}"
     words = "the command must stay in the foreground" if ran < SOON_S else last_words
     return f"{describe_exit_code(code)}: {words}; {MAKE_A_JOB}"
+
+
+def failed_line_hint(code: int, lines: Iterable[str], command: str) -> str:
+    """Quote the line of `command` that the shell's output names, and say how to ignore failures."""
+    numbers = re.findall(rf"{ENDED_AT}(\d{{1,9}})", "\n".join(lines))
+    if not (code and numbers):
+        return ""
+    text = "".join(command.split("\n")[int(numbers[-1]) - 1 :][:1]).strip()
+    hint = f"; line {numbers[-1]} failed: `{shorten_middle(text, QUOTED_MAX)}`"
+    if code == CLOSED_PIPE:
+        hint += "; a program wrote to a pipe whose reader had exited, as in `zcat data | head`"
+    return f"{hint}; to go on after a failure, begin with `{GO_ON};`"
 
 
 def left_running_message(commands: list[str], seconds: float) -> str:

@@ -34,6 +34,7 @@ from cluster_reconciler.executors.node.reasons import (
     LAST_LINES,
     QUOTED_MAX,
     exit_message,
+    failed_line_hint,
     find_error_line,
     full_disk_advice,
     may_explain_failure,
@@ -135,8 +136,18 @@ class Shell:
 class Command:
     """A shell command that was started for a node, with its exit code and last lines of output."""
 
-    def __init__(self, shell: Shell, line: str, stdout: LineSplitter, stderr: LineSplitter) -> None:
-        """Start the command.  Raises OSError if no process can be created."""
+    def __init__(
+        self,
+        shell: Shell,
+        line: str,
+        stdout: LineSplitter,
+        stderr: LineSplitter,
+        arguments: list[str] | None = None,
+    ) -> None:
+        """Start the command.  Raises OSError if no process can be created.
+
+        `arguments` follow the shell's `-c` in place of `line`, which messages still quote.
+        """
         self.code: int | None = None
         """The exit code, or None while the command runs.  A negative code is the signal that killed
         it.
@@ -160,7 +171,7 @@ class Command:
         (out_read, out), (err_read, err) = os.pipe(), os.pipe()
         self._pipes = Pipe(shell.loop, out_read, stdout), Pipe(shell.loop, err_read, stderr)
         try:
-            self.pid = _spawn(shell, line, out, err)
+            self.pid = _spawn(shell, arguments or [line], out, err)
         finally:
             os.close(out)
             os.close(err)
@@ -231,7 +242,8 @@ class Command:
         damage = ""
         if ends_node and self.code and self._shared_environment:
             damage = damaged_environment_hint(self._shared_environment, self.last_error())
-        return exit_message(self.code, self.run_seconds(), self.error_excerpt(damage))
+        message = exit_message(self.code, self.run_seconds(), self.error_excerpt(damage))
+        return message + failed_line_hint(self.code, self._last_errors, self._line)
 
     def error_excerpt(self, hint: str = "") -> str:
         """Return a line of the command's output to quote in an error message, normally the last
@@ -327,7 +339,7 @@ def _oom_kill_count() -> int:
     return 0
 
 
-def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
+def _spawn(shell: Shell, arguments: list[str], out: int, err: int) -> int:
     """Start the command line in a new session, and return its pid.
 
     `subprocess` is used because it calls vfork where it can.  After a fork, both processes would
@@ -353,7 +365,13 @@ def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
     with suppress(OSError, ValueError):
         os.mkdir(shell.directory, 0o700)
     try:
-        words = [*shell.launcher, *shell.program, "-c", shell.prelude + line]
+        words = [
+            *shell.launcher,
+            *shell.program,
+            "-c",
+            shell.prelude + arguments[0],
+            *arguments[1:],
+        ]
         return spawn_in_new_session(words, shell.directory, shell.env)
     except (OSError, ValueError) as error:
         # Re-raise if no child process could be created at all.  Such an OSError has no filename.

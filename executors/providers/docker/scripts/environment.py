@@ -6,6 +6,7 @@ from shlex import join, quote
 
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.strict_shell import strict_arguments
 from cluster_reconciler.executors.providers.docker.engine.api import Json
 from cluster_reconciler.executors.providers.docker.scripts import home
 
@@ -25,6 +26,8 @@ _FIRST_PROGRAM = re.compile(
 It does not match if the name could be a function defined earlier in the line, or if `env` would
 take the name for an assignment.
 """
+_GAP = " \t" * 8
+"""Marks the place of `env` in a command.  It is white space, so the command parses as before."""
 _PROBE = """exec 2>/dev/null; cd {folder} >&2
 case $(type {name}) in *" shell "*) exit;; esac
 cr_x='#!'; read -r cr_x <"$(command -v {name})"
@@ -81,7 +84,7 @@ def export_variables_script(spec: Spec) -> str:
     return "\n".join([*lines, f"export {join(f'{name}={plain[name]}' for name in plain)}"])
 
 
-def run_command_script(spec: Spec, line: str) -> str:
+def run_command_script(spec: Spec, line: str, *, is_strict: bool = False) -> str:
     """Return shell code that runs the command `line` in the node's shell.  It must follow the code
     from `export_variables_script`.
 
@@ -94,15 +97,16 @@ def run_command_script(spec: Spec, line: str) -> str:
     shell = spec.get("shell") or ["/bin/sh"]
     may_drop_variables = odd and _VARIABLE_DROPPING_SHELL.fullmatch(" ".join(shell))
     match = _FIRST_PROGRAM.match(line) if may_drop_variables else None
+    if match:
+        line = line[: match.start("name")] + _GAP + line[match.start("name") :]
+    arguments = strict_arguments(line, tuple(spec.get("shell", ()))) if is_strict else (line,)
+    script = f'"$@" -c {join(arguments)}'
     if match is None:
-        return f'"$@" -c {quote(line)}'
-    name = match["name"]
-    before = line[: match.start("name")]
-    rest = line[match.start("name") :]
-    probe = _PROBE.format(folder=match["folder"] or ".", name=name)
+        return script
+    probe = _PROBE.format(folder=match["folder"] or ".", name=match["name"])
     variables = " ".join(f'{quote(key)}="$cr_{number}"' for number, key in enumerate(odd))
     prefix = join(["cr_prefix", shell[0], probe, f'"$cr_env" -- {variables} '])
-    return f'"$@" -c {quote(before)}"$({prefix})"{quote(rest)}'
+    return script.replace(_GAP, f"'\"$({prefix})\"'", 1)
 
 
 def _non_shell_variables(env: Mapping[str, str]) -> dict[str, str]:

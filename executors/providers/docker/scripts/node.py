@@ -207,7 +207,8 @@ def write_startup_script(spec: Spec, first: Sequence[str] = (), last: Sequence[s
             command += "\nexit"
         main = f"$cr_x {number} {quote(name)}"
         launch += [f"read cr_x cr_y </proc/self/stat; echo {main} >{FOLDER}/main"]
-    launch += [f"exec $cr_apart {environment.run_command_script(spec, command)}"]
+    run = environment.run_command_script(spec, command, is_strict="arguments" in spec)
+    launch += [f"exec $cr_apart {run}"]
     lines += [silence.relay_output_script("\n".join(launch))] if "silence_limit" in spec else launch
     job = "\n".join(["{", *lines, "}"])
     if "\0" in job:

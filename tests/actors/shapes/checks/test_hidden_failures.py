@@ -9,6 +9,7 @@ import time
 import pytest
 
 from cluster_reconciler import Group
+from cluster_reconciler.executors.providers.common.strict_shell import strict_arguments
 from tests.kits.cli.shape_file_kit import read
 from tests.kits.log_kit import logged
 
@@ -19,40 +20,54 @@ def notices(**keys):
     return [one.text for one in loading.cautions]
 
 
+HIDDEN_BY_SH = [
+    "false | cat",
+    "cd / && A=1 false 2>&1 |\n cat",
+    "set -e; false | cat",
+    "false\ncat /dev/null",
+    "false; exit 0",
+    "false | cat\nfalse\necho 'a|b'",
+    "false <<EOF\na\nEOF\necho done",
+    "for n in 1 2; do expr $n - 1; done",
+]
+
+
+def succeeds(command, shell=""):
+    words = tuple(shell.split())
+    argv = [*(words or ["/bin/sh"]), "-c", *strict_arguments(command, words)]
+    return subprocess.run(argv, capture_output=True, check=False).returncode == 0
+
+
 @pytest.mark.process
-@pytest.mark.parametrize("shell", ["sh", "bash"])
-@pytest.mark.parametrize(
-    "command",
-    [
-        "false | cat",
-        "cd / && A=1 false 2>&1 |\n cat",
-        "set -e; false | cat",
-        "false | cat || exit 1",
-        "false\ncat /dev/null",
-        "false; echo done",
-        "false; exit 0",
-        "false | cat\nfalse\necho 'a|b'",
-        "false <<EOF\na\nEOF\necho done",
-        "for n in 1 2; do expr $n - 1; done",
-        "if true; then false; fi; echo done",
-    ],
-)
-def test_the_fix_suggested_for_an_ignored_shell_exit_code_makes_the_command_exit_nonzero(
-    command, shell
-):
-    def succeeds():
-        words = [*shlex.split(shell), "-c", command]
-        return subprocess.run(words, capture_output=True, check=False).returncode == 0
+@pytest.mark.parametrize("shell", ["", "bash", "bash -l"])
+@pytest.mark.parametrize("command", HIDDEN_BY_SH)
+def test_a_failure_that_fails_the_job_gets_no_notice(command, shell):
+    keys = {"shell": shell} if shell else {}
 
-    [notice] = notices(command=command, shell=shell)
-    assert succeeds()
+    assert (succeeds(command, shell), notices(command=command, **keys)) == (False, [])
 
-    if new := re.search('shell = "(.*)"', notice):
-        shell = new[1]
-    else:
-        command = f"{re.search('begin with `(.*?)`', notice)[1]} {command}"
 
-    assert (succeeds(), notices(command=command, shell=shell)) == (False, [])
+@pytest.mark.process
+@pytest.mark.parametrize("script", HIDDEN_BY_SH)
+def test_another_shell_or_an_inner_one_gets_a_notice_whose_remedy_works(script):
+    command = f"sh -c {shlex.quote(script)}"
+    [notice] = {*notices(command=command), *notices(command=script, shell="sh")}
+    assert succeeds(command) and succeeds(script, "sh")
+
+    command = command.replace("sh", re.search("use `(.*?)`", notice)[1], 1)
+
+    assert (succeeds(command), notices(command=command)) == (False, [])
+
+
+@pytest.mark.process
+def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works():
+    command = "false && true\ntrue"
+    [notice] = notices(command=command)
+    assert succeeds(command) and "write `;` or a new line in place of `&&`" in notice
+
+    command = command.replace("&&", ";")
+
+    assert (succeeds(command), notices(command=command)) == (False, [])
 
 
 @pytest.mark.parametrize(
@@ -85,15 +100,15 @@ def test_the_fix_suggested_for_an_ignored_shell_exit_code_makes_the_command_exit
 def test_a_shell_command_that_propagates_its_failures_gets_no_notice_about_ignored_exit_codes(
     command,
 ):
-    assert notices(command=command) == []
+    assert notices(command=command) == notices(command=command, shell="sh") == []
 
 
 @pytest.mark.parametrize(
     ("keys", "remedy"),
     [
-        ({"command": "exec sh", "args": ["-c", "train | tee log"]}, "`bash -o pipefail -c '...'`"),
-        ({"command": "/bin/bash -lc 'train | tee log'"}, "`set -o pipefail;`"),
-        ({"command": "sh -c 'train; report'", "shell": "bash -e"}, "`set -e;`"),
+        ({"command": "exec sh", "args": ["-c", "train | tee log"]}, "`sh` ignores"),
+        ({"command": "/bin/bash -lc 'train | tee log'"}, "`/bin/bash` ignores"),
+        ({"command": "sh -c 'train; report'", "shell": "bash -e"}, "`sh` ignores"),
     ],
 )
 def test_validation_detects_ignored_exit_codes_inside_a_nested_shell_script(keys, remedy):
@@ -113,15 +128,15 @@ def test_the_check_for_ignored_shell_exit_codes_is_fast_on_huge_commands(command
 @pytest.mark.filterwarnings("error")
 def test_defining_a_group_in_python_logs_a_warning_if_a_shell_pipe_would_hide_the_commands_failure():
     with logged("WARNING") as lines:
-        Group("w", command="train | tee log", restart="never")
+        Group("w", command="sh -c 'train | tee log'", restart="never")
 
-    assert ["bash -o pipefail" in line for line in lines] == [True]
+    assert ["bash -eo pipefail" in line for line in lines] == [True]
 
 
 def test_validation_reports_ignored_exit_codes_in_a_services_setup_but_not_in_its_main_command():
-    [notice] = notices(restart="always", setup="fetch; build", command="serve | tee log")
+    [notice] = notices(restart="always", setup="fetch && build; test", command="a && b; serve &")
 
-    assert "`set -e;`" in notice
+    assert "`&&`" in notice
 
 
 @pytest.mark.parametrize("shell", ["bash -leo pipefail", "fish", "python3"])
