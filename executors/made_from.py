@@ -251,6 +251,7 @@ def recorded_settings_of(
         requirements=boot.lifecycle.requirements_digest if boot.lifecycle else "",
         install=tuple(boot.lifecycle.install) if boot.lifecycle else (),
         copy_exclude=tuple(boot.copy_exclude),
+        counts_added_data=True,
         pod_template=_pod_template_digest(shape) if shape and shape.image else None,
     )
 

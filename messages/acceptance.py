@@ -62,7 +62,7 @@ def has_unaccepted_mixed_code(made: MadeFrom, differences: ChangedFilesLookup) -
     """Return whether a job continued from the files of other code, and nobody has accepted that.
 
     The edit was then often the fix of a bug, and those files may be wrong.  As for a stale result,
-    a file that was merely added is no edit, unless `copy_exclude` may have hidden it before.
+    an added file is no edit, unless it is data, or `copy_exclude` may have hidden it before.
     """
     if made.accepted:
         return False
@@ -70,7 +70,8 @@ def has_unaccepted_mixed_code(made: MadeFrom, differences: ChangedFilesLookup) -
     for old in (old for old in made.checkpoint if old.code_hash != made.code_hash):
         files = differences.get((old.code_hash or "", made.code_hash or ""))
         is_exclusion_edited = (old.settings or Settings()).copy_exclude != excluded
-        if files is None or files.changed or files.removed or is_exclusion_edited:
+        files = files and old.relevant_changes(files)
+        if not files or files.changed or files.removed or files.added_data or is_exclusion_edited:
             return True
     return False
 

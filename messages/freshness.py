@@ -561,7 +561,8 @@ class _CurrentSources(NamedTuple):
         """
         now = self._current_fingerprints(old)
         files = self._changed_files(old.code_hash, now.code_hash)
-        if files is not None and (files.changed or files.removed or files == FolderDiff()):
+        files = files and old.relevant_changes(files)
+        if files and (files.changed or files.removed or files.added_data or files == FolderDiff()):
             yield CodeChanged(files)
         if _are_known_and_differ(self._comparable_command_hash(old), now.command):
             before = old.settings or Settings()

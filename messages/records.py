@@ -84,6 +84,8 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The entries of `install`, which the command's digest covers too."""
     copy_exclude: tuple[str, ...] = ()
     """The patterns of the files that the job did not get.  Only the files are compared."""
+    counts_added_data: bool = False
+    """Whether `FolderDiff.added_data` makes the result stale.  Older releases did not set this."""
 
 
 class TableDigest(Struct, frozen=True, gc=False):
@@ -150,6 +152,11 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
         (`workdir`).
         """
         return self.workdir or self.code
+
+    def relevant_changes(self, files: FolderDiff) -> FolderDiff:
+        """Return the changes to this try's code, with `added_data` only if that counts for it."""
+        counts = self.settings and self.settings.counts_added_data and not self.workdir
+        return files if counts else replace(files, added_data=())
 
     @property
     def is_reconstructed(self) -> bool:

@@ -13,6 +13,8 @@ class FolderDiff(Struct, frozen=True, gc=False):
     removed: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
     """The files of a `workdir` that differ, but perhaps without an edit by the user."""
+    added_data: tuple[str, ...] = ()
+    """Those `added` files of the code that a job may read as data, as with `glob("data/*.csv")`."""
 
 
 REMOVED = FolderDiff(removed=("",))

@@ -1,7 +1,7 @@
 """Finds and hashes the code in a `workdir` on this machine, to tell later if a result is stale.
 
-Such a folder also holds data and whatever jobs have written.  So only the files that the command
-names, and those that Git tracks, count as code.  Functions that read files raise OSError.
+Such a folder also holds data and whatever jobs have written.  So code is only what Git tracks, what
+the command names, and what its scripts import.  Functions that read files raise OSError.
 """
 
 import hashlib
@@ -21,8 +21,10 @@ from typing import NamedTuple
 from cluster_reconciler.executors.node.trees.listing import version_from_stat
 from cluster_reconciler.executors.sources import fingerprints
 from cluster_reconciler.executors.sources.copied_files import copy_exclusion_matcher, run_git
+from cluster_reconciler.executors.sources.imported_modules import with_imported_modules
 from cluster_reconciler.executors.sources.listings import (
     NOT_COUNTED,
+    SOURCE_SUFFIXES,
     Listing,
     is_editor_or_desktop_file,
 )
@@ -43,10 +45,6 @@ examining them.
 BYTES_MAX = 16 * 2**20
 """A larger file is compared by its size, so that tracked data does not delay a job's start."""
 
-_SOURCE_SUFFIXES = (
-    ".py", ".pyx", ".sh", ".bash", ".R", ".r", ".jl", ".js", ".ts", ".lua", ".pl", ".rb", ".m",
-    ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".go", ".rs", ".java", ".scala", ".sql",
-)  # fmt: skip
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 _TOOL_FOLDERS = {"__pycache__", "node_modules", ".git", ".idea", ".vscode", ".ipynb_checkpoints"}
 _INTERPRETER = lazy_pattern(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
@@ -117,7 +115,7 @@ def _split_shell_line(line: str) -> list[str]:
 
 def _is_script(word: str, previous: str) -> bool:
     """Guess whether a shell word names a script, from its suffix and the word before it."""
-    if word.endswith(_SOURCE_SUFFIXES):
+    if word.endswith(SOURCE_SUFFIXES):
         return True
     if word.startswith(("-", "/")) or _INTERPRETER.fullmatch(os.path.basename(word)):
         return False
@@ -135,7 +133,7 @@ def hash_code_files(
     folder: str, scripts: Iterable[str], left_out: Sequence[str], arguments: Iterable[str] = ()
 ) -> Listing:
     """Return a hash of each code file in a `workdir`, by path.  This covers the files that Git
-    tracks, and the command's `scripts` and `arguments`.
+    tracks, the command's `scripts` and `arguments`, and the modules that those scripts import.
 
     `left_out` has the absolute paths of data and outputs, which are skipped even if Git tracks
     them.
@@ -159,7 +157,7 @@ def hash_code_files(
         is_left_out = _exclusion_matcher(real, [*left_out, *fingerprints.shape_files])
         targets = {path: os.path.realpath(os.path.join(real, path)) for path in others}
         others = [path for path in others if not is_left_out(os.path.relpath(targets[path], real))]
-    for path in (*scripts, *others):
+    for path in (*with_imported_modules(real, scripts), *others):
         if os.path.isfile(full_path := os.path.join(real, path)):
             listing[path] = _file_fingerprint(full_path, os.stat(full_path))
     return listing
@@ -191,7 +189,7 @@ class JobTimes(NamedTuple):
         """Return whether the file has changed since the jobs began, and none of them did that."""
         with suppress(OSError):
             if os.stat(path).st_ctime > self.began:
-                return path.endswith(_SOURCE_SUFFIXES) or not self.may_have_written(path)
+                return path.endswith(SOURCE_SUFFIXES) or not self.may_have_written(path)
         return False
 
 
@@ -310,7 +308,7 @@ class _UncheckedCodeFinder:
         if is_settings and self._may_be_unchecked_code(path):
             return True
         # The suffix "/" matches a nested repository, which Git lists as a single untracked folder.
-        return self.should_report_as_unchecked(path, (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/"))
+        return self.should_report_as_unchecked(path, (*SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/"))
 
     def should_report_ignored(self, path: str) -> bool:
         """Return whether a path that Git ignores may be code that the hash of the
@@ -318,7 +316,7 @@ class _UncheckedCodeFinder:
         """
         # Pass only the suffixes of source code.  A Git-ignored settings file, such as a `.yaml`, is
         # usually something that a job saved beside its results.
-        return self.should_report_as_unchecked(path, _SOURCE_SUFFIXES)
+        return self.should_report_as_unchecked(path, SOURCE_SUFFIXES)
 
     def should_report_as_unchecked(self, path: str, suffixes: tuple[str, ...] = ()) -> bool:
         """Return whether this file or folder may affect a job although the `workdir` hash misses
@@ -347,7 +345,7 @@ class _UncheckedCodeFinder:
             return True
         # Skip symlinks to folders, which may form a loop.
         files = (path for path in paths if not os.path.isdir(f"{self._real}/{path}"))
-        return any(self.should_report_as_unchecked(file, _SOURCE_SUFFIXES) for file in files)
+        return any(self.should_report_as_unchecked(file, SOURCE_SUFFIXES) for file in files)
 
     def _may_be_unchecked_code(self, path: str) -> bool:
         """Return whether the path may be the user's code, although the hash of the `workdir` does
@@ -418,7 +416,7 @@ def filter_user_edits(
         """Return whether the file is not source code, and last changed while a job was running."""
         full_path = os.path.join(folder, path)
         with suppress(OSError):
-            is_source = path.endswith(_SOURCE_SUFFIXES) or (path in scripts and _is_text(full_path))
+            is_source = path.endswith(SOURCE_SUFFIXES) or (path in scripts and _is_text(full_path))
             return not is_source and times.may_have_written(full_path)
         return False
 
@@ -433,7 +431,7 @@ def filter_user_edits(
         else:
             changed.append(path)
     for path in filterfalse(may_be_job_output, relevant_paths(files.removed)):
-        is_source = path.endswith(_SOURCE_SUFFIXES) or path in scripts
+        is_source = path.endswith(SOURCE_SUFFIXES) or path in scripts
         # Count a source file as removed only if it is really gone.  Git may just have stopped
         # tracking it, as in a copy of the project without `.git`.
         if is_source and not os.path.lexists(os.path.join(folder, path)):
