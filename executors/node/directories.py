@@ -13,6 +13,7 @@
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
     ROOT/kept/.NAME       the `place.json` that it had
+    ROOT/expiring/        other files that jobs have created; see `expiring.py`
 
 A directory is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash
 or a reboot frees the slot without anybody's help.  A directory with the record of a life (see
@@ -34,10 +35,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 
 from cluster_reconciler.executors.node.containment import KILL_S
+from cluster_reconciler.executors.node.expiring import EXPIRING, enforce_limits, move_to_store
 from cluster_reconciler.executors.node.files import (
+    NAMED_MAX,
     files_outside_outputs,
     has_unfetched_results,
     is_worth_keeping,
+    unlisted_files,
 )
 from cluster_reconciler.executors.node.identity import HOST_FILE, host_folder
 from cluster_reconciler.executors.node.keeper.connections import SOCKET
@@ -49,7 +53,11 @@ from cluster_reconciler.executors.node.machine import (
     read_json_object,
     send_signal,
 )
-from cluster_reconciler.executors.node.spare_inputs import remove_spare_inputs, spare_inputs
+from cluster_reconciler.executors.node.spare_inputs import (
+    path_and_parents,
+    remove_spare_inputs,
+    spare_inputs,
+)
 from cluster_reconciler.executors.node.stable_paths import (
     find_work_folder,
     move_back_from_stable_path,
@@ -359,14 +367,15 @@ class NodeDirectories:
             has_term |= not os.path.isdir(self.folder(name))
             _kill_marked_processes(self.folder(name), kill_at, has_term=has_term)
 
-    def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
+    def remove(self, name: str, *, keep: bool = True, node: str = "") -> dict[str, Any]:
         """Delete the directory of the stopped node `name`.
 
-        The logs of a failed node are saved first.  So is a working folder with unfetched outputs,
-        unless `keep` is false.
+        The logs of a failed node are saved first.  Unless `keep` is false, so is a working folder
+        with unfetched outputs, or else the unlisted files of the job that the user knows as `node`.
 
-        The result may have these keys.  "kept" is the path to which the working folder was moved.
-        "made" and "lost" name some of the command's unlisted files that were kept or deleted.
+        The result may have these keys.  "kept" is the path to which the working folder was moved,
+        and "expiring" that of the unlisted files.  "made" and "lost" name some of the unlisted
+        files that were kept or deleted.
         """
         folder, user = self.folder(name), self.current_task_directory(name)
         answer: dict[str, Any] = {}
@@ -379,8 +388,12 @@ class NodeDirectories:
                 spare = spare_inputs(self.folder(user), work, folder)
                 answer["kept"] = self._preserve_files(name, partial(os.rename, work))
                 remove_spare_inputs(answer["kept"], spare)
+            else:
+                store, within = self.folder(EXPIRING), [""] if keep else []
+                answer = set_aside_unlisted_files(
+                    self.folder(user), work, store, node or name, within
+                )
             move_back_from_stable_path(folder)
-            answer["lost"] = files_outside_outputs(self.folder(user), self.working_folder(name))
             # The node is listed for as long as `RECORD_FILE` exists.  Delete that file last, so
             # that the node stays listed if its working folder cannot be deleted.
             _remove_tree(self.working_folder(name))
@@ -393,12 +406,12 @@ class NodeDirectories:
             self._remove_expired()
         return answer
 
-    def remove_task_directory(self, name: str, *, keep: bool) -> dict[str, Any]:
+    def remove_task_directory(self, name: str, *, keep: bool, node: str = "") -> dict[str, Any]:
         """Clean up after the stopped task `name`, leaving its machine ready for the next task.
 
         This removes the task's directory, and the files that the task added to the machine's
-        working folder.  With `keep`, they are moved aside instead if they may include unfetched
-        results.  The returned dict is the same as that of `remove`.
+        working folder.  With `keep`, they are moved aside as by `remove`, which returns the same
+        dict.
         """
         folder, work = self.folder(name), self.working_folder(machine_folder_of_task(name))
         answer: dict[str, Any] = {}
@@ -411,14 +424,19 @@ class NodeDirectories:
                 spare = spare_inputs(folder, work, folder)
                 answer["kept"] = self._preserve_files(name, os.mkdir)
             else:
-                answer["lost"] = files_outside_outputs(folder, work)
+                real, store = find_work_folder(os.path.dirname(folder)), self.folder(EXPIRING)
+                answer.update(
+                    set_aside_unlisted_files(
+                        folder, real, store, node or name, paths if keep else []
+                    )
+                )
             for path in paths:
                 full = os.path.join(work, path)
                 if "kept" in answer:
                     kept = os.path.join(answer["kept"], path)
                     os.makedirs(os.path.dirname(kept), exist_ok=True)
                     os.rename(full, kept)
-                else:
+                elif os.path.lexists(full):
                     (_remove_tree if is_folder(full) else os.unlink)(full)
             if spare:
                 remove_spare_inputs(answer["kept"], spare)
@@ -474,7 +492,9 @@ class NodeDirectories:
     def _remove_expired(self) -> None:
         """Remove expired node directories, and the oldest logs of failed nodes."""
         cutoff = time.time() - KEPT_S
-        others = (child for child in os.scandir(self.root) if child.name not in {ENDED, KEPT})
+        others = (
+            child for child in os.scandir(self.root) if child.name not in {ENDED, KEPT, EXPIRING}
+        )
         if any(child.is_dir() and child.stat().st_mtime < cutoff for child in others):
             for name, entry in self.listing().items():
                 is_old = not entry["taken"] and os.stat(self.folder(name)).st_mtime < cutoff
@@ -646,6 +666,23 @@ def _kill_marked_processes(folder: str, kill_at: float, *, has_term: bool) -> No
                 send_signal(pid, signal.SIGCONT)
         has_term = True
         time.sleep(0.05)
+
+
+def set_aside_unlisted_files(
+    folder: str, work: str, store: str, node: str, within: Collection[str]
+) -> dict[str, Any]:
+    """Move a stopped job's unlisted files from `work`, which is about to be cleared, to `store`.
+
+    Only files at or below the paths `within` move.  Return the result of `NodeDirectories.remove`.
+    """
+    if not ((lost := files_outside_outputs(folder, work)) and within):
+        enforce_limits(store)
+        return {"lost": lost}
+    tops, files = set(within), unlisted_files(folder, work)
+    files = [file for file in files if not tops.isdisjoint(("", *path_and_parents(file[0])))]
+    place, made = move_to_store(store, node, work, files)
+    lost = files_outside_outputs(folder, work)
+    return {"expiring": place, "made": made[:NAMED_MAX], "lost": lost}
 
 
 def _remove_tree(path: str) -> None:

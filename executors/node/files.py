@@ -62,8 +62,8 @@ KEPT_MAX, KEPT_BYTES_MAX = 100, 10 * 10**9
 """The limits on the working folders that a machine preserves after their jobs end: their number,
 and their total size in bytes.
 
-Once a limit is reached, jobs without `outputs` no longer have their folders preserved.  The limits
-are checked before a folder is added, so a single folder may have any size.
+Once a limit is reached, the files of jobs without `outputs` expire like any other unlisted files.
+The limits are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 TICK_MAX_MS = 20
@@ -79,6 +79,7 @@ LARGE_BYTES = 100 * 10**6
 """The threshold for warning that a symbolic link in a job's outputs pulls in a lot of outside data,
 in bytes.
 """
+_CACHES = ".cache", ".pytest_cache", ".mypy_cache", ".ruff_cache", "node_modules"
 _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 
@@ -724,6 +725,21 @@ def undeclared_result_files(
     return files
 
 
+def unlisted_files(folder: str, work: str) -> list[tuple[str, int]]:
+    """Return the path and size of each file that a job created in `work` and that no fetch takes,
+    the newest first.  A service has none.  This never raises.
+    """
+    files = []
+    with suppress(OSError):
+        life = read_life_record(folder)
+        # A command may have replaced its working folder with a link to the user's own files.
+        if life and life.get("may_end") and _is_folder(work):
+            for path in files_outside_outputs(folder, work, 100_000):
+                info = os.lstat(f"{work}/{path}")
+                files.append((-info.st_mtime_ns, path, info.st_size))
+    return [(path, size) for _, path, size in sorted(files)]
+
+
 def _unmatched_globs(work: str, paths: Sequence[str]) -> list[str]:
     return [glob for glob in paths if next(_expand_glob(work, "", path_parts(glob)), None) is None]
 
@@ -772,7 +788,16 @@ def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list
     This never raises, and examines at most 100 000 files.
     """
     outputs = _outputs_record(folder)["paths"]
-    return _created_files(folder, work, most, outputs, with_created_files(folder, work, outputs))
+    safe = with_created_files(folder, work, outputs)
+    created = _created_files(folder, work, most, outputs, safe)
+    with suppress(OSError):
+        # A fetch also takes the files to which the outputs link.
+        sources = list_outputs(work, outputs).sources.values() if created else ()
+        real = os.path.join(os.path.realpath(work), "") if sources else ""
+        fetched = {source.path[len(real) :] for source in sources if source.path.startswith(real)}
+        if fetched.intersection(created):
+            return _created_files(folder, work, most, outputs, [*safe, *fetched])
+    return created
 
 
 def with_created_files(folder: str, work: str, paths: Sequence[str]) -> list[str]:
@@ -855,10 +880,10 @@ def _walk_files(path: str) -> Iterator[os.DirEntry[str]]:
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
     yield from (entry for entry in entries if entry.is_file(follow_symlinks=False))
     for entry in entries:
-        # Skip pytest's cache, which is not a result.  Do not move this check into
+        # Skip the caches of tools, which are not results.  Do not move this check into
         # `is_generated_folder`, because the hashes of existing `copy` folders depend on that
         # function.
-        if entry.name == ".pytest_cache":
+        if entry.name in _CACHES:
             continue
         if entry.is_dir(follow_symlinks=False) and not is_generated_folder(entry.path):
             with suppress(OSError):

@@ -48,12 +48,15 @@ from cluster_reconciler.executors.node.directories import START_FILE, NodeDirect
 from cluster_reconciler.executors.node.exec.records import stop_exec_commands
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels, wait_for_exits
 from cluster_reconciler.executors.node.files import (
+    STRAYS_MAX,
+    files_outside_outputs,
     has_unfetched_results,
     is_fetch_pending,
     list_outputs_of_node,
     mark_outputs_fetched,
     record_changed_outputs,
     undeclared_result_files,
+    unlisted_files,
 )
 from cluster_reconciler.executors.node.gpus.ledger import GpuLedger, assigned_gpu_uuids
 from cluster_reconciler.executors.node.keeper.connections import BACKLOG, LineConnection
@@ -766,12 +769,20 @@ class Agent:
         """
         self._run_in_child(request, lambda: self._remove_node_directory(request))
 
-    def on_fetched(self, request: Message) -> Message:
+    def on_fetched(self, request: Message) -> Message | None:
         """Record that the node's outputs were fetched, so that its directory can be removed
         safely."""
         mark_outputs_fetched(self._directories.folder(request["name"]), request["paths"])
         self._presence.stay_up_for_fetch(0)
-        return {}
+        if not request.get("asks_for_others"):
+            return {}
+        self._run_in_worker(request)
+        return None
+
+    def do_fetched(self, request: Message) -> Message:
+        """Report whether the job has created other files, which saves most jobs a rescue."""
+        folder = self._directories.folder(request["name"])
+        return {"has_others": bool(files_outside_outputs(folder, f"{folder}/work", 1))}
 
     def on_amend(self, request: Message) -> Message:
         """Apply the user's new `outputs` and `fetch_timeout` settings to a node that has already
@@ -805,13 +816,18 @@ class Agent:
         self._run_in_worker(request)
 
     def do_strays(self, request: Message) -> Message:
-        """List the files that a job wrote but that will not be downloaded, if its `outputs` setting
-        is missing or looks mistyped.
+        """List the files that a job wrote but that will not be downloaded: as "files" if its
+        `outputs` setting is missing or looks mistyped, and otherwise as "expiring".
         """
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.working_folder(name)
+        files = undeclared_result_files(folder, work, is_full=request.get("is_full", False))
+        # If the user has abandoned the download of the outputs, the other files are not wanted.
+        if files or has_unfetched_results(folder, work):
+            return {"files": files}
         return {
-            "files": undeclared_result_files(folder, work, is_full=request.get("is_full", False))
+            "files": [],
+            "expiring": unlisted_files(folder, os.path.realpath(work))[:STRAYS_MAX],
         }
 
     def on_size(self, request: Message) -> None:
@@ -932,7 +948,7 @@ class Agent:
 
         If the removal fails, the reply has the error message under the key "left".
         """
-        name, directories = request["name"], self._directories
+        name, node, directories = request["name"], request.get("node", ""), self._directories
         stays = request.get("is_shared", True) or isinstance(directories, SharedDirectories)
         try:
             if request.get("fetched"):
@@ -940,8 +956,8 @@ class Agent:
                     directories.folder(directories.current_task_directory(name)), request["fetched"]
                 )
             if name == machine_folder_of_task(name):
-                return directories.remove(name, keep=stays)
-            answer = directories.remove_task_directory(name, keep=stays)
+                return directories.remove(name, keep=stays, node=node)
+            answer = directories.remove_task_directory(name, keep=stays, node=node)
             protect_unfetched_results(None)
             return answer
         except OSError as error:

@@ -17,6 +17,7 @@ import time
 from contextlib import contextmanager, suppress
 
 from cluster_reconciler.executors.node.agent.versions import remove_unrecorded_files
+from cluster_reconciler.executors.node.expiring import EXPIRING, enforce_limits
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
 from cluster_reconciler.executors.node.machine import is_locked, names_in, read_json_object
 from cluster_reconciler.executors.node.trees.cache import (
@@ -112,12 +113,14 @@ def caches_kept_after_runs(directories: NodeDirectories) -> list[EvictableCacheI
 
 
 def evict_kept_caches(directories: NodeDirectories) -> bool:
-    """Free disk space by emptying all upload caches that have `keep_cache` set.
+    """Free disk space by emptying all upload caches that have `keep_cache` set.  If they
+    are empty, delete the expiring files of earlier jobs.
 
     Return whether any file was removed.
     """
     kept = filter(_read_retention, _all_caches(directories))
-    return sum(map(_empty_cache, kept)) > 0
+    has_freed = sum(map(_empty_cache, kept)) > 0
+    return has_freed or enforce_limits(directories.folder(EXPIRING), is_disk_full=True)
 
 
 def _empty_cache(folder: str) -> bool:

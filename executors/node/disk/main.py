@@ -14,6 +14,7 @@ import os
 import shutil
 import sys
 from contextlib import ExitStack, suppress
+from glob import escape, glob
 
 from cluster_reconciler.executors.node.directories import state_folder
 from cluster_reconciler.executors.node.disk.survey import (
@@ -32,6 +33,7 @@ from cluster_reconciler.executors.node.disk.verdict import (
     decide_keep_or_remove,
 )
 from cluster_reconciler.executors.node.environments.marker import BUILT_FILE
+from cluster_reconciler.executors.node.expiring import EXPIRING, enforce_limits
 from cluster_reconciler.executors.node.machine import open_descriptor
 
 TYPE_CHECKING = False
@@ -60,6 +62,9 @@ def run_disk_gc_request(request: dict[str, Any]) -> dict[str, Any]:
         runs=frozenset(request["runs"]),
         other_runs=frozenset(request["other_runs"]),
     )
+    for above in ("", "host-*", "machines", "providers/*") if request["removes"] else ():
+        for store in glob(os.path.join(escape(root), above, EXPIRING)):
+            enforce_limits(store, at_once=True)
     items = find_disk_items(root)
     cleanup = _DiskCleanup(root, removes=request["removes"])
     cleanup.remove_unused_items(

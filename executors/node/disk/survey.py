@@ -42,6 +42,7 @@ _PLACES = (
         (folder, r"[^.].*", ItemKind.KEPT)
         for folder in ("unfetched", "host-*/kept", "machines/kept")
     ),
+    *((folder, "expiring", ItemKind.KEPT) for folder in ("", "host-*", "machines")),
     ("", "unfetched-run-.*", ItemKind.KEPT),
     ("", "ended|ended-runs", ItemKind.LOGS),
     ("host-*", "ended", ItemKind.LOGS),

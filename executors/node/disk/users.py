@@ -26,6 +26,7 @@ from cluster_reconciler.executors.node.disk.survey import (
     is_cache_of_other_host,
 )
 from cluster_reconciler.executors.node.disk.verdict import StateDirectoryUses
+from cluster_reconciler.executors.node.expiring import EXPIRING
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.keeper.python_environment import BUILDER_FILE
 from cluster_reconciler.executors.node.machine import (
@@ -106,7 +107,7 @@ def _node_folders(root: str) -> Iterator[tuple[str, str]]:
     for host in (
         name for name in _list_folder(root) if name == MACHINES or name.startswith("host-")
     ):
-        for name in {*_list_folder(f"{root}/{host}")} - {CACHES, ENDED, KEPT, "code"}:
+        for name in {*_list_folder(f"{root}/{host}")} - {CACHES, ENDED, KEPT, EXPIRING, "code"}:
             folder = f"{root}/{host}/{name}"
             if _list_folder(folder):
                 tags = read_json_object(folder, RECORD_FILE).get("tags")

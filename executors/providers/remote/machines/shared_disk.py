@@ -526,8 +526,10 @@ class SharedDisk:
                     "lists the node's machine"
                 )
             await self.forward_remaining_output(identity, machine)
-            done = await self._host.ask("clear", name=name, fetched=fetched)
-            (await self._host.link()).warn_if_folder_kept(done)
+            done = await self._host.ask("clear", name=name, fetched=fetched, node=identity.node)
+            link = await self._host.link()
+            link.warn_if_folder_kept(done)
+            self._runner.lost_files.report(identity, done, link.name)
         except ProviderError as error:
             done = {"left": f"the node's folder {name} cannot be removed: {error}"}
         if "left" in done:
@@ -537,7 +539,6 @@ class SharedDisk:
                 identity.node,
                 done["left"],
             )
-        self._runner.lost_files.warn(identity, done.get("lost", ()))
 
     def directories(self) -> dict[str, Message]:
         """List the nodes' directories on the shared disk, by name.  Raises ProviderError.
