@@ -316,7 +316,7 @@ def test_an_ssh_job_without_outputs_gets_a_warning_and_its_files_stay_on_the_hos
 
 
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MAX", 1), ("KEPT_BYTES_MAX", 50_000)])
-def test_a_finished_jobs_working_folder_is_deleted_if_keeping_it_would_exceed_the_count_or_size_limit(
+def test_a_finished_jobs_working_folder_expires_if_keeping_it_would_exceed_the_count_or_size_limit(
     user, monkeypatch, bound, value
 ):
     monkeypatch.setattr(files, bound, value)
@@ -326,7 +326,7 @@ def test_a_finished_jobs_working_folder_is_deleted_if_keeping_it_would_exceed_th
     first, second = (user("run --copy code -- touch model.pt") for _ in range(2))
 
     assert Path(first.partition("is kept as ")[2].partition(";")[0], "model.pt").exists()
-    assert "were removed with its working folder (model.pt)" in second
+    assert Path(second.partition("7 days in ")[2].partition(" (")[0], "model.pt").exists()
 
 
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
@@ -340,7 +340,8 @@ def test_a_jobs_working_folder_is_kept_if_it_declares_a_summary_file_but_no_othe
     said = user(f"{sweep} {outputs} -- touch model.pt log m.json")
 
     assert len([*default_state_dir().glob("unfetched/*/model.pt")]) == kept
-    assert said.count("were removed with its working folder") == 1
+    assert len([*default_state_dir().glob("expiring/*/*/model.pt")]) == 4 - kept
+    assert said.count("stay for up to 7 days") == 1
 
 
 def test_up_command_prints_one_summary_line_for_all_the_task_working_folders_that_it_kept(user):

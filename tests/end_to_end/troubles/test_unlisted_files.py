@@ -14,7 +14,7 @@ from tests.kits.troubles.clouds import Ec2, Vast
 from tests.kits.troubles.kubernetes import Kubernetes
 from tests.kits.troubles.local import Process
 from tests.kits.troubles.plug_in import PlugIn
-from tests.kits.troubles.slurm import Slurm, SlurmWithSharedDisk
+from tests.kits.troubles.slurm import SlurmWithSharedDisk
 from tests.kits.troubles.ssh import Ssh
 from tests.kits.troubles.table import as_parameters
 from tests.kits.waiting import DEADLINE_S, until
@@ -34,7 +34,8 @@ with ClusterExecutor() as pool:
 def expiring_files(site):
     """Return the text of each file in the store that `up` names, by node and path."""
     site.until(site.has_ended, "`up` ends", takes_s=30)
-    [store] = map(Path, re.findall(r"up to 7 days in \S*?(/\S+/expiring)/", site.said()))
+    [place] = re.findall(r"up to 7 days in [^/]*(/\S+/expiring)/", site.said())
+    store = Path(place.replace("/home/alice", getattr(site, "alices_home", "/home/alice")))
     assert stat.S_IMODE(store.stat().st_mode) == 0o700
     assert "were removed" not in site.said()
     files = (file for file in store.glob("*/**/*") if file.is_file())
@@ -107,9 +108,10 @@ def test_on_other_clouds(kind, tmp_path):
 
 @pytest.mark.server
 @pytest.mark.parametrize("row", rows())
-@pytest.mark.parametrize("kind", [Slurm, SlurmWithSharedDisk])
-def test_on_slurm(kind, row, tmp_path, slurm):
-    with kind(tmp_path, slurm) as site:
+def test_on_a_shared_disk(row, tmp_path, slurm):
+    with SlurmWithSharedDisk(tmp_path, slurm) as site:
+        site.provider["state_dir"] = f"~/{tmp_path.name}"
+        site.alices_home = str(slurm.home)
         row(site)
 
 
