@@ -89,7 +89,7 @@ def test_each_kind_tells_the_work_of_a_try_from_what_was_there(user, request, ca
         assert re.search("are kept in .*edits-0", said)
         assert "without writing to out" in said
         assert re.search("are kept in .*empty-0", said)
-        assert "removed with its working folder" not in said
+        assert "files that the node created" not in said
 
         write(user, group("typo", "touch out; echo saved; exec sleep 300", KEYS), table)
         user("up -d")

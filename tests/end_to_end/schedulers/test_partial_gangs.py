@@ -56,11 +56,11 @@ def test_two_gangs_deadlocked_over_machines_both_finish_after_one_releases_its_m
         log = alice.log.read_text()
         assert "so it releases the machines of" in log
         for name in "ab":
-            # The checkpoint is named as removed at the end, and not when a machine is given back.
+            # The checkpoint is named as unlisted at the end, and not when a machine is given back.
             # One of the gangs may give none back.
             before, _, after = log.rpartition(f"the gang {name} asks again")
-            removed = rf"{name}-\d: .* were removed with its working folder \(checkpoint\)"
-            assert not re.search(f"{name}-0: .* were removed with", before)
+            removed = rf"{name}-\d: .* stay for up to 7 days in .* \(checkpoint\)"
+            assert not re.search(f"{name}-0: .* stay for up to", before)
             assert re.search(removed, after)
             assert (alice.folder / f"outputs/{name}-0/result").read_text() == "1\n2\n"
 
