@@ -69,9 +69,9 @@ def _metric_notes(numbers: Mapping[str, JobRow]) -> list[str]:
     """Return up to `NOTES_MAX` lines that explain why some metrics are missing or inexact."""
     nodes: dict[str, list[str]] = {}
     for row in numbers.values():
-        # Collect notes only from jobs that have succeeded or have metrics.  For other jobs, the
-        # table already shows any error below the job's row.
-        if row.numbers or row.state == "succeeded":
+        # Collect notes only from jobs that have succeeded or have metrics.  The table already
+        # shows a failed job's error below its row.
+        if row.state == "succeeded" or (row.numbers and row.state != "failed"):
             # Skip the reason for pruning, which the trial's own row shows.
             cause = row.pruned.text if row.pruned else ""
             for note in (note for note in row.notes if note and note != cause):

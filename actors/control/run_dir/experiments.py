@@ -139,8 +139,8 @@ class _RunRowContext:
         self._gangs_with_file = self._gangs.intersection(job.group for job in jobs if job.numbers)
 
     def why_no_summary(self, job: JobRecord) -> str:
-        """Return why the job has no summary, or "" if it has one or none was expected."""
-        if job.never_ran:
+        """Return why the job has failed or has no summary, or "" if all is as expected."""
+        if job.never_ran or (job.outcome == "failed" and job.cause):
             return job.cause
         if job.id not in self.verdicts or job.outcome in {"stopped", "cancelled"}:
             return ""

@@ -237,9 +237,10 @@ class _JobMetrics(Struct, frozen=True, gc=False):
         """Return the notes for the job's row in `results`, such as why metrics are missing."""
         job = self.job
         early_failure = None if self.printed.series else _failure_before_command(job)
-        fault = _why_call_failed(job) or early_failure or self._summary_fault()
-        notes = [fault, *self.printed.doubts]
-        if not early_failure and self._expects_printed_metrics():
+        cause = job.error if job.result in {"failed", "skipped"} else None
+        fault = "" if cause and not self.summary.version else self._summary_fault()
+        notes = [cause or "", fault, *self.printed.doubts]
+        if (self.printed.series or not cause) and self._expects_printed_metrics():
             notes.append(
                 self.printed.unmatched_note(self.patterns, is_over=_has_final_metrics(job))
             )
@@ -644,15 +645,6 @@ def _is_executor_call(row: dict[str, str]) -> bool:
 def _failure_before_command(job: NodeView) -> str | None:
     """Return why the job failed, if its command did not get to run."""
     return job.error if job.result == "failed" and job.duration is None else None
-
-
-def _why_call_failed(job: NodeView) -> str | None:
-    """Return why a `ClusterExecutor` call failed or was skipped, or None for any other job."""
-    if job.result not in {"failed", "skipped"} or not _is_executor_call(job.values):
-        return None
-    from cluster_reconciler.executors.node.call import FAILED  # noqa: PLC0415  # slow import
-
-    return "it raised an exception; see `logs`" if job.exit_code == FAILED else job.error
 
 
 def _unique_column_names(

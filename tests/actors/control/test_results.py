@@ -626,13 +626,13 @@ def test_per_job_costs_add_up_to_the_runs_total_cost_even_after_a_reconciler_res
     assert column(connect().results(), "cost") == costs
 
 
-@pytest.mark.parametrize(("code", "note"), [(86, "raised an exception"), (137, "was killed")])
-def test_the_note_of_a_failed_call_says_why_it_has_no_value(code, note):
-    failed = replace(job(0), state="failed", result="failed", exit_code=code, error="it was killed")
+@pytest.mark.parametrize("values", [{"lr": "1"}, {"function": "train", "call": "ab"}])
+def test_the_note_of_a_failed_job_is_its_cause_and_not_its_missing_summary(values):
+    cause = "exited with code 1: KeyError: 'lr'"
 
-    table = table_of(replace(failed, values={"function": "train", "call": "ab"}))
+    table = table_of(replace(job(0), state="failed", result="failed", error=cause, values=values))
 
-    assert note in table.rows[0]["note"]
+    assert column(table, "note") == [cause]
 
 
 def test_the_results_of_calls_do_not_claim_that_their_code_is_current():
