@@ -30,16 +30,6 @@ quoted as the reason why a command failed.
 """
 FOOTER = r"\s*(Set the environment variable HYDRA_FULL_ERROR=|full_key:|(object|reference)_type=)"
 """Matches the lines that Hydra and OmegaConf print after the message of an error."""
-_EXCEPTION = (
-    r"(\[rank\d+\]: )?([\w.]+(Error|Exception)|Exception|([a-z_]\w*\.)+[A-Z]\w+(?<!Warning))"
-    r"(: .*[^:])?"
-)
-"""Matches the line that ends a traceback, unless the message only begins on the next line."""
-_FAILURE = (
-    r"(?i)(error|exception):|\b(error|fatal|failed|cannot|could not|unable|invalid|missing|denied"
-    r"|not found|no such|killed|abort\w*|fault|giving up)\b"
-)
-"""Matches a line that reports a failure of its own, and so is no remark on an earlier exception."""
 NAMED_MAX = 3
 SOON_S = 10.0
 """The run time below which a service that exits with 0 has probably forked into the background."""
@@ -87,22 +77,6 @@ def may_explain_failure(line: str) -> bool:
     """
     is_noise = re.match(f"{FOOTER}|{ENDED_AT}", line) or re.search(BAR_END, line[-SHOWN_MAX:])
     return any(map(str.isalnum, line)) and not is_noise
-
-
-def find_error_line(lines: list[str], command: str) -> str:
-    """Return the last line of a command's output that could explain its exit, or a message that
-    there is no such line.  An exception outranks the remarks that libraries print after it.
-
-    Colours and other control codes must already be removed from `lines`.
-    """
-    silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
-    causes = [*filter(may_explain_failure, reversed(lines))]
-    for line in causes:
-        if re.fullmatch(_EXCEPTION, line[:SHOWN_MAX]):
-            return line
-        if re.search(_FAILURE, line):
-            break
-    return causes[0] if causes else silence
 
 
 def exit_message(code: int, ran: float, last_words: str) -> str:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.containment import DescendantProcesses
+from cluster_reconciler.executors.node.error_line import OutputTail, find_error_line
 from cluster_reconciler.executors.node.keeper.damage import damaged_environment_hint
 from cluster_reconciler.executors.node.keeper.presence import MachineKeepAlive
 from cluster_reconciler.executors.node.keeper.streams import (
@@ -35,7 +36,6 @@ from cluster_reconciler.executors.node.reasons import (
     QUOTED_MAX,
     exit_message,
     failed_line_hint,
-    find_error_line,
     full_disk_advice,
     may_explain_failure,
     shorten_middle,
@@ -65,8 +65,6 @@ NEEDS_ANOTHER_PYTHON = (
     "environment.yml, or the interpreter from env.CLUSTER_RECONCILER_PYTHON"
 )
 _DESCRIBES_PACKAGE = rb"""(?m)^[\s\["']*(project|build-system|tool\.poetry)\b"""
-_ERROR_LINES = 20
-"""How many of the last lines of stderr are searched for an exception."""
 _OF_PYTHON = (
     r"(i?python[\d.]*|pip3?|uv|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest"
     r"|ray|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"
@@ -161,12 +159,12 @@ class Command:
         self._shared_environment = shell.shared_environment
         self.begun, self._ended = time.monotonic(), NEVER
         self._last: deque[str] = deque(maxlen=LAST_LINES)
-        self._last_errors: deque[str] = deque(maxlen=_ERROR_LINES)
+        self._stdout, self._stderr = OutputTail(), OutputTail()
         self._last_error = ""
         self.earlier_kills = _oom_kill_count()
         """How many processes had been killed for lack of memory before this command began."""
         self._memory_fault = ""
-        stdout.whole.append(self._record_output)
+        stdout.whole += [self._record_output, lambda text: self._stdout.add(time.monotonic(), text)]
         stderr.whole += [self._record_output, self._record_stderr]
         (out_read, out), (err_read, err) = os.pipe(), os.pipe()
         self._pipes = Pipe(shell.loop, out_read, stdout), Pipe(shell.loop, err_read, stderr)
@@ -182,7 +180,7 @@ class Command:
 
     def _record_stderr(self, text: str) -> None:
         """Keep the last lines of stderr, and the latest line that may explain a failure."""
-        self._last_errors.extend(text.rsplit("\n", _ERROR_LINES)[-_ERROR_LINES:])
+        self._stderr.add(time.monotonic(), text)
         lines = reversed(text.rstrip().rsplit("\n", LAST_LINES)[-LAST_LINES:])
         causes = (line for line in lines if may_explain_failure(re.sub(ESCAPE, "", line)))
         self._last_error = next(causes, self._last_error)
@@ -243,20 +241,18 @@ class Command:
         if ends_node and self.code and self._shared_environment:
             damage = damaged_environment_hint(self._shared_environment, self.last_error())
         message = exit_message(self.code, self.run_seconds(), self.error_excerpt(damage))
-        return message + failed_line_hint(self.code, self._last_errors, self._line)
+        errors = (line for _, line in self._stderr.lines())
+        return message + failed_line_hint(self.code, errors, self._line)
 
     def error_excerpt(self, hint: str = "") -> str:
-        """Return a line of the command's output to quote in an error message, normally the last
-        line of stderr, or else of stdout.
+        """Return a line of the command's output to quote in an error message, normally its
+        exception or the last line of stderr.
 
         Absolute paths under the working folder are shortened to relative ones.  `hint` replaces the
         advice that the line would get.
         """
         self.drain()
-        lines = [as_terminal_shows(text).strip() for text in self._last_errors]
-        if not any(map(may_explain_failure, lines)):
-            lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
-        line = find_error_line(lines, self._line)
+        line = find_error_line(self._stdout, self._stderr, self._line)
         words = shorten_middle(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
         if re.search(_NOT_IN_STANDARD_LIBRARY, line):
             hint = NEEDS_ANOTHER_PYTHON

@@ -4,13 +4,11 @@ import pytest
 
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedErrorTracker
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.executors.node.reasons import find_error_line
 from tests.kits.control.fixtures import user
 
 __all__ = ["user"]
 
 ERROR = "ZeroDivisionError: division by zero"
-FOOTER = ["", "Set the environment variable HYDRA_FULL_ERROR=1 for a complete stack trace."]
 GRID = "".join(f"matrix.{name} = {[*range(100)]}\n" for name in "abc")
 
 
@@ -74,31 +72,6 @@ def test_validate_finds_the_faults_of_a_grid_that_it_does_not_expand(user, keys,
     write(user, keys)
 
     assert fault in user("validate", 2)
-
-
-@pytest.mark.parametrize("details", [[], ["    full_key: x", "    object_type=dict"]])
-def test_the_cause_is_the_error_above_the_footer_of_hydra(details):
-    assert find_error_line([ERROR, *details, *FOOTER], "train") == ERROR
-
-
-@pytest.mark.parametrize(
-    "lines",
-    [
-        ["TypeError: bad shapes", "-" * 20, "Internal frames of this exception are hidden."],
-        ["[rank0]: RuntimeError: CUDA error: assert", "Kernel errors may be reported late."],
-        ["gym.error.NameNotFound: no Pong", "tracker: syncing", "tracker: done"],
-        ["AssertionError", "warnings.warn('2 leaked semaphores')"],
-    ],
-)
-def test_the_cause_is_the_exception_and_not_a_remark_after_it(lines):
-    assert find_error_line(["KeyError: 'earlier'", "train()", *lines], "train") == lines[0]
-
-
-@pytest.mark.parametrize(
-    "lines", [["sh: 1: plot: not found"], ["error: no data"], ["ValueError:", "lr is too high"]]
-)
-def test_a_failure_after_an_exception_is_the_cause(lines):
-    assert find_error_line(["KeyError: 'handled'", *lines], "train") == lines[-1]
 
 
 def test_a_repeated_cause_refers_to_its_first_line_and_another_cause_is_quoted():
