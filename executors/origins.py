@@ -229,6 +229,7 @@ class RequiredOutputs(Struct, frozen=True):
     """The required entries that the same command and code have written on earlier machines."""
     summaries: tuple[str, ...] = ()
     checkpoints: tuple[str, ...] = ()
+    is_follower: bool = False
 
 
 class OriginStamp:

@@ -803,9 +803,10 @@ def _task_verdicts(
 def _missing_required_outputs(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]:
     """Return the outputs that a successful job lacks, but that `require_outputs` now requires.
 
-    The default does not count, so that it makes no result of an earlier release stale.
+    The default does not count, so that it makes no result of an earlier release stale.  Nor does a
+    gang, of which one member may write alone.
     """
-    if lifecycle is None or not lifecycle.require_outputs:
+    if lifecycle is None or not lifecycle.require_outputs or lifecycle.together:
         return ()
     if success.outputs and not (success.missing_outputs or success.unwritten_outputs):
         return ()

@@ -328,13 +328,6 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         plain = filter(_is_literal_path, self.checked_outputs if self.is_job else ())
         return tuple(path for path in plain if path not in optional)
 
-    @property
-    def requires_written(self) -> bool:
-        """Return whether the group says `require_outputs = "written"`.  That is stricter than the
-        default: a fetch leaves out a `workdir`'s old files, and a summary does not fill a folder.
-        """
-        return self.require_outputs == WRITTEN
-
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
         """Remove the job's `summary` file from a list of missing outputs.
 

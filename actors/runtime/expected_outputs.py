@@ -13,6 +13,7 @@ from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
 from cluster_reconciler.executors.sources.named_inputs import walk_folder
 from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.addresses import natural_sort_key
+from cluster_reconciler.messages.lifecycle import WRITTEN
 
 
 def expected_outputs_of(
@@ -22,10 +23,7 @@ def expected_outputs_of(
 
     `describe` returns the metadata of this try, such as its command and code.
     """
-    # Require no outputs from services, or from gang members other than rank 0.  In a gang, often
-    # only rank 0 writes any.
-    is_follower = job.together and natural_sort_key(node)[1] > 0
-    if is_follower or not job.is_job:
+    if not job.is_job:
         return origins.RequiredOutputs(())
     required = job.checked_outputs
     files, origin = _resumed_files_and_origin(life)
@@ -48,10 +46,11 @@ def expected_outputs_of(
     return origins.RequiredOutputs(
         required,
         files,
-        job.requires_written,
+        job.require_outputs == WRITTEN,
         carried=tuple(glob for glob in required if any(glob_covers(glob, path) for path in proofs)),
         summaries=summaries,
         checkpoints=checkpoints,
+        is_follower=job.together and natural_sort_key(node)[1] > 0,
     )
 
 

@@ -58,6 +58,8 @@ class ExpectedOutputs(NamedTuple):
     """The globs of files that do not count for an entry around them."""
     checkpoints: Sequence[str] = ()
     """The globs of files that count, but may not be the result that the user wants."""
+    is_follower: bool = False
+    """Whether the job is a gang's member other than rank 0, which often has no results."""
 
     def may_have_other_results(
         self, is_written: Callable[[str, Sequence[str]], bool], is_file: Callable[[str], bool]
@@ -67,6 +69,8 @@ class ExpectedOutputs(NamedTuple):
         `is_written(entry, ignored)` must say whether the job wrote a file for that `outputs` entry,
         apart from files that match the globs `ignored`.
         """
+        if self.is_follower:
+            return False
         ignored = (*self.summaries, *self.checkpoints)
         if HYDRA_FOLDER in self.required:
             named = (glob for glob in self.required if glob not in OUTPUTS_OF_LAUNCHER)
@@ -87,7 +91,7 @@ class ExpectedOutputs(NamedTuple):
         `missing` lists its patterns that match nothing, and `unwritten` those that match only files
         that the job did not write.
         """
-        if not unwritten:
+        if self.is_follower or not unwritten:
             return False
         void = [glob for glob in self.required if glob in missing or glob in unwritten]
         if self.is_strict:

@@ -38,6 +38,18 @@ def test_warnings_from_loading_a_shape_file_are_returned_but_not_stored_with_the
     )
 
 
+def test_a_file_that_requires_no_outputs_equals_the_copy_that_0_11_0_stored_without_that_key(file):
+    def loaded(keys=""):
+        file.write_text(f'[groups.w]\ncommand = "true"\noutputs = ["a"]\n{keys}')
+        return run_identity.normalize_for_storage(load_shape(file))
+
+    plain, lenient = loaded(), loaded("require_outputs = false")
+
+    assert run_identity.has_same_content(plain, lenient)
+    assert not run_identity.has_same_content(lenient, plain)
+    assert not run_identity.has_same_content(plain, loaded("require_outputs = true"))
+
+
 @pytest.mark.process
 def test_an_invalid_shape_file_raises_a_picklable_error_matching_the_validate_commands_output(
     file,

@@ -1,5 +1,6 @@
 """`require_outputs` and `max_failures` stop a sweep that makes nothing."""
 
+import re
 from collections import Counter
 
 import pytest
@@ -100,6 +101,47 @@ def test_an_unwritten_output_fails_a_job_unless_the_key_is_a_boolean(key, state,
 
     assert (states(world), world.status("g-0").unwritten_outputs) == (state, noted)
     assert len(world.commands()) == 1
+
+
+NONE, OLD = Fetched(missing=("a", "b")), Fetched(2, unwritten=("a", "b"))
+ONLY_A, ONLY_B = Fetched(1, missing=("b",)), Fetched(2, unwritten=("a",))
+
+
+@pytest.mark.parametrize(
+    ("key", "fetches", "lacking"),
+    [
+        (None, (Fetched(2), NONE, OLD), ""),
+        (None, (NONE, ONLY_A, ONLY_B), ""),
+        (None, (ONLY_A, NONE, OLD), "b"),
+        (None, (NONE, NONE, NONE), "a, b"),
+        ("written", (OLD, ONLY_B, NONE), "a"),
+        (True, (NONE, OLD, NONE), ""),
+        (False, (NONE, NONE, NONE), ""),
+    ],
+)
+def test_some_member_of_a_gang_must_write_each_output(key, fetches, lacking):
+    world = World(gang(outputs=("a", "b"), require_outputs=key), job("h", after=("g",)))
+    world.provider.fetch_outputs = lambda who, *_: fetches[int(who.node[-1])]
+
+    world.exit("g-0", "g-1", "g-2")
+    world.take_over(down=600)
+
+    verdicts = [world.status(f"g-{rank}").verdict for rank in range(3)]
+    causes = [re.search("(?:making|writing to) (a, b|.)", text)[1] for text in verdicts if text]
+    assert causes == [lacking] * bool(lacking)
+    assert world.states["h-0"] == ("skipped" if lacking else "running")
+
+
+def test_a_gang_that_lacked_an_output_runs_again_as_a_whole():
+    world = World(gang(outputs=("a",)))
+    makes_nothing(world)
+    world.exit("g-0", "g-1", "g-2")
+    world.provider.fetch_outputs = lambda *_: Fetched(1)
+
+    world.order("restart", "g")
+    world.exit("g-0", "g-1", "g-2")
+
+    assert states(world) == "succeeded succeeded succeeded"
 
 
 def test_adding_the_keys_restarts_nothing():
@@ -212,7 +254,6 @@ def test_no_later_step_waits_for_the_files_of_a_skipped_repeat():
         (gang(max_failures=1), "max_failures"),
         (service(max_failures=1), "max_failures"),
         (job(require_outputs=True), "require_outputs"),
-        (gang(require_outputs=True, outputs=("a",)), "require_outputs"),
         (service(require_outputs=True, outputs=("a",)), "require_outputs"),
     ],
 )
