@@ -325,7 +325,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         if self.require_outputs is not None:
             return self.checked_outputs if self.require_outputs else ()
         optional = (*self.checkpoints, _HYDRA_FOLDER)
-        plain = filter(_is_literal_path, self.checked_outputs if self.is_job else ())
+        plain = filter(is_literal_path, self.checked_outputs if self.is_job else ())
         return tuple(path for path in plain if path not in optional)
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
@@ -347,7 +347,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         absent = tuple(path for path in required if path in missing)
         if absent == required:
             return absent
-        return tuple(path for path in absent if _is_literal_path(path))
+        return tuple(path for path in absent if is_literal_path(path))
 
     def with_values(self, row: Row) -> "Lifecycle":
         """Return the settings of one task, with its matrix values filled into the paths."""
@@ -424,7 +424,7 @@ def has_wildcard(path: str) -> bool:
     return "*" in path or "?" in path or "[" in path
 
 
-def _is_literal_path(path: str) -> bool:
+def is_literal_path(path: str) -> bool:
     """Return whether the path has no wildcard.  An escaped one, such as `[*]`, does not count."""
     for escaped in _ESCAPE_WILDCARDS.values():
         path = path.replace(escaped, "")

@@ -1,6 +1,6 @@
-"""Finds the results that may hold another task's file, because both ran in one `workdir`."""
+"""Finds the results that may hold another task's file, because both ran at once in a `workdir`."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from cluster_reconciler.actors.records.format import GroupRecord
@@ -29,8 +29,11 @@ def shared_output_warnings(
                 by_path[job.attempt_provider, places[job.group], file.path].append((job, file))
     paths: dict[str, set[str]] = defaultdict(set)
     for fetches in by_path.values():
-        # Compare files across hosts too, because the hosts may share a disk.
-        suspects = _identical_fetches(fetches)
+        # Compare identical files across hosts too, because the hosts may share a disk.
+        by_content: dict[object, list[_Fetch]] = defaultdict(list)
+        for fetch in fetches:
+            by_content[fetch[1].hash].append(fetch)
+        suspects = [f for same in by_content.values() for f in _fetches_of_concurrent_jobs(same)]
         for host in {job.workdir_host for job, _ in fetches}:
             suspects += _fetches_of_concurrent_jobs(
                 [(j, f) for j, f in fetches if j.workdir_host in {host, ""}]
@@ -43,12 +46,6 @@ def shared_output_warnings(
         job: printable(f"{join_first_few(sorted(names), 3)} {cause}")
         for job, names in paths.items()
     }
-
-
-def _identical_fetches(fetches: Sequence[_Fetch]) -> list[_Fetch]:
-    """Return the (job, file) pairs whose file has the same content as another of them."""
-    counts = Counter(file.hash for _, file in fetches)
-    return [(job, file) for job, file in fetches if counts[file.hash] > 1]
 
 
 def _fetches_of_concurrent_jobs(fetches: Sequence[_Fetch]) -> Iterator[_Fetch]:

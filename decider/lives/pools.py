@@ -115,7 +115,8 @@ class Pool(Struct, frozen=True, gc=False):
         else:
             due = len(seekers) + groups.machines_needed(group, desired)
             busy = sum(map(counts_against_parallel, tasks.values()))
-            more = min(due, desired.lives[group].at_once - busy) - len(offered)
+            at_once = 1 if group in desired.turns else desired.lives[group].at_once
+            more = min(due, at_once - busy) - len(offered)
             result = cls(tasks, offers, frozenset((*offered, *others[: max(0, more)])), refused)
         if too_many := _nodes_blocked_by_old_pool(pool, result.needed, groups, observed, desired):
             return replace(result, needed=result.needed.difference(too_many))

@@ -94,6 +94,6 @@ def _has_work_on_rented_disk(node: ManagedNode) -> bool:
 
 def _may_begin_task(name: NodeGroupId, desired: ExpandedShape, groups: GroupCounts) -> bool:
     """Return whether the group has a task that needs a machine, and `parallel` allows one more."""
-    limit = desired.lives[name].parallel
+    limit = desired.parallel_of(name)
     has_room = limit is None or groups.count(name, Condition.HAS_SLOT) < limit
     return has_room and groups.machines_needed(name, desired) > 0

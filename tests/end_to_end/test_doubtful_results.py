@@ -8,7 +8,7 @@ from tests.kits.file_trees import write
 pytestmark = pytest.mark.process
 
 SHARED = "model.pt may come from another task"
-SWEEP = '[groups.t]\nworkdir = "."\nmatrix.lr = [1, 2]\noutputs = ["model.pt"]\n'
+SWEEP = '[groups.t]\nworkdir = "."\nmatrix.lr = [1, 2]\noutputs = ["*.pt"]\n'
 
 
 def test_overlapping_trials_in_a_workdir_get_a_note_although_their_files_differ(user):
@@ -20,15 +20,10 @@ def test_overlapping_trials_in_a_workdir_get_a_note_although_their_files_differ(
     assert user("results --csv").count(SHARED) == user("results --all --csv").count(SHARED) == 2
 
 
-@pytest.mark.parametrize(("guard", "notes"), [("", 0), ("[ -e model.pt ] ||", 2)])
-def test_trials_that_take_turns_in_a_workdir_get_a_note_only_for_identical_files(
-    user, guard, notes
-):
-    keys = f'parallel = 1\ncommand = "{guard} echo $lr > model.pt"'
-    write(user.folder, {"cluster.toml": SWEEP + keys})
+def test_trials_that_take_turns_in_a_workdir_get_no_note_for_identical_files(user):
+    write(user.folder, {"cluster.toml": SWEEP + 'parallel = 1\ncommand = "echo 1 > model.pt"'})
 
-    assert "overwrite each other" in user("up")
-    assert user("results --csv").count(SHARED) == notes
+    assert SHARED not in user("up") + user("results --csv")
 
 
 def test_a_failure_on_an_ignored_file_gives_the_line_with_which_the_job_succeeds(user):

@@ -273,10 +273,9 @@ def test_the_command_makes_an_output_folder_that_the_project_has(folder, outputs
     assert not notices("outputs")
 
 
-def test_tasks_that_write_their_outputs_in_the_project_take_turns():
+def test_a_job_with_outputs_in_the_project_gets_no_notice():
     init("--job --outputs model.pt -- train")
 
-    assert re.search(r"(?m)^parallel = 1 .*# .*\bcopy\b", FILE.read_text())
     assert not notices("")
 
 

@@ -64,7 +64,7 @@ def test_validate_counts_a_million_tasks_without_expanding_them(user):
     [
         (GRID.replace("99", "98"), "twice"),
         (GRID + "[groups.more]\ncount = 1", "found 1000001"),
-        (GRID + 'workdir = "."\nsummary = "$a-$b.json"', "one folder"),
+        (GRID + 'workdir = "."\nsummary = "$a-$b.csv"', "one folder"),
     ],
     ids=["repeated value", "too many", "shared summary"],
 )

@@ -111,26 +111,6 @@ def test_a_run_can_be_taken_over_and_ended_even_if_its_outputs_folder_cannot_be_
     assert user.json("ps")["runs"] == []
 
 
-@pytest.mark.parametrize(
-    ("keys", "is_named"),
-    [
-        ('count = 2\nworkdir = "."', True),
-        ('count = 2\n[providers.process]\nworkdir = "."', True),
-        ('count = 2\nworkdir = "."\ntogether = true', False),
-        ('count = 2\ncopy = "."', False),
-        ('workdir = "."', False),
-    ],
-)
-def test_validation_warns_when_independent_nodes_would_write_their_outputs_in_the_same_folder(
-    user, project, keys, is_named
-):
-    # given a job with outputs
-    Path("cluster.toml").write_text(f'{JOB}command = "true"\noutputs = "m"\n{keys}')
-
-    # when it is checked, then only independent nodes in one folder get the notice
-    assert ("use copy instead of workdir" in user("validate --strict")) == is_named
-
-
 def write_job_in(workdir, keys=""):
     write(f"{workdir}/train.py")
     job = f'{JOB}command = "echo 42 > m"\noutputs = "m"\nworkdir = "{workdir}"\n{keys}'

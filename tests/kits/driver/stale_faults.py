@@ -151,9 +151,9 @@ def _(put):
 def _(put):
     known = {}
 
-    def remembered(gate, shape, next_attempt):
-        if shape.generation == 1:
+    def remembered(gate, desired, next_attempt):
+        if desired.shape.generation == 1:
             known.clear()
-        return known.setdefault(gate, slot_limit(gate, shape, next_attempt))
+        return known.setdefault(gate, slot_limit(gate, desired, next_attempt))
 
     put(incremental, "slot_limit", remembered)

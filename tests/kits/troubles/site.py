@@ -20,7 +20,6 @@ _SHAPE = """name = "troubles"
 {provider}
 [groups.job]
 provider = "place"
-copy = "code"
 outputs = ["model"]
 {group}
 """
@@ -125,6 +124,7 @@ class Site(ExitStack):
         """Start the job with these keys of its group."""
         provider = {"python": self.stage.python} if self.uses_python else {}
         group = {"command": self.stage.command, **self.group, **group}
+        group = group if "workdir" in group else {"copy": "code", **group}
         shape = _SHAPE.format(
             top=self._top, provider=_toml(provider | self.provider), group=_toml(group)
         )

@@ -55,7 +55,7 @@ def test_overlapping_trials_on_two_hosts_are_not_said_to_share_their_workdir(up,
     (tmp_path / "cluster.toml").write_text(
         "[providers.lab]\nkind = 'ssh'\nhosts = ['h0', 'h1']\n"
         "slots = 1\nssh_config = 'lab/config'\n"
-        "[groups.t]\nprovider = 'lab'\nworkdir = '~'\nmatrix.lr = [1, 2]\noutputs = ['model.pt']\n"
+        "[groups.t]\nprovider = 'lab'\nworkdir = '~'\nmatrix.lr = [1, 2]\noutputs = ['*.pt']\n"
         f"command = 'echo $lr > model.pt; {meet}'\n"
     )
     with Lab(tmp_path / "lab") as lab:

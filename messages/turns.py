@@ -1,0 +1,66 @@
+"""Finds the jobs whose tasks must take turns, because they write one output in one `workdir`."""
+
+import re
+from collections.abc import Iterable, Sequence
+from posixpath import normpath
+
+from cluster_reconciler.messages.group import RunNodeGroupSpec
+from cluster_reconciler.messages.lifecycle import is_literal_path
+from cluster_reconciler.messages.matrix import substitute_variables, variables_in
+from cluster_reconciler.messages.shape import ShapeError
+
+OWN_FOLDERS = "use copy instead of workdir"
+_NODE_VARIABLES = {"CLUSTER_RECONCILER_NODE", "CLUSTER_RECONCILER_INDEX"}
+
+
+def shared_output(group: RunNodeGroupSpec) -> str:
+    """Return a plain output path that several of the job's tasks write in its `workdir`, or ""."""
+    job, has_many = group.boot.lifecycle, group.count > 1 or group.open_matrix
+    if not (job and job.is_job and has_many and group.shape.options.get("workdir")) or job.together:
+        return ""
+    plain = filter(is_literal_path, job.outputs)
+    command = group.boot.start_swactor_command
+    return next((path for path in plain if is_written_by_several(path, group, command)), "")
+
+
+def is_written_by_several(path: str, group: RunNodeGroupSpec, command: str = "") -> bool:
+    """Return whether neither `path` nor `command` gives each task a place of its own there.
+
+    A command does that for the folder "runs" if it has a word such as `runs/$lr`.
+    """
+    inside = rf"(?<![\w.-]){re.escape(normpath(path))}[\"']?/[^\s;&|<>]*"
+    places = [path, *re.findall(inside, command)]
+    names = {name for place in places for name in variables_in(place)}
+    if names & _NODE_VARIABLES:
+        return False
+    if group.open_matrix:
+        # Later rows are unknown, so assume that they differ in any variable that is used.
+        return not names
+    text = " ".join(places)
+    different = {substitute_variables(text, row) for row in group.matrix}
+    return len(different) < max(len(group.matrix), 2)
+
+
+def parallel_conflict(
+    group: RunNodeGroupSpec, own_folders: str = OWN_FOLDERS
+) -> tuple[str, str] | None:
+    """Return (cause, remedy) if the group's `parallel` would mix up its tasks' outputs."""
+    if (group.parallel or 1) == 1 or not (path := shared_output(group)):
+        return None
+    cause = f"{group.parallel} tasks at once in one workdir would overwrite each other's {path!r}"
+    remedy = (
+        f"{own_folders}, remove parallel, or put the matrix variables into that path; if the "
+        "tasks never write the same file, write the path as a glob"
+    )
+    return cause, remedy
+
+
+def refuse_new_overwrites(
+    groups: Iterable[RunNodeGroupSpec], earlier: Sequence[RunNodeGroupSpec]
+) -> None:
+    """Raise ShapeError for such a `parallel`, unless the run's `earlier` groups have it too."""
+    for group in groups:
+        if why := parallel_conflict(group):
+            kept = (was.group_id for was in earlier if parallel_conflict(was))
+            if group.group_id not in kept:
+                raise ShapeError(f"group {group.group_id!r}: {'; '.join(why)}")
