@@ -15,8 +15,7 @@ import re
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.logs import write_file
-from cluster_reconciler.executors.node.machine import names_in
+from cluster_reconciler.executors.node.machine import names_in, open_descriptor
 
 EXPIRING = "expiring"
 DAYS, BYTES_MAX = 7, 10 * 10**9
@@ -55,9 +54,9 @@ def move_to_store(
 
     `files` has paths and sizes, with the most valuable first.  This never raises.
     """
-    folder, chosen, total = "", [], 0
+    folder, chosen, total, made = "", [], 0, sum(size for _, size in files)
     with suppress(OSError):
-        room = room_in(store, sum(size for _, size in files)) if files else 0
+        room = room_in(store, made) if files else 0
         for path, size in files:
             if (with_file := total + max(size, FILE_BYTES_MIN)) <= room:
                 chosen.append(path)
@@ -67,12 +66,17 @@ def move_to_store(
         with suppress(OSError):
             os.makedirs(os.path.dirname(f"{folder}/{path}"), exist_ok=True)
             os.rename(f"{work}/{path}", f"{folder}/{path}")
-    enforce_limits(store, at_once=total >= CHECK_BYTES)
+    enforce_limits(store, at_once=total >= CHECK_BYTES, soon_free=max(0, made - total))
     return folder, [path for path in chosen if folder and os.path.exists(f"{folder}/{path}")]
 
 
-def enforce_limits(store: str, *, at_once: bool = False, is_disk_full: bool = False) -> bool:
-    """Delete the oldest folders until the rest is within the limits.  Return whether any went."""
+def enforce_limits(
+    store: str, *, at_once: bool = False, is_disk_full: bool = False, soon_free: int = 0
+) -> bool:
+    """Delete the oldest folders until the rest is within the limits.  Return whether any went.
+
+    `soon_free` is the size of other files on the disk that are about to be deleted.
+    """
     stamp, now, has_freed = f"{store}/.checked", time.time(), False
     with suppress(OSError):
         if not (at_once or is_disk_full) and abs(now - os.stat(stamp).st_mtime) < CHECK_S:
@@ -81,7 +85,8 @@ def enforce_limits(store: str, *, at_once: bool = False, is_disk_full: bool = Fa
     sizes = {name[0]: int(name[1]) for name in names if name}
     with suppress(OSError):
         total, cutoff = sum(sizes.values()), _time_text(now - DAYS * 24 * 3600)
-        room = 0 if not sizes or is_disk_full or _refuses_data(stamp) else room_in(store, total)
+        has_room = sizes and not is_disk_full and not _refuses_data(stamp)
+        room = room_in(store, total + soon_free) if has_room else 0
         for name, size in sizes.items():
             if total > room or name < cutoff:
                 import shutil  # noqa: PLC0415 - each keeper would carry it, and three libraries
@@ -94,7 +99,10 @@ def enforce_limits(store: str, *, at_once: bool = False, is_disk_full: bool = Fa
 def _refuses_data(path: str) -> bool:
     """Return whether writing the file shows a full disk or quota.  `statvfs` shows no quota."""
     try:
-        write_file(path, os.urandom(65536), os.O_NOFOLLOW)
+        with open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as file:
+            # The first write may be cut short without an error.
+            for _ in range(2):
+                os.write(file, os.urandom(32768))
         os.truncate(path, 0)
     except OSError as error:
         return error.errno in {errno.ENOSPC, errno.EDQUOT}

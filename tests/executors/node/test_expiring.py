@@ -70,6 +70,12 @@ def test_a_file_that_cannot_fit_displaces_nothing(disk):
     assert disk.nodes_after(0) == ["a", "b"]
 
 
+def test_a_job_that_has_filled_the_disk_keeps_its_newest_files(disk):
+    disk.free = 0
+
+    assert disk.end_job("a", last=100 * MB, scratch=300 * MB) == ["last"]
+
+
 @pytest.mark.parametrize("shortage", [{"free": 400 * MB}, {"inodes": 4000}])
 def test_old_files_make_room_as_the_disk_fills(disk, shortage):
     for node in "abc":
@@ -86,7 +92,7 @@ def test_all_files_go_when_the_quota_is_used_up(disk, monkeypatch):
     def refuse(*_arguments):
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
-    monkeypatch.setattr(expiring, "write_file", refuse)
+    monkeypatch.setattr(expiring, "open_descriptor", refuse)
 
     assert disk.nodes_after(expiring.CHECK_S) == []
 
