@@ -850,6 +850,9 @@ def _changed_settings(old: Settings, new: Settings) -> Iterator[Change]:
     for name, digest in new.env.items():
         if _are_known_and_differ(old.env.get(name), digest):
             yield SettingChanged(f"${name}")
+    for name, digest in new.inherited.items():
+        if name and _are_known_and_differ(old.inherited.get(name), digest):
+            yield SettingChanged(f"${name}")
     for path in new.outputs or ():
         if old.outputs is not None and not any(
             _output_entry_covers(entry, path) for entry in old.outputs
@@ -873,6 +876,8 @@ def _uncomparable_settings(old: Settings, new: Settings) -> Iterator[Part]:
     """
     if any(_is_change_undecidable(old.env.get(name), digest) for name, digest in new.env.items()):
         yield "env"
+    if new.inherited and old.inherited != new.inherited:
+        yield "inherited"
     if old.has_mounts or new.has_mounts:
         yield "mounts"
     if new.pod_template and old.pod_template is None:

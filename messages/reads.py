@@ -27,6 +27,8 @@ class Reads(Struct, frozen=True, gc=False):
     """The paths that the call has created."""
     names: dict[str, tuple[str, ...]] = {}
     """The names in the listed folders that the call also adds to, with its own."""
+    copied: tuple[str, ...] = ()
+    """The keys of `files` and `listings` that name originals in `copy`, whose copies were read."""
 
 
 UNSEEN = Reads(unchecked=("files", "env", "libraries"))

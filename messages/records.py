@@ -84,6 +84,10 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The entries of `install`, which the command's digest covers too."""
     copy_exclude: tuple[str, ...] = ()
     """The patterns of the files that the job did not get.  Only the files are compared."""
+    inherited: dict[str, str | None] = {}
+    """A digest of each inherited variable that the code of a local `run` names.  The key "" has a
+    digest of all inherited variables.
+    """
     counts_added_data: bool = False
     """Whether `FolderDiff.added_data` makes the result stale.  Older releases did not set this."""
 

@@ -152,6 +152,7 @@ Part = Literal[
     "command",
     "env",
     "env_file",
+    "inherited",
     "mounts",
     "image",
     "pod_template",

@@ -45,6 +45,7 @@ from cluster_reconciler.executors.redaction import secret_references as referenc
 from cluster_reconciler.executors.redaction.secret_words import (
     literal_secrets,
     node_secrets_to_mask,
+    secrets_among,
 )
 from cluster_reconciler.executors.sources import code
 from cluster_reconciler.executors.support.durations import in_seconds
@@ -86,8 +87,14 @@ class JobRecords:
         describe: Describe,
         to_wall_time: Callable[[datetime], datetime],
         progressed: Callable[[], None] = lambda: None,
+        inherited: dict[str, str | None] | None = None,
     ) -> None:
-        """`progressed` is called for each job of an update, which can take minutes in all."""
+        """`progressed` is called for each job of an update, which can take minutes in all.
+
+        `inherited` is as in `RunStore`.
+        """
+        self._inherited = inherited or {}
+        self._inherited_secrets = frozenset(() if inherited is None else secrets_among(os.environ))
         self._progressed = progressed
         self._start = start
         self._describe = describe
@@ -165,6 +172,7 @@ class JobRecords:
         steps = self._received_step_digests(node, before)
         if steps and tables:
             steps = {name: replace(step, table=tables.get(name)) for name, step in steps.items()}
+        settings = _settings_at_start(node, life)
         made_from = MadeFrom(
             code=given.code,
             workdir=given.workdir,
@@ -173,7 +181,7 @@ class JobRecords:
             inputs=given.inputs,
             provider=node.record.desired.provider,
             other_commands=self._other_provider_digests(node.record.desired),
-            settings=_settings_at_start(node, life),
+            settings=replace(settings, inherited=self._inherited),
             after=steps,
             checkpoint=_checkpoint_fingerprints(before, node, life),
         )
@@ -535,7 +543,7 @@ class JobRecords:
             job.outcome == "cancelled" and is_over and not (job.outputs or job.numbers)
         )
         if has_ended or (job.outputs, job.fetch) != (before.outputs, before.fetch):
-            job = _with_hashes_and_metrics(job, node, home, self._start)
+            job = _with_hashes_and_metrics(job, node, home, self._start, self._inherited_secrets)
         self.set_latest_record(job, home)
 
     def _can_still_get_result(self, job: JobRecord) -> bool:
@@ -568,7 +576,7 @@ class JobRecords:
         if before and self._can_still_get_result(before):
             job = replace(job, id=before.id, replaces=before.replaces)
             is_harmless = were_all_tries_harmless(before, node.attempt)
-        origin = self._describe(node, life, _secrets_of(node)[0], "")
+        origin = self._describe(node, life, _secrets_of(node)[0] | self._inherited_secrets, "")
         return replace(
             with_origin(job, origin, self._start.project),
             outcome="started",
@@ -768,7 +776,7 @@ def _with_output_paths(
 
 
 def _with_hashes_and_metrics(
-    job: JobRecord, node: ManagedNode, home: str, start: StartRecord
+    job: JobRecord, node: ManagedNode, home: str, start: StartRecord, inherited: frozenset[str]
 ) -> JobRecord:
     """Add the hashes of the job's fetched files, and its summary's metrics, to its record."""
     folder = origins.find(f"{home}/{job.outputs}", job.fetch) if job.outputs else None
@@ -783,7 +791,7 @@ def _with_hashes_and_metrics(
             outputs_to, start.run_id, job.node, job.attempt, start.began_at
         )
     secrets, has_all = _secrets_of(node) if folder or live else (frozenset[str](), True)
-    mask = partial(references.mask, secrets=secrets)
+    mask = partial(references.mask, secrets=secrets | inherited)
     job = with_outputs_and_metrics(job, folder, summary, in_workdir=in_workdir, mask=mask)
     if live and live.at and not job.numbers:
         found = read_summary(live.folder, summary, None, mask, is_growing=True)

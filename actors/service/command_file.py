@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 )
 from cluster_reconciler.actors.control.run_dir.projects import canonical_path, declared_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
+from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON, FROM_RUN
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.support.synced import write_atomically
@@ -38,7 +38,7 @@ def shape_file_for_command(name: str, here: Path, content: str) -> Iterator[Path
     with _locked_shape_file_folder(
         (name, str(here)), f"run {name} is up already; choose another --name"
     ) as folder:
-        file = Path(canonical_path(str(folder / "job.json")))
+        file = Path(canonical_path(str(folder / FROM_RUN)))
         _refuse_taken_name(name, file, content)
         _write_shape_file(file, content)
         yield file

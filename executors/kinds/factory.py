@@ -42,6 +42,7 @@ def make_provider(
     owner: str = "",
     names_table: bool = True,
     is_finish_implied: bool = False,
+    inherits_env: bool = False,
 ) -> Provider:
     """Create a provider from `entry`, the `[providers.NAME]` table of the configuration `file`.
 
@@ -66,8 +67,9 @@ def make_provider(
                 unread[key] = str(error)
         arguments = _resolve_secrets(entry.arguments, "", file, secrets)
         of_the_file = file, run_name, unattended, owner, finishes_jobs
+        defaults = is_finish_implied, inherits_env
         request = ProviderRequest(
-            name, entry.kind, settings, arguments, secrets, *of_the_file, unread, is_finish_implied
+            name, entry.kind, settings, arguments, secrets, *of_the_file, unread, *defaults
         )
         return kind.make(request)
     except (ProviderError, ValueError) as error:

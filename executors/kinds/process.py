@@ -37,7 +37,8 @@ class ProcessGroupKeys(common_keys.DeviceKeys, total=False):
     inherit_env: Annotated[
         bool | None,
         Key(
-            "Give the nodes all of the reconciler's environment variables, instead of a basic set.",
+            "Give the nodes all of the reconciler's environment variables, instead of a basic "
+            "set.  Default: only for `run` and function calls.",
             to="shape.options.inherit_env",
             default="false",
         ),
@@ -92,6 +93,7 @@ class _ProcessKind(Kind):
             _state_dir(request.name, request.settings),
             containment=Containment(containment) if containment else None,
             address=request.settings.get("address"),
+            inherit_env=request.inherits_env,
             **request.common_arguments(),
         )
 

@@ -385,11 +385,15 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
     watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
     head, body = _load_and_call(read, lines, settings)
     try:
-        return {**head, "reads": watcher.notes(has_failed=head["kind"] != "returned")}, body
+        reads = watcher.notes(has_failed=head["kind"] != "returned")
     except Exception:
         # The watcher failed to list what the function has read.  Return the outcome without
         # `reads`, rather than lose the function's result.
         return head, body
+    # Fail the call even if the function has caught the exception that its search raised.
+    if message := watcher.failed_search():
+        return {"kind": "lacking", "message": message, "traceback": head.get("traceback", "")}, b""
+    return {**head, "reads": reads}, body
 
 
 def _load_and_call(

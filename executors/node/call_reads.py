@@ -29,7 +29,7 @@ MIXED = "mixed"
 SECRET = "secret"  # noqa: S105 - a marker, which stands in place of the digest
 """The fingerprint of a credential, whose renewal changes no result."""
 
-_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED = range(6)
+_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED, _NOT_FOUND = range(7)
 """The ways in which a call uses a path."""
 _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
@@ -41,6 +41,21 @@ _WRAPPER_MODULES = (
     "pathlib",
     "pathlib._abc",
     "pathlib._local",
+)
+_SEARCHES = {
+    "glob.glob/2": ("glob", "iglob"),
+    "pathlib.Path.glob": ("glob",),
+    "pathlib.Path.rglob": ("rglob",),
+    "pathlib.Path.walk": ("walk",),
+    "os.walk": ("walk",),
+    "os.listdir": ("iterdir",),
+    "os.scandir": ("iterdir",),
+}
+"""The audit events of globs and listings, each with the library functions that pass it on."""
+_NOTHING_FOUND = (
+    "the call found no {} in its own folder, but your script's folder has {}; send the files with "
+    'copy="." or `inputs`, or use an absolute path; if the call is meant to start without them, '
+    "list them in `checkpoints`"
 )
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
@@ -93,6 +108,26 @@ def names_with_suffix(names: Iterable[str], suffix: str) -> set[str]:
     """Return the file names with this extension ("*" for any), except dotfiles and __pycache__."""
     visible = (name for name in names if not name.startswith((".", "__pycache__")))
     return {name for name in visible if suffix in ("*", os.path.splitext(name)[1])}
+
+
+def sample_of_paths(top: str, start: str, left_out: list[str], per_folder: int) -> list[str]:
+    """Return visible paths in the folder `start`, relative to `top`, with the shallowest first.
+
+    The patterns `left_out` exclude their matches, and the folders on the way to them.
+    """
+    from fnmatch import fnmatchcase
+
+    paths = [start]
+    for folder in paths:
+        if len(paths) > 10 * per_folder:
+            break
+        for name in sorted(names_with_suffix(names_in(os.path.join(top, folder)), "*"))[
+            :per_folder
+        ]:
+            path = os.path.join(folder, name)
+            if not any(fnmatchcase(f"{path}/", f"{pattern}/*") for pattern in left_out):
+                paths.append(path)
+    return [p for p in paths[1:] if not any(own.startswith(f"{p}/") for own in left_out)]
 
 
 def digest_of_listing(names: Iterable[str], suffix: str) -> str:
@@ -152,6 +187,7 @@ class Watcher:
         self._others: dict[str, int] = {}
         """The first use of each path that the caller cannot compare."""
         self._lacking_files: set[str] = set()
+        self._searched: set[str] = set()
         self._has_missed_files = False
         self._pid = os.getpid()
         self._from_children: BinaryIO | None = None
@@ -195,6 +231,8 @@ class Watcher:
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:
             """Pass one of Python's audit events, such as "open", to its handler if it has one."""
+            if event in _SEARCHES and handlers:
+                self._check_search(event, *arguments)
             if event in handlers:
                 try:  # noqa: SIM105 - `contextlib` is slow to import
                     handlers[event](*arguments)
@@ -208,6 +246,48 @@ class Watcher:
                     pass
 
         sys.addaudithook(hook)
+
+    def _check_search(self, event: str, where: Any, *more: Any) -> None:
+        """Raise an error if the user's glob or listing finds nothing, unlike in the script."""
+        frame = sys._getframe(1).f_back
+        while frame and frame.f_code.co_name in _SEARCHES[event] and not self._is_own_frame(frame):
+            frame = frame.f_back
+        if not (frame and self._is_own_frame(frame)):
+            return
+        if pattern := _pattern_of_search(event, where, more):
+            unshared = {f"{self._scope['project']}/"}.difference(self._shared)
+            tops = f"{self._modules_folder}/", self._own_folder, *unshared
+            name = next((pattern[len(top) :] for top in tops if pattern.startswith(top)), "")
+            if name and (match := self._match_only_in_project(pattern[: -len(name)], name)):
+                message = _NOTHING_FOUND.format(name, match)
+                self._others[message] = _NOT_FOUND
+                self._report_to_parent(message, _NOT_FOUND, _OTHER)
+                raise RuntimeError(message)
+
+    def _match_only_in_project(self, top: str, pattern: str) -> str:
+        """Return a path of the project that matches `pattern`, if none in the folder `top` does."""
+        from glob import has_magic, iglob
+
+        # A pattern without a wildcard only checks whether a file exists.
+        if pattern in self._searched or not has_magic(pattern):
+            return ""
+        paths = self._scope["sample"]
+        if not next(iglob(pattern, root_dir=top, recursive=True), None):
+            if paths is None:
+                start = pattern
+                while has_magic(start):
+                    start = os.path.dirname(start)
+                project, left_out = self._scope["project"], self._scope["own_paths"]
+                paths = sample_of_paths(project, start, left_out, FILES_MAX // 10)
+            for path in paths:
+                if _matches(path.split("/"), pattern.split("/")):
+                    return path
+        self._searched.add(pattern)
+        return ""
+
+    def failed_search(self) -> str:
+        """Return the error of the first search that found nothing, unlike in the script, or ""."""
+        return next((text for text, use in self._others.items() if use == _NOT_FOUND), "")
 
     def _watch_stat_calls(self) -> None:
         """Note each path that the user's own code finds missing, as with `os.path.exists`."""
@@ -288,8 +368,6 @@ class Watcher:
             path = os.path.realpath(path)
         if (path, use) in self._uses or not self._can_caller_check_for_changes(path, use):
             return
-        # Add the key first to prevent recursion: `names_in` triggers the audit hook again.
-        self._uses[path, use] = None
         state = self._uses[path, use] = (
             names_in(path) if use == _LISTED else size_and_times_of(path)
         )
@@ -305,13 +383,11 @@ class Watcher:
     def _can_caller_check_for_changes(self, path: str, use: int) -> bool:
         """Return whether `path` is user data that the calling program can check for changes."""
         as_folder = path + "/"
-        # Skip the working folder.  Its files come from `copy` and `inputs`, which are already
-        # checked for changes.
-        if as_folder.startswith(self._own_folder):
+        # The files of the working folder are compared with their originals in `copy`, if any.
+        if as_folder.startswith(self._own_folder) and not self._scope["copy"]:
             return False
-        root = max(
-            (root for root in self._shared if as_folder.startswith(root)), key=len, default=""
-        )
+        roots = *self._shared, self._own_folder
+        root = max((root for root in roots if as_folder.startswith(root)), key=len, default="")
         folders = (as_folder if use == _LISTED else path)[len(root) :].split("/")[:-1]
         if any(name.startswith(".") or name in _INSTALLED for name in folders):
             return False
@@ -431,10 +507,11 @@ class Watcher:
             # If the call created the folder and read nothing in it, the folder holds only outputs.
             if (folder, _MADE) in self._uses and folder not in used:
                 continue
-            is_project = folder == self._scope["project"]
+            is_project = folder in (self._scope["project"], self._own_folder[:-1])
             typical = used.get(folder, ()) if is_project else names or ()
             for suffix in {os.path.splitext(name)[1] for name in typical} or {"*"}:
-                then = [*(names or ()), *made.get(folder, ())]
+                is_copy = f"{folder}/".startswith(self._own_folder)
+                then = [*(names or ()), *(() if is_copy else made.get(folder, ()))]
                 listings[f"{folder}/*{suffix}"] = digest_of_listing(then, suffix)
         return listings
 
@@ -486,6 +563,9 @@ class Watcher:
         """Return whether this stack frame is in the user's script or modules, not a library."""
         while frame.f_back and frame.f_globals.get("__name__") in _WRAPPER_MODULES:
             frame = frame.f_back
+        return self._is_own_frame(frame)
+
+    def _is_own_frame(self, frame: FrameType) -> bool:
         is_of_script = frame.f_globals.get("__name__") == "__main__"
         return is_of_script or frame.f_code.co_filename.startswith(self._modules_folder)
 
@@ -511,9 +591,9 @@ class Watcher:
                 # reconciler, which keeps the values that it was started with.
                 lacking.append(name)
                 # Record the outdated value, so that the call counts as stale and runs again.  Skip
-                # this if a rerun would get the same value.  That is the case if there is an
-                # `env_file`, or if the script set the variable after the run had started.
-                if not (self._scope["has_env_file"] or name in self._scope["set_later"]):
+                # this if the script set the variable after the run had started, because a rerun
+                # would get the same value.
+                if name not in self._scope["set_later"]:
                     inherited[name] = here
         return inherited, lacking
 
@@ -559,7 +639,10 @@ class Watcher:
             path
             for (path, use), before in self._uses.items()
             if use != _READ and before == ABSENT and files.get(path) != ABSENT
+            if not path.startswith(self._own_folder)
         ]
+        listings = self._listing_digests(files, written)
+        copied = (path for path in (*files, *listings) if path.startswith(self._own_folder))
         # A failed call might have needed a missing file that a library tried to open without our
         # noticing.  So also check each relative path that the call mentions.
         if has_failed:
@@ -573,7 +656,7 @@ class Watcher:
         ]
         return {
             "files": self._relative_to_project(files),
-            "listings": self._relative_to_project(self._listing_digests(files, written)),
+            "listings": self._relative_to_project(listings),
             "variables": variables,
             "libraries": libraries,
             "unchecked": unchecked,
@@ -581,13 +664,17 @@ class Watcher:
             "lacking_variables": lacking_variables,
             "made": [*self._relative_to_project(dict.fromkeys(made))],
             "names": self._relative_to_project(self._names_in_output_folders(made)),
+            "copied": [*self._relative_to_project(dict.fromkeys(copied))],
         }
 
     def _relative_to_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
-        """Make the paths inside the project relative, so that they stay valid if it is copied."""
-        project = os.path.join(self._scope["project"], "")
+        """Make the paths inside the project relative, so that they stay valid if it is copied.
+
+        A path in the working folder is replaced by that of its original in `copy`.
+        """
+        project, copy = os.path.join(self._scope["project"], ""), f"{self._scope['copy']}/"
         return {
-            path[len(project) :] if path.startswith(project) else path: fingerprint
+            path.replace(self._own_folder, copy, 1).removeprefix(project): fingerprint
             for path, fingerprint in by_path.items()
         }
 
@@ -641,8 +728,34 @@ def _names_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
     return names
 
 
+def _pattern_of_search(event: str, where: Any, more: tuple[Any, ...]) -> str:
+    """Return a glob or listing as an absolute pattern, or "" if it starts at a file descriptor."""
+    try:
+        folder, pattern = os.fsdecode("." if where is None else where), "*"
+        if event == "glob.glob/2":
+            is_recursive, root, descriptor = more
+            pattern = folder if is_recursive else folder.replace("**", "*")
+            folder = os.fsdecode(root or "." if descriptor is None else descriptor)
+        elif event.endswith("glob"):
+            pattern = "**/" * event.endswith("rglob") + os.fsdecode(more[0])
+        return os.path.abspath(os.path.join(folder, pattern))
+    except (OSError, TypeError):
+        return ""
+
+
+def _matches(names: list[str], parts: list[str]) -> bool:
+    """Return whether a path matches a glob.  Both are split at their slashes."""
+    from fnmatch import fnmatchcase
+
+    if not (names and parts):
+        return names == parts
+    if parts[0] == "**":
+        return _matches(names, parts[1:]) or _matches(names[1:], parts)
+    return fnmatchcase(names[0], parts[0]) and _matches(names[1:], parts[1:])
+
+
 def _is_incidental_access() -> bool:
-    """Return whether the current file access comes from an import, a traceback or `rmtree`.
+    """Return whether the current file access comes from an import, a traceback, `rmtree` or us.
 
     Such an access does not mean that the user's function depends on the file.
     """
@@ -651,7 +764,7 @@ def _is_incidental_access() -> bool:
     if frame is None:
         return False
     is_of_code = str(frame.f_globals.get("__name__")).startswith(_READERS_OF_CODE)
-    return is_of_code or "rmtree" in frame.f_code.co_name
+    return is_of_code or "rmtree" in frame.f_code.co_name or frame.f_globals is globals()
 
 
 def _is_torch_compiling() -> bool:

@@ -205,10 +205,15 @@ COMMAND_LINES = {
         keys="env={'RATE': os.environ['RATE']}",
     ),
     "an inherited variable": Habit(
-        "import os\ndef f(x): return os.environ['TZ']", env={"TZ": "<AAA|BBB>"}
+        "import os\ndef f(x): return os.getenv('RATE', 1)", env={"RATE": "<2|3>"}
     ),
     "a variable that the script sets": Habit(
-        "import os\nos.environ['RATE'] = '<2|3>'\ndef f(x): return os.getenv('RATE', 1)",
+        "import os\nos.environ['RATE'] = '<2|3>'\ndef f(x): return os.getenv('RATE', 1)"
+    ),
+    "a variable that is not inherited": Habit(
+        "import os\ndef f(x): return os.getenv('RATE', 1)",
+        env={"RATE": "<2|3>"},
+        keys="inherit_env=False",
         told="this script's value of RATE",
     ),
 }

@@ -356,24 +356,24 @@ def count(file):
     return len(file.read_text())
 
 os.dup2(1, 2)
-resume = {"True": True, "stale": "stale"}[sys.argv[1]]
+resume = {"True": True, "keep": "keep"}[sys.argv[1]]
 with ClusterExecutor("tune", resume=resume, env={"SETTING": sys.argv[2]}) as pool:
     counts = list(pool.map(count, sorted(pathlib.Path.cwd().glob("*.txt"))))
 print(counts)
 """
 
 
-def test_after_an_edit_of_one_data_file_only_its_call_is_stale_and_repeats_on_request(user):
+def test_after_an_edit_of_one_data_file_only_its_call_repeats_unless_it_is_to_be_kept(user):
     for number in range(3):
         Path(f"{number}.txt").write_text("old")
     assert output_of(COUNTS, True, 1) == "[3, 3, 3]\n"
 
     Path("1.txt").write_text("newer")
 
-    kept = output_of(COUNTS, True, 1)
+    kept = output_of(COUNTS, "keep", 1)
     assert '1 of them stale, which resume="stale" runs again: tune-1 (1.txt has changed)' in kept
     assert "[3, 3, 3]" in kept and begun() == [0, 1, 2]
-    repeated = output_of(COUNTS, "stale", 1)
+    repeated = output_of(COUNTS, True, 1)
     assert "kept 2 results; 1 repeated (1.txt has changed)\n" in repeated
     assert "[3, 5, 3]" in repeated and begun() == [0, 1, 1, 2]
     assert "kept 0 results; 3 repeated (the command or env has" in output_of(COUNTS, True, 2)

@@ -93,6 +93,19 @@ def test_running_calls_go_on_although_a_decorator_has_recorded_other_durations(u
     assert "cancelling" not in Path("said").read_text()
 
 
+def test_after_a_kill_calls_get_the_new_scripts_variable_and_those_with_the_old_one_repeat(user):
+    write_sweep("def step(n): return os.getenv('RATE')")
+    with script(RATE="old"):
+        until(lambda: begun() == [0, 1, 2], begun)
+    Path("gate").touch()
+
+    values = finish_sweep(RATE="new")
+
+    assert values == ["new"] * 4
+    assert "$RATE has changed" in Path("said").read_text()
+    assert "has not got" not in Path("said").read_text()
+
+
 def test_finished_calls_of_0_6_0_are_kept_although_a_history_has_left_their_key(user):
     write_sweep("SEEN = []\ndef step(n):\n SEEN.append(n)\n return 2 * n")
     finish_sweep(PYTHONPATH=str(released_build("7d3884cf")))

@@ -80,7 +80,7 @@ def env_variables_digest(loaded: LoadedShape) -> str:
     for group in loaded.shape.on_each_provider():
         if kind_of(loaded.providers[group.provider].kind).is_local:
             texts += INHERITED
-        if group.shape.options.get("inherit_env") == "true":
+        if loaded.inherits_env or group.shape.options.get("inherit_env") == "true":
             texts += filterfalse(NEVER_INHERITED.fullmatch, values)
     return sha256(ascii([(n, values.get(n)) for n in sorted({*texts})]).encode()).hexdigest()
 

@@ -41,11 +41,8 @@ from cluster_reconciler.executors.providers.process.session import (
 )
 from cluster_reconciler.executors.providers.process.spawning import KeeperLauncher
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.redaction.secret_references import (
-    LITERAL,
-    looks_like_secret,
-    parts_to_hide,
-)
+from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
+from cluster_reconciler.executors.redaction.secret_words import secrets_among
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 from cluster_reconciler.messages.addresses import group_of
 
@@ -370,7 +367,7 @@ def with_local_settings(
     more = {name: os.environ[name] for name in others if not NEVER_INHERITED.fullmatch(name)}
     # Collect the inherited values that look like secrets, to mask them in the node's stored logs.
     # The user never listed these variables, and may not know that the node gets them.
-    secrets = (text for name, text in more.items() if looks_like_secret(LITERAL + text, name))
+    secrets = secrets_among(more)
     # A job's working path is built from `stable_home`, and must stay the same across attempts.  Use
     # the state directory itself, whose path does not change when the provider is renamed.
     with suppress(ProviderError):

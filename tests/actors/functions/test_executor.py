@@ -50,6 +50,7 @@ class Memory:
     """Stands for the `CallRun`, with its `Run`, folders and clock."""
 
     name, copy, is_rented, rented_calls, mode = "t", "", False, (), Mode.RESUME
+    keeps_stale = False
     outdated, earlier_calls, surroundings = (), (), None
 
     def __init__(self, path):
@@ -478,9 +479,9 @@ def test_a_resumed_start_says_in_one_line_what_it_keeps_and_why_calls_run(run):
     assert "t: 1 running, 3 waiting, 2 succeeded; " in repr(pool)
 
 
-@pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
-def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(run, mode):
-    run.mode = mode
+@pytest.mark.parametrize("keeps", [True, False])
+def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(run, keeps):
+    run.keeps_stale = keeps
     run.surroundings = Mock(
         settings_for_tracking_reads=lambda *_: None, missing_input_warnings=lambda _: ()
     )
@@ -491,11 +492,11 @@ def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(
     run.set("t-0", "succeeded")
     run.advance(0)
 
-    if mode is Mode.STALE:
+    if not keeps:
         assert run.states() == ["queued"] and not future.done()
         run.set("t-0", "succeeded")
     assert future.result(DEADLINE_S) == "value"
-    assert ("t-0 (a.csv has changed)" in run.warnings[-1]) == (mode is Mode.RESUME)
+    assert ("t-0 (a.csv has changed)" in run.warnings[-1]) == keeps
 
 
 def test_an_earlier_scripts_running_call_keeps_the_file_from_which_it_reads(run):

@@ -7,11 +7,13 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler.actors.functions.calls import CallPacker
+from cluster_reconciler.actors.functions.errors import CallError
 from cluster_reconciler.actors.functions.outcomes import read_outcome, recorded_reads
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.actors.reports.staleness import stale_reasons_text
@@ -264,11 +266,87 @@ def test_an_upgrade_of_an_imported_library_makes_the_result_stale(project):
     assert project.why_stale() == "the version of scikit_learn has changed"
 
 
-@pytest.mark.parametrize("body", ["glob.glob('data/*')", "[*os.walk('data')]"])
-def test_a_folder_beside_the_script_that_the_call_has_not_found_is_named(project, body):
-    project.call(f"def f(): return {body}")
+@pytest.mark.parametrize(
+    ("search", "is_local"),
+    [
+        ("glob.glob('data/*.csv')", True),
+        ("glob.glob('data/*.csv')", False),
+        ("[*glob.iglob('**/a.*', recursive=True)]", False),
+        ("glob.glob('*.csv', root_dir='data')", True),
+        ("[*Path('data').glob('*.csv')]", True),
+        ("[*Path.cwd().rglob('*.csv')]", True),
+        ("[*Path('data').iterdir()]", True),
+        ("os.unlink('file'), os.listdir()", True),
+        ("os.scandir(b'data')", True),
+        ("[*os.walk('data')]", False),
+        (
+            "multiprocessing.get_context('fork').Pool(1).apply(exec, ['import os; os.listdir(\"data\")', {'__name__': '__main__'}])",
+            True,
+        ),
+    ],
+)
+def test_a_search_that_finds_files_only_beside_the_script_fails_at_once(project, search, is_local):
+    project.is_local = is_local
 
-    assert 'pass inputs={"data": "data"}' in project.lacks()
+    with pytest.raises(CallError, match=r'has data.*copy="\."'):
+        project.call(f"def f(): {search}; (HERE / 'went-on').touch()")
+
+    assert not Path("went-on").exists()
+
+
+def test_a_failed_search_fails_the_call_even_if_the_function_catches_the_error(project):
+    with pytest.raises(CallError, match=r"no data/\* in its own folder"):
+        project.call("def f():\n try: return os.listdir('data')\n except BaseException: return []")
+
+
+@pytest.mark.parametrize(
+    "search",
+    [
+        "glob.glob('data/*.jpg')",
+        "glob.glob('*.csv')",
+        "[*Path('data').glob('*.jpg')]",
+        "[*Path().rglob('d*.csv')]",
+        "glob.glob('data/a.csv')",
+        "os.path.exists('data') or Path('data/a.csv').is_file()",
+        "glob.glob('saved/*.pt') + glob.glob('*.png') + glob.glob('outputs/*')",
+        "os.mkdir('data') or Path('data/c.csv').touch() or not glob.glob('data/*.csv')",
+        "eval('glob.glob(\"data/*\")', {'__name__': 'library', 'glob': glob})",
+    ],
+)
+def test_other_empty_searches_and_checks_for_a_file_do_not_fail(project, search):
+    for name in "saved/last.pt", "plot.png", "outputs/f-0/plot.png":
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch()
+    keys = {"checkpoints": "saved/", "outputs": ["*.png"]}
+    project.surroundings = ScriptSurroundings(keys, is_local=True)
+
+    assert not project.call(f"def f(): return {search}")
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_what_a_call_reads_of_a_copy_is_compared_with_the_original(project, is_local):
+    shutil.copytree("data", project.node / "data")
+    project.surroundings = ScriptSurroundings({"copy": "."}, is_local=is_local)
+    project.call("def f(): os.listdir('data'), open('data/a.csv').close(), open('data/x.csv', 'w')")
+    assess = partial(project.surroundings.assess_staleness, recorded_reads(project.node))
+
+    Path("data/b.csv").write_text("new")
+    assert assess(is_copy_edited=True) == Done()
+    Path("data/a.csv").write_text("new")
+    Path("data/c.csv").touch()
+
+    reasons = stale_reasons_text(assess(is_copy_edited=True).reasons)
+    assert reasons == "data/a.csv has changed; data/*.csv has changed"
+    assert assess(is_copy_edited=False) == Done()
+
+
+def test_a_variable_that_the_nodes_python_environment_changes_repeats_nothing(project):
+    project.of_node = {"PATH": "/of/requirements"}
+    project.call("def f(): os.environ['PATH']")
+
+    surroundings = ScriptSurroundings({"requirements": "requirements.txt"}, is_local=True)
+
+    assert surroundings.assess_staleness(recorded_reads(project.node)) == Done()
 
 
 def test_a_file_that_a_failed_call_names_and_lacks_is_named_though_it_was_never_opened(project):

@@ -27,12 +27,76 @@ def loaded(**keys):
 
 
 @pytest.mark.process
-def test_run_command_names_common_environment_variables_that_are_not_passed_to_nodes(user):
-    said = user("run -- sh -c 'echo [$HF_HOME]'")
+@pytest.mark.parametrize(("option", "value"), [("", "/big/disk"), ("--no-inherit-env", "")])
+def test_run_inherits_the_environment_unless_told_otherwise(user, option, value):
+    said = user(f"run {option} -- sh -c 'echo [$HF_HOME]'")
 
-    assert "job-0 | []" in said
-    assert "your variables HF_HOME, WANDB_API_KEY;" in said and "--inherit-env" in said
-    assert SECRET not in said and "/big/disk" not in said
+    assert f"job-0 | [{value}]" in said and "do not get" not in said
+
+
+@pytest.mark.process
+def test_a_shape_file_inherits_nothing_even_with_the_name_of_a_generated_one(user):
+    group = {"command": "echo [$HF_HOME]", "restart": "never"}
+    Path("job.json").write_text(json.dumps({"groups": {"job": group}}))
+
+    assert "job-0 | []" in user("up --logs job.json")
+
+
+@pytest.mark.process
+def test_the_variables_of_a_node_override_inherited_ones(user, monkeypatch):
+    for name in "RANK", "WORLD_SIZE", "CLUSTER_RECONCILER_NODE":
+        monkeypatch.setenv(name, "outer")
+
+    said = user("run -n 2 --together -- sh -c 'echo $RANK $WORLD_SIZE $CLUSTER_RECONCILER_NODE'")
+
+    assert "job-1 | 1 2 job-1" in said
+
+
+@pytest.mark.process
+def test_a_detached_run_and_its_next_reconciler_inherit_the_environment(user):
+    script = "until test -e go; do sleep 0.05; done; echo $n $HF_HOME >> seen"
+    user(f"run -d --name far --parallel 1 --matrix n=1,2 -- sh -c '{script}'")
+
+    user("restart --reconciler far")
+    Path("go").touch()
+    user("wait far")
+
+    assert Path("seen").read_text() == "1 /big/disk\n2 /big/disk\n"
+
+
+@pytest.mark.process
+def test_a_result_of_run_is_stale_once_a_variable_that_its_code_names_has_changed(
+    user, monkeypatch
+):
+    Path("conf.py").write_text("import os\nLR = os.environ.get('LR', 'default')")
+    Path("train.py").write_text("import conf\nprint(conf.LR)")
+    command = "run --name tune {} -- python3 -B train.py".format
+    monkeypatch.setenv("LR", "0.5")
+    assert "job-0 | 0.5" in user(command(""))
+    said = user(command("--stale"))
+    assert "job-0 |" not in said and "inherited variables" not in said
+
+    monkeypatch.setenv("WINDOW_OF_A_TERMINAL", "2")
+    said = user(command("--stale"))
+    assert "job-0 |" not in said and "not checked for changes: inherited variables" in said
+
+    monkeypatch.setenv("LR", "0.1")
+    said = user(command("--resume"))
+    assert "job-0 |" not in said and "$LR has changed" in said
+    assert "job-0 | 0.1" in user(command("--stale"))
+    monkeypatch.delenv("LR")
+    assert "job-0 | default" in user(command("--stale"))
+
+
+@pytest.mark.process
+def test_an_inherited_secret_in_a_summary_stays_out_of_the_records(user):
+    Path("job.sh").write_text("""echo '{"loss": 1, "key": "'$WANDB_API_KEY'"}' > result.json""")
+
+    user("run --summary result.json -- sh job.sh")
+
+    files = [*Path("outputs").rglob("*"), *Path(os.environ["XDG_STATE_HOME"]).rglob("*")]
+    holding = {f.name for f in files if f.is_file() and SECRET.encode() in f.read_bytes()}
+    assert holding == {"result.json"}
 
 
 @pytest.mark.process
@@ -43,7 +107,7 @@ def test_inherited_variables_reach_the_node_and_are_never_written_to_disk(user, 
     script = "echo $HF_HOME $MINE $WANDB_API_KEY ${#WANDB_API_KEY} [$CLUSTER_RECONCILER_SLOT]"
     script += '; ! grep -rlF -e "$WANDB_API_KEY" -e "${UNPRINTED%-disk*}" "$XDG_STATE_HOME"'
 
-    said = user(f"run --inherit-env -e MINE=own -- sh -c '{script}'")
+    said = user(f"run -e MINE=own -- sh -c '{script}'")
 
     assert f"job-0 | /big/disk own *** {len(SECRET)} []" in said and "do not get" not in said
     files = [path for path in Path(os.environ["XDG_STATE_HOME"]).rglob("*") if path.is_file()]
