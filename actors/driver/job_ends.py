@@ -107,7 +107,7 @@ class JobResultReporter:
             changed = self.barred.union(*(desired.members[group] for group in halted))
         self.halted = halted
         for name in changed:
-            if groups.is_blocked_by_max_failures(name, group_of(name), desired):
+            if groups.is_skipped_by_max_failures(name, group_of(name), desired):
                 self.barred.add(name)
             else:
                 self.barred.discard(name)

@@ -26,7 +26,7 @@ _PHRASES = _STEPS | {
     WaitCause.PARALLEL: "its turn, because its group runs as many nodes as `parallel` allows",
     WaitCause.REPAIR_SHARE: "its repair, because repair_share allows no more repairs at once",
     WaitCause.MAX_UNAVAILABLE: "its turn in a rolling update or restart (max_unavailable)",
-    WaitCause.MAX_FAILURES: "the user, because its group has reached max_failures",
+    WaitCause.MAX_FAILURES: "the user or a success, because its group has reached max_failures",
     WaitCause.BUDGET_PER_HOUR: "money, because its machine would exceed budget.per_hour",
     WaitCause.BUDGET_TOTAL: "money, because budget.total is spent or may be",
     WaitCause.CAPACITY: "capacity on {names}, within the limits of `parallel`",

@@ -37,7 +37,7 @@ def is_rerun_decided(
     group = spec.group_id
     if group in groups.skipped_groups(desired) and not groups.count(group, Condition.HAS_MACHINE):
         return True
-    if groups.is_blocked_by_max_failures(job, group, desired):
+    if groups.is_skipped_by_max_failures(job, group, desired):
         return True
     node = nodes.get(job)
     if node is None or node.life is None or node.life.result is None:

@@ -79,6 +79,15 @@ class BudgetPolicy:
             return revision._replace(reports=_reports_abandoning_outputs(state))
         return revision
 
+    def mark_paid_providers(self, situation: Situation) -> Revision:
+        """Tell the planner which providers rent machines, for the default limit on failures."""
+        desired = situation.desired
+        if self.paid == desired.paid:
+            return UNCHANGED
+        return Revision(
+            desired=expand_shape(desired.shape, replace(desired, paid=frozenset(self.paid)))
+        )
+
     def close_paid_providers(self, situation: Situation) -> Revision:
         """Mark the paid providers as out of budget while `budget.total` forbids renting."""
         desired = situation.desired

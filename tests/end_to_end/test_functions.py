@@ -516,6 +516,14 @@ def test_renting_needs_consent_and_only_plain_answers_are_trusted(vast):
 
 
 @pytest.mark.proof
+def test_calls_on_a_rented_machine_go_on_after_three_have_raised(vast):
+    with ClusterExecutor("tune", provider="vast", accept_price=True, time_limit="1h") as pool:
+        calls = [pool.submit(abs, value) for value in ("a", "b", "c", -1)]
+
+    assert [bool(call.exception()) for call in calls] == [True, True, True, False]
+
+
+@pytest.mark.proof
 def test_a_failed_setup_on_a_rented_machine_fails_each_call(vast):
     keys = {"provider": "vast", "accept_price": True, "setup": "exit 7", "retries": 0}
     with ClusterExecutor("tune", time_limit="1h", **keys) as pool:
