@@ -9,6 +9,7 @@ import os
 import pathlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from operator import eq
 from typing import Any
 
 import msgspec
@@ -21,8 +22,13 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.support.text import printable
 from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 
+KEPT_WITHIN = (
+    "all trials are compared with each other until this run ends, because it began that way; "
+    "write `within` to choose"
+)
 _DAMAGE = LookupError, TypeError, msgspec.ValidationError
 
 
@@ -87,6 +93,21 @@ def services_by_default(stores: Iterable[pathlib.Path]) -> Iterator[RunNodeGroup
                     yield from () if spec.boot.is_job else [spec]
 
 
+def compares_all_trials(name: object, rows: Rows, prune: Prune) -> bool:
+    """Return whether a stored run has this search with this `prune`, which has no `within`.
+
+    `Group(...)` knows neither its file nor its run, so the search is recognised by its rows.
+    """
+    for record in _stored_records():
+        with suppress(*_DAMAGE):
+            for group in record["files"][record["file"]]["shape"]["groups"]:
+                # More `samples` only append rows.
+                is_same = group["group_id"] == name and all(map(eq, group["matrix"], rows))
+                if is_same and msgspec.convert(group["boot"]["lifecycle"]["prune"], Prune) == prune:
+                    return True
+    return False
+
+
 def _record_beside(store: pathlib.Path) -> dict[str, Any]:
     """Read the `run.json` of the run with this state file."""
     record = json.loads(store.with_name("run.json").read_bytes())
@@ -101,15 +122,20 @@ def _stored_groups(document: Document) -> Iterator[dict[str, Any]]:
 
 
 def _stored_shape_files(document: Document) -> Iterator[dict[str, Any]]:
-    """Yield what was last applied from the document's file to each run that it may take over.
+    """Yield what was last applied from the document's file to each run that it may take over."""
+    for record in _stored_records() if document.may_take_over else ():
+        with suppress(OSError, ValueError, *_DAMAGE):
+            if os.path.samefile(record["file"], document.file):
+                yield record["files"][record["file"]]
+
+
+def _stored_records() -> Iterator[dict[str, Any]]:
+    """Yield the `run.json` of each run that has a state file.
 
     The layout is duplicated from `control.run_dir.folder`, which this package may not import.
     """
     with suppress(OSError, ProviderError):
-        runs = default_state_dir().glob("runs/*/store.json") if document.may_take_over else ()
-        for store in runs:
+        for store in default_state_dir().glob("runs/*/store.json"):
             # Skip a damaged `run.json`.  Any subcommand that needs that file reports the damage.
             with suppress(OSError, ValueError, AttributeError, *_DAMAGE):
-                record = _record_beside(store)
-                if os.path.samefile(record["file"], document.file):
-                    yield record["files"][record["file"]]
+                yield _record_beside(store)
