@@ -3,10 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.interfaces import AddRows
+from cluster_reconciler.decider.orders.nodes import apply_node_request
 from cluster_reconciler.messages import OrderNodes, ShapeError
 from cluster_reconciler.messages.lifecycle import Prune, Pruned
 from tests.kits.decider.lives_kit import gang, grid, job
 from tests.kits.decider.several_providers import Several, entry, sweep
+from tests.kits.decider.situations import situation_of
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -25,6 +28,11 @@ def started(*groups, **slots):
 def fail(world, *numbers):
     for number in numbers:
         world.exit(f"g-{number}", code=1)
+
+
+def add_rows(world, values):
+    world.cluster.tell(AddRows("g", grid(*values).matrix))
+    world.run(20)
 
 
 def count(world, state):
@@ -70,7 +78,20 @@ def test_they_are_skipped_once_the_last_running_task_has_failed():
     assert results(world).count("skipped") == count(world, "skipped") == 9
     assert "`max_failures`" in world.status("g-4").verdict
     with pytest.raises(ShapeError, match="max_failures"):
-        world.order("restart", "g-4")
+        apply_node_request(situation_of(world), OrderNodes("restart", ("g-4",)))
+
+
+def test_rows_that_are_added_later_are_held_and_then_reported_as_skipped():
+    world = started(rented(0, open_matrix=True))
+    add_rows(world, "abcd")
+    fail(world, 1, 2, 3)
+    add_rows(world, "e")
+    assert "a first success" in world.status("g-4").waits_for
+
+    fail(world, 0)
+    add_rows(world, "f")
+
+    assert results(world).count("skipped") == 2
 
 
 def test_a_pruned_trial_releases_them():
