@@ -15,12 +15,18 @@ from cluster_reconciler.messages.observations import NodeObservation
 from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
 
+OutdatedSetups = tuple[tuple[str, str, str], ...]
+"""Each entry has a group, its `setup`, and an earlier snapshot in which a file that this `setup`
+names differs from the group's new code.
+"""
+
 
 @final
-class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
+class UpdateDesired(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """A request to change the running cluster so that it matches the configuration in `shape`."""
 
     shape: ClusterShape
+    outdated_setups: OutdatedSetups = ()
 
 
 @final
@@ -100,6 +106,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Whether a "restart" of services also replaces their machines."""
     kept: tuple[LogicalNodeId, ...] = ()
     """The nodes whose pending replacement a "restart" cancels, unless they have old code."""
+    outdated_setups: OutdatedSetups = ()
 
 
 @final

@@ -64,6 +64,11 @@ def argument_paths(boot: BootSpec) -> tuple[str, ...]:
     return tuple(path for path, is_script in _paths_in_commands(boot) if not is_script)
 
 
+def paths_named_in(line: str) -> set[str]:
+    """Return the words of a shell command line as possible paths.  No file is read."""
+    return {path for path, _ in _paths_in_shell_line(line)}
+
+
 def _paths_in_commands(boot: BootSpec) -> list[tuple[str, bool]]:
     """Return each path that the node's command or `setup` may name, and whether it is a script."""
     setup = boot.lifecycle.setup if boot.lifecycle else ""
