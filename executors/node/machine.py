@@ -21,6 +21,8 @@ ENVIRONMENT_FILE = "environment"
 """The file in a node's folder that holds the path of its Python environment."""
 LAYER_FOLDER = "layer"
 """The folder in a node's folder that holds the packages of `install`."""
+IMPORT_HOOK_FILE = "sitecustomize.py"
+"""The file in a node's folder that makes Python import the copy; see `keeper/copy_imports.py`."""
 LAYER_VARIABLE = "CLUSTER_RECONCILER_LAYER"
 """The variable by which the Python of a shared environment finds the node's layer."""
 INHERITED_VARIABLE = "_RECONCILER_INHERITED"
@@ -162,6 +164,13 @@ def activated_variables(
     active[_HOST_PYTHONPATH] = env.get("PYTHONPATH", "")
     active[OWN_PYTHONPATH] = chosen.get("PYTHONPATH", "")
     return active
+
+
+def with_import_hook(env: dict[str, str], folder: str) -> dict[str, str]:
+    """Return the variables with which Python imports the copy of the node in `folder`."""
+    if not os.path.exists(f"{folder}/{IMPORT_HOOK_FILE}"):
+        return env
+    return {**env, "PYTHONPATH": _join_search_path(folder, env.get("PYTHONPATH"))}
 
 
 def _cudnn_folder(environment: str) -> str:

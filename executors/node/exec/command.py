@@ -44,6 +44,7 @@ from cluster_reconciler.executors.node.machine import (
     python_environment_path,
     reactivation_prefix,
     read_json_object,
+    with_import_hook,
 )
 
 KILL_AFTER_S = 1.0
@@ -311,12 +312,13 @@ def _command_env_variables(order: ExecRequest) -> dict[str, str]:
         if "slot" in (record := read_json_object(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
-    return activated_variables(
+    active = activated_variables(
         env,
         python_environment_path(order["folder"]),
         order["env"],
         project_packages_folder(order["folder"]),
     )
+    return with_import_hook(active, order["folder"])
 
 
 def _run_in_forked_child(work: Callable[[], object]) -> int:

@@ -56,6 +56,10 @@ LACKS_THE_FOLDER_NAME = (
     "a node's copy does not have the name of your folder; "
     'run `ln -s . {}` in that folder, and set env.PYTHONPATH = "."'
 )
+ONLY_IN_ORIGINAL = (
+    "only your original folder has that file; add it to `inputs`, or import your package from "
+    'there with env.CLUSTER_RECONCILER_IMPORTS = "original"'
+)
 USES_OWN_VENV = (
     "`uv sync` has switched `uv run` to the project's .venv, which lacks the packages of "
     "`requirements`; add the package to the project with `uv add`, or remove `uv sync`"
@@ -111,6 +115,8 @@ class Shell:
         """A hint that is added if Python or one of its modules is missing."""
         self.copy_name = ""
         """The name of the user's `copy` folder, or "" if hints must not rely on a copy."""
+        self.original = ""
+        """The path of the user's `copy` folder, or "" if this machine does not have it."""
         self.synced_file = ""
         """The file that lists the node's synced projects, or "" if no command calls `uv run`."""
         self.launcher: list[str] = []
@@ -151,7 +157,7 @@ class Command:
         it.
         """
         self._line = shell.mask.text(line)
-        self._directory = shell.directory
+        self._directory, self._original = shell.directory, shell.original
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
         self._files_hint = "" if leaves_folder else shell.files_hint
         self._python_hint, self._copy_name = shell.python_hint, shell.copy_name
@@ -260,6 +266,13 @@ class Command:
             hint = USES_OWN_VENV
         elif tool := re.search(r"\b(poetry|pdm|pipenv): (command )?not found", line):
             hint = f"with `requirements` or `install`, call your program without `{tool[1]} run`"
+        elif self._original and f"{self._directory}/" in line:
+            # A package finds its data files by an absolute path, which leads into the copy.
+            name = re.split(r"""['":]""", line.partition(f"{self._directory}/")[2])[0]
+            there, here = (
+                os.path.exists(f"{at}/{name}") for at in (self._original, self._directory)
+            )
+            hint = ONLY_IN_ORIGINAL if there and not here else hint
         if hint or re.search(_PYTHON_FAULT, line):
             return f"{words}; {hint or self._advise_on_python(line)}"
         # "No space left" for /dev/shm or `/torch_*` means that shared memory is full, so do not
