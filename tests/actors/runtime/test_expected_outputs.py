@@ -23,13 +23,17 @@ FIRST = origins.Origin(
 
 
 @pytest.mark.parametrize(
-    ("node", "together", "required"),
-    [("t-0", True, ("out",)), ("t-10", True, ()), ("t-10", False, ("out",))],
+    ("node", "together", "is_follower"),
+    [("t-0", True, False), ("t-10", True, True), ("t-10", False, False)],
 )
-def test_of_a_gang_only_the_first_member_is_expected_to_write(node, together, required):
+def test_each_member_of_a_gang_is_checked_but_only_the_first_is_expected_to_write(
+    node, together, is_follower
+):
     job = Lifecycle(restart="never", outputs=("out",), together=together)
 
-    assert expected_outputs_of(node, job, Life(), lambda: FIRST).required == required
+    expected = expected_outputs_of(node, job, Life(), lambda: FIRST)
+
+    assert (expected.required, expected.is_follower) == (("out",), is_follower)
 
 
 @pytest.mark.parametrize(
