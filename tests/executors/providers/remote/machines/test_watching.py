@@ -630,7 +630,13 @@ def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
 ):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
     out = tmp_path / "outputs"
-    job = Lifecycle(restart="never", outputs=("log", missing), summary=summary, outputs_to=str(out))
+    job = Lifecycle(
+        restart="never",
+        outputs=("log", missing),
+        summary=summary,
+        outputs_to=str(out),
+        require_outputs=False,
+    )
     command = "echo weights > 'model[1]'; echo done > log; truncate -s 101 data; mkdir empty"
 
     with running(Cloud(), workers(1, command, lifecycle=job)) as cluster:
