@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.containment import DescendantProcesses
-from cluster_reconciler.executors.node.error_line import OutputTail, find_error_line
 from cluster_reconciler.executors.node.keeper.damage import damaged_environment_hint
+from cluster_reconciler.executors.node.keeper.error_line import OutputTail, find_error_line
 from cluster_reconciler.executors.node.keeper.presence import MachineKeepAlive
 from cluster_reconciler.executors.node.keeper.streams import (
     ESCAPE,

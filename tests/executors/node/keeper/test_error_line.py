@@ -5,7 +5,7 @@ The trailers are shortened from wandb 0.17 and 0.32, MLflow 3, Hydra 1.3 and tor
 
 import pytest
 
-from cluster_reconciler.executors.node.error_line import OutputTail, find_error_line
+from cluster_reconciler.executors.node.keeper.error_line import OutputTail, find_error_line
 
 ERROR = "ValueError: bad shape"
 HYDRA = "    full_key: x\n    object_type=dict\n\nSet the environment variable HYDRA_FULL_ERROR=1."
