@@ -41,13 +41,21 @@ def _with_parents(path: str) -> Iterator[str]:
     return accumulate(Path(path).parts, os.path.join)
 
 
+def _parse_up_to_last_import(source: bytes) -> ast.Module:
+    """Parse only the start of a module if that has all its imports, because parsing is slow."""
+    end = source.find(b"\n\n", max(0, source.rfind(b"import")))
+    with suppress(SyntaxError):
+        return ast.parse(source[:end] if end >= 0 else source)
+    return ast.parse(source)
+
+
 @lru_cache(maxsize=10_000)
 def _imports_of(folder: str, path: str, _version: tuple[int, ...]) -> list[str]:
     """Return what a file imports, as paths such as `pkg/util`.  `_version` is only a cache key."""
     file, package = Path(folder, path), os.path.dirname(path)
     try:
         with warnings.catch_warnings(action="ignore"):
-            nodes: list[ast.AST] = [ast.parse(file.read_bytes())]
+            nodes: list[ast.AST] = [_parse_up_to_last_import(file.read_bytes())]
     except (SyntaxError, ValueError, RecursionError):
         # The file may be meant for a newer Python.  Assume that it imports the modules beside it.
         return [os.path.join(package, other.stem) for other in file.parent.glob("*.py")]

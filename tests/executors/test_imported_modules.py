@@ -46,6 +46,17 @@ def test_imported_modules_are_found_and_others_are_not(tmp_path, files):
     assert {*with_imported_modules(str(folder), [*files][:1])} == {*files}
 
 
+@pytest.mark.parametrize(
+    "text", ["import a\n\nf()", "f()\n\nimport a", "from a import (\n\nf)", "import a\r\n\r\nf()"]
+)
+def test_empty_lines_hide_no_import(tmp_path, text):
+    (tmp_path / "t.py").write_text(text)
+    (tmp_path / "a.py").touch()
+    (tmp_path / "unused.py").touch()
+
+    assert with_imported_modules(str(tmp_path), ["t.py"]) == ["t.py", "a.py"]
+
+
 def test_a_script_that_cannot_be_parsed_may_import_any_module_beside_it(tmp_path):
     (tmp_path / "t.py").write_text("import a\nprint 1")
     (tmp_path / "a.py").touch()
