@@ -271,7 +271,7 @@ class Watcher:
         # A pattern without a wildcard only checks whether a file exists.
         if pattern in self._searched or not has_magic(pattern):
             return ""
-        paths = self._scope["sample"]
+        paths: list[str] | None = self._scope["sample"]
         if not next(iglob(pattern, root_dir=top, recursive=True), None):
             if paths is None:
                 start = pattern
