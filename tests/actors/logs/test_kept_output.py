@@ -168,7 +168,7 @@ def test_a_node_log_over_the_size_limit_keeps_its_newest_lines_across_a_reconcil
     user("down")
 
 
-BURST = "yes $(printf %099d 0) | head -n 20000"
+BURST = "{ yes $(printf %099d 0) || true; } | head -n 20000"
 
 
 def job(user, place, command):

@@ -287,7 +287,7 @@ def test_command_output_goes_to_the_pod_log_with_secrets_masked(project):
 
 @proof
 def test_a_stalled_pod_log_reader_does_not_block_the_command(project):
-    command = f"{UNTIL_GO}; yes {'x' * 999} | head -n 20000; echo printed"
+    command = f"{UNTIL_GO}; (yes {'x' * 999} || true) | head -n 20000; echo printed"
     project.write(w=f"{JOB}\ncommand = '{command}'")
     project.up()
     project.says("| started")
