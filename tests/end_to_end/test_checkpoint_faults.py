@@ -82,7 +82,7 @@ def new(tmp_path):
 
 def test_a_checkpoint_truncated_by_a_full_disk_is_not_copied(new):
     (job := new()).lab.small_host(20)
-    job.write("fill 8 ckpt/step-1; after 1; fill 30 ckpt/step-2; after end")
+    job.write("fill 8 ckpt/step-1; after 1; fill 30 ckpt/step-2 || true; after end")
     job.up()
     job.has_copied(1)
 

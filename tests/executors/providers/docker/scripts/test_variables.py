@@ -62,3 +62,14 @@ def test_an_env_var_with_a_dot_in_its_name_is_passed_to_the_first_program_of_a_s
     run, line
 ):
     assert "a.b=it's $x" in run(line, {"a.b": "it's $x"})[1]
+
+
+@pytest.mark.parametrize("line", ["env; false; true", "cd /\nenv | cat\nfalse | true"])
+def test_a_job_gets_a_dotted_variable_and_still_ends_at_its_first_failure(line):
+    spec = {"env": {"a.b": "it's $x"}}
+    command = environment.run_command_script(spec, line, is_strict=True)
+    job = f"{environment.export_variables_script(spec)}\nexec {command}"
+
+    done = subprocess.run(["dash", "-c", job], capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1 and "a.b=it's $x" in done.stdout.splitlines()
