@@ -17,7 +17,6 @@ from cluster_reconciler.actors.shapes.checks.unused_settings import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.made_from import Sources, recorded_settings_of
-from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
 
 
@@ -29,13 +28,20 @@ def inherited_digests(loaded: LoadedShape) -> dict[str, str | None]:
     if group.boot.lifecycle and group.boot.lifecycle.task_inputs:
         # A function call notes the variables that it reads.
         return {}
+    # Import lazily, because the provider's modules would slow down every `plan` and `results`.
+    from cluster_reconciler.executors.providers.process import sessions  # noqa: PLC0415
+
     folder = group.shape.options.get("workdir") or group.shape.options.get("copy") or ""
     words = [group.boot.start_swactor_command, *group.boot.args]
     with suppress(OSError):
         words += sorted(name for name in os.listdir(folder) if name.endswith(".py"))
     named = variables_in("\n".join([*words, *mentioned_file_beginnings(folder, words)]))
-    ignored = {*INHERITED, *group.boot.env, *(name for row in group.matrix for name in row)}
-    names = filterfalse(NEVER_INHERITED.fullmatch, sorted({*named, *os.environ} - ignored))
+    ignored = {
+        *sessions.INHERITED,
+        *group.boot.env,
+        *(name for row in group.matrix for name in row),
+    }
+    names = filterfalse(sessions.NEVER_INHERITED.fullmatch, sorted({*named, *os.environ} - ignored))
     boot = replace(group.boot, env={name: PLAIN_ENV + name for name in names})
     known = recorded_settings_of(boot, 1, is_matrix=False).env
     digests = {name: digest if name in os.environ else "unset" for name, digest in known.items()}
