@@ -201,8 +201,12 @@ def test_validation_warns_about_a_variable_that_cannot_be_substituted_into_an_ou
     assert told in str(notice)
 
 
-@pytest.mark.parametrize(("summary", "is_valid"), [("$a-$b.json", True), ("$a.json", False)])
-def test_tasks_may_share_a_workdir_if_each_has_its_own_summary(tmp_path, summary, is_valid):
+@pytest.mark.parametrize(
+    ("summary", "is_valid"), [("$a-$b.json", True), ("$a.csv", False), ("$a.json", True)]
+)
+def test_tasks_may_share_a_workdir_unless_one_could_append_to_the_summary_of_another(
+    tmp_path, summary, is_valid
+):
     keys = f"matrix = {{ a = [1, 2], b = [1, 2] }}\nworkdir = '.'\nsummary = '{summary}'"
 
     assert bool(load(write(tmp_path, f"{JOB}\n{keys}")).loaded) is is_valid
