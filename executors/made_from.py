@@ -245,7 +245,7 @@ def recorded_settings_of(
         together=together,
         shell="" if boot.shell in {"", "/bin/sh"} else mask_secrets_except_login_keys(boot.shell),
         env={name: _variable_digest(name, value) for name, value in passed_on.items()},
-        outputs=tuple(boot.lifecycle.outputs) if boot.lifecycle else (),
+        outputs=boot.lifecycle.listed_outputs if boot.lifecycle else (),
         has_mounts=bool(boot.mounts),
         shards=boot.matrix_files.shards if boot.matrix_files else 0,
         requirements=boot.lifecycle.requirements_digest if boot.lifecycle else "",

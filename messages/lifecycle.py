@@ -35,6 +35,7 @@ Without a limit, a program that never loads its checkpoints could start over for
 ALL_MADE = ".cluster-reconciler-made*"
 """A special entry in a list of outputs to download, meaning "all files that the command created".
 
+It is the default of `outputs` for a job with `copy`.
 A further entry `ALL_MADE/data` excludes the input called `data`.  Providers without this feature
 treat both entries as globs that match nothing.
 """
@@ -281,6 +282,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return 1 if self.restart == "never" else self.retries + 1
 
     @property
+    def listed_outputs(self) -> tuple[str, ...]:
+        """Return the `outputs` that the user has named, which are all but `ALL_MADE`."""
+        return tuple(path for path in self.outputs if path != ALL_MADE)
+
+    @property
     def names_results(self) -> bool:
         """Return whether the user has said which files are the job's results, by listing them in
         `outputs`.  The `summary` file alone does not count.
@@ -313,7 +319,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the output paths of which a fetch reports whether the job has written them: the
         job's main results, or all `outputs` if there are no main results.
         """
-        return self.main_outputs or self.outputs
+        return self.main_outputs or self.listed_outputs
 
     @property
     def required_outputs(self) -> tuple[str, ...]:
@@ -329,11 +335,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return tuple(path for path in plain if path not in optional)
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
-        """Remove the job's `summary` file from a list of missing outputs.
+        """Remove the job's `summary` file, and `ALL_MADE`, from a list of missing outputs.
 
         The table of results already reports a missing summary.
         """
-        spellings = self.summary, self.summary.translate(_ESCAPE_WILDCARDS)
+        spellings = self.summary, self.summary.translate(_ESCAPE_WILDCARDS), ALL_MADE
         return tuple(path for path in missing if path not in spellings)
 
     def lacking(self, missing: tuple[str, ...], unwritten: tuple[str, ...] = ()) -> tuple[str, ...]:
@@ -370,7 +376,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """
         has_variables = "$" in "".join(self.outputs)
         tasks = map(self.with_values, rows) if rows and has_variables else (self,)
-        return tuple(dict.fromkeys(path for task in tasks for path in task.outputs))
+        return tuple(dict.fromkeys(path for task in tasks for path in task.listed_outputs))
 
     def of_the_command(self) -> "Lifecycle":
         """Return a copy that keeps only the settings that affect the running command.

@@ -42,7 +42,7 @@ def group_record(
         open_matrix=group.open_matrix,
         after=tuple(group.after),
         together=lifecycle.together,
-        outputs=lifecycle.outputs,
+        outputs=lifecycle.listed_outputs,
         outputs_to=relative_if_inside(lifecycle.outputs_to, project) if lifecycle.outputs else "",
         summary=lifecycle.summary,
         scalars=lifecycle.scalars,

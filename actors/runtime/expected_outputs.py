@@ -23,10 +23,10 @@ def expected_outputs_of(
 
     `describe` returns the metadata of this try, such as its command and code.
     """
-    if not job.is_job:
-        return origins.RequiredOutputs(())
-    required = job.checked_outputs
     files, origin = _resumed_files_and_origin(life)
+    if not job.is_job:
+        return origins.RequiredOutputs((), files)
+    required = job.checked_outputs
     written: tuple[str, ...]
     if origin and _was_job_edited(origin, describe()):
         written = ()

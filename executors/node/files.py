@@ -54,7 +54,7 @@ from cluster_reconciler.executors.node.trees.listing import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Iterator, MutableMapping, Sequence
+    from typing import Any, Callable, Container, Iterable, Iterator, MutableMapping, Sequence
 
 PIECE_BYTES = 256 * 1024
 NAMED_MAX, STRAYS_MAX = 5, 1000
@@ -377,7 +377,7 @@ def outputs_to_fetch(
     # started.
     with suppress(OSError):
         record_unfetched_outputs(folder, paths)
-    return list_outputs_of_node(folder, work, with_created_files(folder, work, paths), left_out)
+    return list_outputs_of_node(folder, work, paths, left_out)
 
 
 def list_outputs_of_node(
@@ -390,9 +390,13 @@ def list_outputs_of_node(
 
     If the node runs in the user's existing folder (the setting `workdir`), only files written since
     the node started are listed.  An old result could otherwise be mistaken for a new one.
+
+    The first few files that `ALL_MADE` leaves out are reported as missing.
     """
     if not (workdir := folder and workdir_of(folder)):
-        return list_outputs(work, paths, left_out)
+        paths, left = with_created_files(folder, work, paths)
+        outputs = list_outputs(work, paths, left_out)
+        return outputs._replace(missing=[*outputs.missing, *left[:NAMED_MAX]])
     if not (baseline := read_json_object(folder, FOUND_FILE)):
         raise OSError(
             f"cannot tell new outputs from older files: {folder}/{FOUND_FILE} is missing or "
@@ -568,7 +572,9 @@ def record_unfetched_outputs(folder: str, outputs: Sequence[str]) -> None:
     """Record the node's declared outputs, and mark them as not yet fetched."""
     record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
     if record != _read_node_file(folder, OUTPUTS_FILE):
-        write_atomically(os.path.join(folder, OUTPUTS_FILE), record, sync=bool(outputs))
+        write_atomically(
+            os.path.join(folder, OUTPUTS_FILE), record, sync=bool({*outputs} - {ALL_MADE})
+        )
 
 
 def record_changed_outputs(folder: str, outputs: Sequence[str]) -> bool:
@@ -620,7 +626,9 @@ def has_unfetched_results(folder: str, work: str) -> bool:
     paths, is_owed = record["paths"], not record["fetched"]
     try:
         missing = _unmatched_globs(work, paths)
-        if is_owed and len(missing) < len(paths):
+        if is_owed and (
+            len(missing) < len(paths) or (ALL_MADE in paths and _created_files(folder, work, 1, ()))
+        ):
             return True
         is_suspect = _outputs_seem_mistyped(folder, paths, missing)
     except OSError:
@@ -756,7 +764,8 @@ def _outputs_seem_mistyped(folder: str, paths: Sequence[str], missing: Sequence[
 
     `paths` lists all the patterns, and `missing` those that matched no file.
     """
-    if os.path.exists(os.path.join(folder, UNWRITTEN_MARKER)):
+    # What `ALL_MADE` leaves out is treated like the result of a job with a mistyped output.
+    if ALL_MADE in paths or os.path.exists(os.path.join(folder, UNWRITTEN_MARKER)):
         return _has_succeeded(folder)
     life = read_life_record(folder) if missing else None
     results = life.get("results", paths) if life else paths
@@ -788,61 +797,55 @@ def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list
     This never raises, and examines at most 100 000 files.
     """
     outputs = _outputs_record(folder)["paths"]
-    safe = with_created_files(folder, work, outputs)
-    created = _created_files(folder, work, most, outputs, safe)
+    if ALL_MADE in outputs:
+        return with_created_files(folder, work, outputs)[1][:most]
+    created = _created_files(folder, work, most, outputs)
     with suppress(OSError):
         # A fetch also takes the files to which the outputs link.
         sources = list_outputs(work, outputs).sources.values() if created else ()
         real = os.path.join(os.path.realpath(work), "") if sources else ""
         fetched = {source.path[len(real) :] for source in sources if source.path.startswith(real)}
         if fetched.intersection(created):
-            return _created_files(folder, work, most, outputs, [*safe, *fetched])
+            return _created_files(folder, work, most, outputs, fetched)
     return created
 
 
-def with_created_files(folder: str, work: str, paths: Sequence[str]) -> list[str]:
-    """Return the output patterns `paths` with the special entry `ALL_MADE` expanded.
-
-    `ALL_MADE` means "every other file that the command created in `work`".  That includes files
-    carried over from the job's previous machine, since they may be checkpoints.  Their number and
-    total size are limited, and newer files come first.
+def with_created_files(folder: str, work: str, paths: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the output patterns `paths` with the special entry `ALL_MADE` expanded, and the files
+    that the command has made but that this expansion leaves out.
     """
-    outputs = [path for path in paths if not path.startswith(ALL_MADE)]
-    others = []
-    room = CARRIED_MAX
-    inputs = tuple(
-        f"{path.partition('/')[2]}/" for path in paths if path.startswith(f"{ALL_MADE}/")
-    )
-    if ALL_MADE in paths:
-        put_back = (
-            path
-            for path in delivered_paths(folder, "inputs")
-            if not any(glob_covers(glob, path) for glob in outputs)
-        )
-        # Leave out the uploaded code and inputs, even if the job has rewritten them.  On the job's
-        # next machine, those copies would replace versions that the user has edited since.
-        created = _created_files(
-            folder,
-            work,
-            100_000,
-            _outputs_record(folder)["paths"],
-            [*_uploaded_code_and_inputs(folder)],
-        )
-        made = {*put_back, *created}
-        for path in (path for path in made if not f"{path}/".startswith(inputs)):
-            with suppress(OSError):
-                info = os.lstat(os.path.join(work, path))
-                if stat.S_ISREG(info.st_mode):
-                    others.append((-info.st_mtime, path, info.st_size))
-    for _, path, size in sorted(others)[:STRAYS_MAX]:
-        if size <= room:
-            outputs.append(path)
+    files = []
+    for path in _created_files(folder, work, 100_000, paths) if ALL_MADE in paths else ():
+        with suppress(OSError):
+            info = os.lstat(os.path.join(work, path))
+            files.append((info.st_mtime, path, info.st_size))
+    sent = _uploaded_code_and_inputs(folder) if files and not _has_succeeded(folder) else ()
+    return expand_all_made(paths, files, sent)
+
+
+def expand_all_made(
+    paths: Sequence[str], files: Iterable[tuple[Any, str, int]], sent: Container[str]
+) -> tuple[list[str], list[str]]:
+    """Replace `ALL_MADE` in `paths` by the newest `files` that fit into the limits on number and
+    size.  Return those patterns, and the other files.  Each file is (mtime, path, size).
+
+    `sent` has the uploaded code and inputs of a job that may run again.  They are left out, because
+    on its next machine they would replace versions that the user has edited since.
+    """
+    inputs = tuple(f"{path.partition('/')[2]}/" for path in paths if f"{ALL_MADE}/" in path)
+    taken: list[str] = []
+    left, room = [], CARRIED_MAX
+    for _, path, size in sorted(files, reverse=True):
+        if size > room or len(taken) == STRAYS_MAX or path in sent or f"{path}/".startswith(inputs):
+            left.append(path)
+        else:
+            taken.append(re.sub(r"[*?[]", r"[\g<0>]", path))
             room -= size
-    return outputs
+    return [*(path for path in paths if not path.startswith(ALL_MADE)), *taken], left
 
 
 def _created_files(
-    folder: str, work: str, most: int, outputs: Sequence[str], safe: Sequence[str]
+    folder: str, work: str, most: int, outputs: Sequence[str], safe: Iterable[str] = ()
 ) -> list[str]:
     """Return up to `most` files in `work` that the node's command has created or rewritten.
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import islice
 
 from cluster_reconciler.executors.node.files import (
+    ALL_MADE,
     BEGUN,
     FOUND_FILE,
     NO_RESULTS,
@@ -121,7 +122,7 @@ def record_output_baseline(
         if is_setup:
             os.unlink(os.path.join(folder, BEFORE_FILE))
             os.unlink(os.path.join(folder, EDITED_FILE))
-        elif outputs:
+        elif {*outputs} - {ALL_MADE}:
             latest = read_json_object(folder, _latest_baseline_file(folder))
             if latest.get("recipe") != recipe:
                 note = {

@@ -102,8 +102,10 @@ def _outputs_metadata(
     folder: str, work: str, request: dict[str, Any], outputs: Outputs
 ) -> dict[str, Any]:
     """Return the report sent with a job's outputs, such as which are missing or unreadable."""
+    left = (path for path in outputs.missing if path not in request["paths"])
     about: dict[str, Any] = {
         "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
+        "left": [*_first_paths_for_report(dict.fromkeys(left))],
         "unreadable": _first_paths_for_report(outputs.unreadable),
         "large_links": _first_paths_for_report(outputs.large_links),
         "unchanged": [*_first_paths_for_report(dict.fromkeys(outputs.unchanged))],

@@ -56,7 +56,7 @@ REASON_MAX = 1500
 """The maximum bytes of the reason for stopping a command, so that it fits into the container's
 fixed-size state file.
 """
-LISTED_MAX = 3000
+LISTED_MAX = 20_000
 
 # This is the entrypoint of a container that is reused for several commands.  It avoids three races:
 # (1) A signal can arrive just before the script sleeps.  The handler sets `cr_woken`, which cuts
@@ -163,7 +163,7 @@ cr_list() {{
   done
   for cr_file in "$1"*/ "$1".[!.]*/; do
     [ $cr_count -le {LISTED_MAX} ] || return
-    case /$cr_file in */__pycache__/|*/.git/|$2) continue;; esac
+    case /$cr_file in */__pycache__/|*/.pytest_cache/|*/.git/|$2) continue;; esac
     [ -d "$cr_file" ] && [ ! -h "${{cr_file%/}}" ] && [ ! -e "$cr_file"pyvenv.cfg ] &&
       cr_list "$cr_file"
   done
