@@ -90,3 +90,14 @@ def test_resuming_on_a_kept_machine_runs_the_failed_trial_but_not_the_cancelled_
 
     assert (code, len(project.fake.rentals)) == (0, 1), said
     assert [(outputs / f"worker-{n}/model").read_text() for n in (0, 1)] == ["first\n", "second\n"]
+
+
+def test_a_second_up_command_with_fewer_jobs_moves_the_other_folders_away(project):
+    (project.folder / "train.sh").write_text("echo weights >model")
+    for count in (2, 1):
+        project.write(f"{GROUP}idle_timeout = '10m'\nparallel = 1\ncount = {count}")
+        assert project.run("up")[0] == 0
+
+    assert not (project.folder / "outputs/worker-1").exists()
+    assert len([*project.folder.glob("outputs/earlier/worker-1-*/model")]) == 1
+    assert len(project.fake.rentals) == 1

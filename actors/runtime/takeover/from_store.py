@@ -187,8 +187,9 @@ def take_over_from_store(
         store.notes = (stored.notes if stored else {}) | store.notes
         is_new = stored is None and not first.attempts
         resumed = ResumedRun(store, first, file.aside, warnings, left, code, is_new)
+        is_new = stored.draining if stored else is_new
         return TakeoverResult(
-            first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact
+            first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact, is_new
         )
 
 

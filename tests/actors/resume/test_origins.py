@@ -249,15 +249,13 @@ def write_sweep(count, script, value=1):
     )
 
 
-def test_a_job_with_an_empty_outputs_list_gets_no_advice_to_declare_its_outputs(
-    user,
-):
+def test_a_job_with_an_empty_outputs_list_fetches_nothing(user):
     write_sweep(1, "echo weights > model")
 
     said = user("up")
 
     (kept,) = default_state_dir().glob("unfetched/**/model")
-    assert "name its results" not in said and "are kept in" in said
+    assert not Path("outputs").exists() and "are kept in" in said
     assert kept.read_text() == "weights\n"
 
 
@@ -295,9 +293,7 @@ def test_restarting_one_job_with_edited_code_marks_the_other_succeeded_jobs_as_r
 
 @pytest.mark.server
 @pytest.mark.parametrize("summary", ["", "--summary m.json"])
-def test_an_ssh_job_without_outputs_gets_a_warning_and_its_files_stay_on_the_host(
-    user, monkeypatch, summary
-):
+def test_an_ssh_job_without_outputs_fetches_what_it_has_made(user, monkeypatch, summary):
     with Lab(user.folder / "lab", QUICK) as lab:
         host = lab.host()
         monkeypatch.setenv("HOME", str(user.folder))
@@ -311,8 +307,8 @@ def test_an_ssh_job_without_outputs_gets_a_warning_and_its_files_stay_on_the_hos
         assert "kept" not in user(f"run --hosts {host.name} {summary} -- {idle}")
         said = user(f"run --hosts {host.name} {summary} -- sh train")
 
-        assert said.index("name its results with --outputs") < said.index("is kept as")
-        assert [one.read_text() for one in host.home.glob("**/kept/*/model.pt")] == ["weights\n"]
+        assert Path("outputs/job-0/model.pt").read_text() == "weights\n"
+        assert "kept" not in said and not [*host.home.glob("**/kept/*/model.pt")]
 
 
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MAX", 1), ("KEPT_BYTES_MAX", 50_000)])

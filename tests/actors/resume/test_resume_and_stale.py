@@ -214,7 +214,7 @@ def test_up_without_resume_says_what_it_repeats_and_which_folders_are_left_over(
     said = user("up")
 
     assert "repeats 2 tasks" in said
-    assert "old output folders that no job will replace: outputs/trial-2" in said
+    assert "old output folders that no job replaces were moved to earlier/: trial-2" in said
 
     # and the rows that had the same numbers in both starts can be put together
     ran(user)

@@ -72,3 +72,14 @@ def test_a_controller_does_not_resume_a_backup(laptop, up):
     runs, said = up("outputs", "h0")
 
     assert runs == 2 and "not reuse the results in backup/" in said
+
+
+def test_the_laptop_follows_the_move_of_a_folder_that_no_job_replaces(laptop, tmp_path):
+    laptop.write("code/train.py", "")
+    shape = SHAPE.format(controller='controller = "h0"', ran=tmp_path / "ran", folder="outputs")
+    for count in (2, 1):
+        laptop.write("cluster.toml", f"{shape}count = {count}")
+        laptop("up")
+
+    assert [path.name for path in laptop.project.glob("outputs/job-*")] == ["job-0"]
+    assert len([*laptop.project.glob("outputs/earlier/job-1-*/result")]) == 1

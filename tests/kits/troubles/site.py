@@ -20,7 +20,6 @@ _SHAPE = """name = "troubles"
 {provider}
 [groups.job]
 provider = "place"
-outputs = ["model"]
 {group}
 """
 _QUICK = 'retry = { initial_delay = "50ms", max_delay = "1s", endpoint_probe_interval = "200ms" }'
@@ -62,6 +61,7 @@ class Site(ExitStack):
         super().__init__()
         self.folder, self.project, self.process = folder, folder / "project", None
         self.provider, self.group = {"kind": self.kind, "lost_after": "5s"}, {"stop_time": "1s"}
+        self.group["outputs"] = ["model"]
         self._top = _QUICK
         self.variables = {"HOME": str(folder), "XDG_STATE_HOME": str(folder / "state")}
         self.variables |= {"XDG_CONFIG_HOME": str(folder / "config"), "SSH_AUTH_SOCK": ""}

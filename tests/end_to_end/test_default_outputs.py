@@ -1,0 +1,110 @@
+"""A job with `copy` and no `outputs` fetches what it has made, on real local nodes."""
+
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import Cluster, ClusterShape, Group, up
+from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.providers.process import ProcessProvider
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(user, monkeypatch):
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    Path("train.sh").write_text("echo weights >model; echo '{\"loss\": 1}' >m.json")
+
+
+def write(keys="", command="sh train.sh"):
+    Path("cluster.toml").write_text(
+        f"[groups.t]\nrestart = 'never'\ncopy = '.'\ncommand = '{command}'\n{keys}"
+    )
+
+
+def fetched(node):
+    folder = Path("outputs", node)
+    return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("keys", ["", "summary = 'm.json'", "checkpoints = ['model']"])
+def test_the_files_are_fetched_and_do_not_make_the_job_stale(user, keys):
+    write(keys)
+
+    said = user("up")
+
+    assert fetched("t-0") == {"model", "m.json"}
+    assert "kept" not in said and "warning" not in said
+    assert "would run 0 of 1" in user("plan --stale")
+    assert files.ALL_MADE not in user("status --json") + user("results --json")
+
+
+def test_an_empty_list_beside_a_summary_fetches_only_the_summary(user):
+    write("outputs = []\nsummary = 'm.json'")
+
+    user("up")
+
+    assert fetched("t-0") == {"m.json"}
+
+
+def test_a_result_stays_current_when_the_empty_list_is_removed(user):
+    write("outputs = []")
+    user("up")
+
+    write()
+
+    assert "would run 0 of 1" in user("plan --stale")
+
+
+def test_a_job_that_makes_nothing_leaves_no_folder(user):
+    write(command="true")
+
+    assert "warning" not in user("up")
+
+    assert not Path("outputs/t-0").exists()
+
+
+def test_a_later_step_gets_the_files_and_does_not_fetch_its_inputs_again(user):
+    Path("../data").write_text("rows\n")
+    write(
+        "[groups.eval]\nrestart = 'never'\ncopy = '.'\nafter = ['t']\ninputs.data = '../data'\n"
+        "command = 'cat data outputs/t-0/model >outputs/score'"
+    )
+
+    user("up")
+
+    assert fetched("eval-0") == {"outputs/score"}
+    assert Path("outputs/eval-0/outputs/score").read_text() == "rows\nweights\n"
+
+
+def test_a_file_that_is_too_large_is_named_as_missing_and_kept(user, monkeypatch):
+    monkeypatch.setattr(files, "CARRIED_MAX", 100)
+    write(command="sh train.sh; head -c 101 /dev/zero >large")
+
+    said = user("up")
+
+    assert fetched("t-0") == {"model", "m.json"}
+    assert "such as large; list its results in `outputs`" in said
+    assert "missing outputs: large" in user("status")
+    assert [*default_state_dir().glob("unfetched/*/large")]
+
+
+def test_run_fetches_into_the_current_folder(user):
+    user("run --copy . -- sh train.sh")
+
+    assert fetched("job-0") == {"model", "m.json"}
+
+
+@pytest.mark.parametrize(("keys", "names"), [({}, {"model", "m.json"}), ({"outputs": []}, set())])
+def test_a_group_in_python_has_the_same_default(keys, names):
+    keys = {"command": "sh train.sh", "copy": ".", "restart": "never", **keys}
+    shape = ClusterShape(groups=[Group("own", **keys)])
+
+    with Cluster.start(shape, providers=[ProcessProvider()]) as cluster:
+        cluster.wait_finished()
+    up([Group("served", **keys)], name="served").wait_finished()
+
+    assert fetched("own-0") == fetched("served-0") == names
