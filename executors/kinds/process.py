@@ -82,7 +82,6 @@ class _ProcessKind(Kind):
     is_free = True
     is_local = True
     is_one_computer = True
-    keeps_working_folders = True
     unread = "a process provider does not read this key: its nodes run directly on this machine"
 
     def make(self, request: ProviderRequest) -> "Provider":

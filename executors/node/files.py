@@ -79,7 +79,7 @@ LARGE_BYTES = 100 * 10**6
 """The threshold for warning that a symbolic link in a job's outputs pulls in a lot of outside data,
 in bytes.
 """
-_CACHES = ".cache", ".pytest_cache", ".mypy_cache", ".ruff_cache", "node_modules"
+CACHES = ".cache", ".pytest_cache", ".mypy_cache", ".ruff_cache", "node_modules"
 _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 
 
@@ -886,7 +886,7 @@ def _walk_files(path: str) -> Iterator[os.DirEntry[str]]:
         # Skip the caches of tools, which are not results.  Do not move this check into
         # `is_generated_folder`, because the hashes of existing `copy` folders depend on that
         # function.
-        if entry.name in _CACHES:
+        if entry.name in CACHES:
             continue
         if entry.is_dir(follow_symlinks=False) and not is_generated_folder(entry.path):
             with suppress(OSError):

@@ -51,6 +51,8 @@ def test_an_empty_list_beside_a_summary_fetches_only_the_summary(user):
 
 
 def test_a_result_stays_current_when_the_empty_list_is_removed(user):
+    Path("outputs").mkdir()
+    Path("outputs/notes.txt").write_text("These are copied while nothing is fetched.")
     write("outputs = []")
     user("up")
 
@@ -105,6 +107,6 @@ def test_a_group_in_python_has_the_same_default(keys, names):
 
     with Cluster.start(shape, providers=[ProcessProvider()]) as cluster:
         cluster.wait_finished()
-    up([Group("served", **keys)], name="served").wait_finished()
+    up([Group("served", **keys)], name="served").wait()
 
     assert fetched("own-0") == fetched("served-0") == names

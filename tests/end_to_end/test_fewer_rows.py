@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, Group
 from cluster_reconciler.executors.providers.process import ProcessProvider
+from tests.kits.clouds.vast_kit import project_at_vast
 
 pytestmark = pytest.mark.process
 
@@ -115,3 +116,18 @@ def test_a_program_moves_its_folders(store):
             run.wait_finished()
 
     assert moved() == ["trial-2"]
+
+
+@pytest.mark.server
+def test_a_refused_start_moves_nothing(tmp_path):
+    group = "image = 'pytorch/pytorch'\ncommand = 'echo 1 >score'\noutputs = ['score']\n"
+    (tmp_path / "rented").mkdir()
+    with project_at_vast(tmp_path / "rented", speed=20, load=0.1, lag=0.1) as project:
+        project.write(f"{group}count = 2")
+        assert project.run("up")[0] == 0
+
+        project.write(f"{group}count = 1")
+        project.env["VAST_API_KEY"] = "revoked"
+        code, said = project.run("up")
+
+        assert code != 0 and (project.folder / "outputs/worker-1/score").exists(), said

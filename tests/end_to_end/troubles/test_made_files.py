@@ -69,7 +69,7 @@ def test_the_result_includes_what_a_try_on_an_earlier_machine_has_made(site):
     )
 
     assert fetched(site) == {"early", "late"}
-    assert "temporary" not in site.said()
+    assert "warning" not in site.said()
 
 
 @pytest.mark.parametrize("site", proofs(Docker, Ssh, Vast), indirect=True)

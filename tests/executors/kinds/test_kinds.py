@@ -187,7 +187,6 @@ def test_the_table_of_variables_has_those_of_every_built_in_kind():
         ("is_one_computer", {"process", "docker"}),
         ("has_hosts", {"ssh"}),
         ("has_engine", {"docker"}),
-        ("keeps_working_folders", {"process", "ssh"}),
         ("is_ephemeral", {"kubernetes"}),
         ("can_run_reconciler", {"slurm"}),
     ],

@@ -34,6 +34,7 @@ import math
 from collections.abc import Iterable
 from shlex import quote
 
+from cluster_reconciler.executors.node.files import CACHES
 from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import silence_limit_message
@@ -153,6 +154,7 @@ STAGE is a word such as "idle" or "running".  Start requests numbered up to FENC
 RECORD describes the command's latest start.  It is read last, so it is never older than STAGE.
 """
 
+_SKIPPED = "|".join(f"*/{name}/" for name in ("__pycache__", ".git", *CACHES))
 # This script lists the working folder, and stops after `LISTED_MAX` entries.  It lists files before
 # subfolders, so that one large subfolder cannot crowd out the files beside it.
 _LIST = f"""
@@ -163,7 +165,7 @@ cr_list() {{
   done
   for cr_file in "$1"*/ "$1".[!.]*/; do
     [ $cr_count -le {LISTED_MAX} ] || return
-    case /$cr_file in */__pycache__/|*/.pytest_cache/|*/.git/|$2) continue;; esac
+    case /$cr_file in {_SKIPPED}|$2) continue;; esac
     [ -d "$cr_file" ] && [ ! -h "${{cr_file%/}}" ] && [ ! -e "$cr_file"pyvenv.cfg ] &&
       cr_list "$cr_file"
   done
