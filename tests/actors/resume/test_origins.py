@@ -240,12 +240,12 @@ def test_fetching_from_a_resumed_ssh_job_transfers_only_its_new_output_files(use
     assert new.read_bytes() == old.read_bytes() and not new.samefile(old)
 
 
-def write_sweep(count, script, value=1):
+def write_sweep(count, script, value=1, outputs="[]"):
     Path("code").mkdir(exist_ok=True)
     Path("code/task").write_text(script)
     Path("cluster.toml").write_text(
         f'name = "s"\n[groups.t]\ncount = {count}\ncopy = "code"\ncommand = "sh task"\n'
-        f'restart = "never"\nenv.V = {value}\noutputs = []\n'
+        f'restart = "never"\nenv.V = {value}\noutputs = {outputs}\n'
     )
 
 
@@ -316,24 +316,25 @@ def test_a_finished_jobs_working_folder_expires_if_keeping_it_would_exceed_the_c
     user, monkeypatch, bound, value
 ):
     monkeypatch.setattr(files, bound, value)
-    Path("code/data").mkdir(parents=True)
-    Path("code/data/set").write_bytes(bytes(50_000))
+    write_sweep(1, "touch model.pt")
+    Path("code/data").write_bytes(bytes(50_000))
 
-    first, second = (user("run --copy code -- touch model.pt") for _ in range(2))
+    first, second = user("up"), user("up")
 
     assert Path(first.partition("is kept as ")[2].partition(";")[0], "model.pt").exists()
     assert Path(second.partition("7 days in ")[2].partition(" (")[0], "model.pt").exists()
 
 
-@pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
+@pytest.mark.parametrize(("outputs", "kept"), [([], 2), (["log"], 0)])
 def test_a_jobs_working_folder_is_kept_if_it_declares_a_summary_file_but_no_other_outputs(
     user, monkeypatch, outputs, kept
 ):
     monkeypatch.setattr(files, "KEPT_MAX", 2)
-    Path("code").mkdir()
-    sweep = "run -n 4 --parallel 1 --copy code --summary m.json"
+    write_sweep(
+        4, "touch model.pt log m.json", outputs=f"{outputs}\nsummary = 'm.json'\nparallel = 1"
+    )
 
-    said = user(f"{sweep} {outputs} -- touch model.pt log m.json")
+    said = user("up")
 
     assert len([*default_state_dir().glob("unfetched/*/model.pt")]) == kept
     assert len([*default_state_dir().glob("expiring/*/*/model.pt")]) == 4 - kept

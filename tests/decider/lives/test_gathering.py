@@ -146,33 +146,25 @@ def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_s
     work = tmp_path / "work"
     work.mkdir()
     (tmp_path / "code.list").write_text("train.py\0")
-    (tmp_path / "inputs.list").write_text("restored\0")
-    for age, (name, size) in enumerate({"train.py": 1, "new": 6, "old": 6, "restored": 1}.items()):
+    for age, (name, size) in enumerate({"train.py": 1, "new": 6, "old": 6, "small": 1}.items()):
         (work / name).write_bytes(bytes(size))
         os.utime(work / name, (0, 2**32 - age))
     files.mark_outputs_unfetched(str(tmp_path), ["model.pt"])
     monkeypatch.setattr(files, "CARRIED_MAX", 10)
 
-    paths = files.with_created_files(str(tmp_path), str(work), ["model.pt", ALL_MADE])
+    paths, left = files.with_created_files(str(tmp_path), str(work), ["model.pt", ALL_MADE])
     files.mark_outputs_fetched(str(tmp_path), ["model.pt", ALL_MADE])
 
-    assert paths == ["model.pt", "new", "restored"]
+    assert (paths, left) == (["model.pt", "new", "small"], ["old"])
     assert files.files_outside_outputs(str(tmp_path), str(work)) == ["old"]
 
 
-def test_files_restored_from_an_earlier_try_count_as_outputs_but_inputs_do_not(
-    tmp_path,
-):
-    (tmp_path / "data").mkdir()
-    (tmp_path / "inputs.list").write_text("restored\0data\0data/set\0")
-    files.mark_outputs_unfetched(str(tmp_path), [])
-    for name in ("restored", "data/set", "data/cache"):
-        (tmp_path / name).touch()
+def test_files_in_the_folder_of_an_input_are_not_carried_to_the_next_machine():
+    made = [(1, "state", 1), (2, "data/cache", 1), (3, "train.py", 1)]
 
-    paths = files.with_created_files(str(tmp_path), str(tmp_path), [ALL_MADE, f"{ALL_MADE}/data"])
+    paths, _ = files.expand_all_made([ALL_MADE, f"{ALL_MADE}/data"], made, sent={"train.py"})
 
-    assert "restored" in paths
-    assert not [path for path in paths if "data" in path]
+    assert paths == ["state"]
 
 
 def test_a_gang_scheduled_job_keeps_machines_that_cost_nothing_while_it_waits_to_replace_a_lost_node():
