@@ -73,4 +73,5 @@ def _with_restart(group: RunNodeGroupSpec, restart: RestartPolicy) -> RunNodeGro
         lifecycle = alone.boot.lifecycle and replace(alone.boot.lifecycle, restart=restart)
         return replace(alone, boot=replace(alone.boot, lifecycle=lifecycle))
 
+    group = group.with_listed_outputs() if restart == "always" else group
     return group.changed_on_each_provider(change)
