@@ -116,6 +116,6 @@ def test_a_group_that_turns_out_to_be_a_service_fetches_only_what_it_names():
     keys = {"command": "sleep 1000", "copy": ".", "checkpoints": ["state"]}
     client = Group("client", command="sleep 1000", env={"DB": "address:db-0"})
 
-    db = ClusterShape(groups=[Group("db", **keys), client]).canonical().groups[-1]
+    db = ClusterShape(groups=[Group("db", **keys), client]).canonical().groups[0]
 
     assert (db.group_id, db.boot.lifecycle.outputs) == ("db", ("state",))
