@@ -27,7 +27,7 @@ def write(user, command, keys=""):
 
 
 def test_the_count_of_successes_says_that_outputs_are_missing(user):
-    write(user, "[ $CLUSTER_RECONCILER_NODE = t-0 ] || touch model.pt")
+    write(user, "[ $CLUSTER_RECONCILER_NODE = t-0 ] || touch model.pt", "require_outputs = false")
 
     for command in "up", "status":
         assert "2 of 2 jobs succeeded (1 with missing outputs)" in user(command)

@@ -299,7 +299,7 @@ def test_an_earlier_jobs_summary_file_stays_ignored_after_the_outputs_are_copied
     Path("work/m.json").write_text('{"loss": 1}')
     os.utime("work/m.json", (1e9, 1e9))
     keys = 'command = "true"\nrestart = "never"\nworkdir = "work"\nsummary = "m.json"'
-    Path("cluster.toml").write_text(f"[groups.t]\n{keys}")
+    Path("cluster.toml").write_text(f"[groups.t]\n{keys}\nrequire_outputs = false")
     user("up")
 
     subprocess.run(["sh", "-c", "cp -r outputs new; rm -r outputs; mv new outputs"], check=True)

@@ -577,7 +577,8 @@ def test_the_results_table_fills_in_during_a_run_and_remains_available_afterward
     # given three jobs: one writes no summary, and one waits
     command = """i=$CLUSTER_RECONCILER_INDEX; [ $i = 1 ] && exit
 until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}" > m.json"""
-    write_jobs(user, command, 'restart = "never"\nsummary = "m.json"', count=3)
+    keys = 'restart = "never"\nsummary = "m.json"\nrequire_outputs = false'
+    write_jobs(user, command, keys, count=3)
     user("up -d")
     until(lambda: connect().status(details=False).run.succeeded == 2)
     assert column(connect().results(), "loss") == [0, None, None]

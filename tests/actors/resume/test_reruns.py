@@ -118,8 +118,9 @@ def test_a_jobs_working_folder_is_kept_when_its_declared_output_path_matches_no_
     keys = f'outputs = ["{path}"]\nsummary = "m.json"\ncheckpoints = "step*"'
     write_jobs(user, "echo weights > model.pt; touch m.json step1", NEVER + keys)
 
-    kept = user("up").partition("working folder is kept as ")[2].partition(";")[0]
+    said = user("up", code=0 if "*" in path else 5)
 
+    kept = said.partition("working folder is kept as ")[2].partition(";")[0]
     assert Path(kept, "model.pt").read_text() == "weights\n"
 
 

@@ -367,7 +367,7 @@ def test_an_ec2_jobs_undeclared_files_reach_the_laptop_when_a_declared_output_is
             laptop.write("cluster.toml", text + table)
             laptop.write("input", "rented")
             edit(laptop, "cp input", "cp input model; cp input")
-            edit(laptop, '["result"]', '["result", "modle"]')
+            edit(laptop, '["result"]', '["result", "modle"]\nrequire_outputs = false')
             laptop.write("outputs/rescued", "in the way")
 
             laptop("up", "-y", code=1)

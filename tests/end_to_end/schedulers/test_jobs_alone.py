@@ -371,7 +371,7 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
     # given an output that appears while the job is queued
     alice.run("mkdir", "lab")
     group = 'workdir = "lab"\ncommand = "echo new >b"\nrestart = "never"\noutputs = ["a", "b"]'
-    write(alice, f"{HELD}\n{group}")
+    write(alice, f"{HELD}\n{group}\nrequire_outputs = false")
     jobs = submit_and_leave(alice)
     alice.run("sh", "-c", "echo other >lab/a" if is_there else "mv lab away")
 
@@ -460,7 +460,7 @@ def test_an_output_declared_after_submission_counts_as_missing_if_the_file_preda
     (alice.cluster.home / "go").touch()
 
     # then
-    assert (up.outer.wait(DEADLINE_S), alice.nodes()[0]["missing_outputs"]) == (0, ["model"])
+    assert (up.outer.wait(DEADLINE_S), alice.nodes()[0]["missing_outputs"]) == (5, ["model"])
     assert (alice.folder / "outputs/job-0/b").read_text() == "new\n"
 
 

@@ -154,7 +154,7 @@ def test_up_ends_and_names_state_dir_if_compute_nodes_cannot_write_there(alice, 
 @proof
 def test_a_completed_job_whose_outputs_are_gone_runs_once_and_names_them(alice):
     job = 'outputs = ["model"]\ncommand = "echo command >>~/runs; echo weights >model"'
-    write(alice, f"{HELD}\n{ONCE}\n{job}")
+    write(alice, f"{HELD}\n{ONCE}\n{job}\nrequire_outputs = false")
     run_to_the_end(alice, submit_and_leave(alice))
     alice.run("sh", "-c", "find ~/.local/state -name life.json -delete -o -name model -delete")
 
