@@ -67,7 +67,7 @@ def _with_line_numbers(line: str, code: str, *, is_bash: bool) -> str:
         run = subprocess.run([parser, "-n"], input=text, capture_output=True, check=False)
         return run.returncode == 0
 
-    found = [match.end() for match in re.finditer(r"(?:\A|[;\n])(?:\s*\n)?+(?=\s*\S)", code)]
+    found = [match.end() for match in re.finditer(r"(?:\A|[;\n])(?>(?:\s*\n)?)(?=\s*\S)", code)]
     if len(found) > _STATEMENTS_MAX or not is_complete(len(line)):
         return line
     starts = [found[0], *filter(is_complete, found[1:])]

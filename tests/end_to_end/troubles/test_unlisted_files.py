@@ -10,6 +10,7 @@ import pytest
 
 from cluster_reconciler.executors.node import expiring
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from tests.kits.schedulers.box import HOME
 from tests.kits.troubles.clouds import Ec2, Vast
 from tests.kits.troubles.kubernetes import Kubernetes
 from tests.kits.troubles.local import Process
@@ -35,7 +36,7 @@ def expiring_files(site):
     """Return the text of each file in the store that `up` names, by node and path."""
     site.until(site.has_ended, "`up` ends", takes_s=30)
     [place] = re.findall(r"up to 7 days in [^/]*(/\S+/expiring)/", site.said())
-    store = Path(place.replace("/home/alice", getattr(site, "alices_home", "/home/alice")))
+    store = Path(place.replace(HOME, getattr(site, "alices_home", HOME)))
     assert stat.S_IMODE(store.stat().st_mode) == 0o700
     assert "were removed" not in site.said()
     files = (file for file in store.glob("*/**/*") if file.is_file())
