@@ -24,6 +24,10 @@ BREAKS = [
         "docs/upgrading.md#groups-with-outputs-are-jobs",
     ),
     Break(
+        "Jobs must write their outputs and end at the first failure, among other new defaults.",
+        "docs/upgrading.md#stricter-defaults-for-jobs",
+    ),
+    Break(
         "A cluster without a state file is drained when its program ends.",
         "docs/upgrading.md#programs-that-leave-a-cluster-open",
     ),
