@@ -553,7 +553,7 @@ def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_t
         ('restart = "never"\nsummary = "**"', "narrower glob"),
         ('restart = "never"\nsummary = "."', "name one file"),
         ('restart = "never"\nsummary = ["m.json"]', "summary"),
-        ('restart = "never"\nsummary = "m.json"\ncount = 2\nworkdir = "."', "use copy"),
+        ('restart = "never"\nsummary = "m.csv"\ncount = 2\nworkdir = "."', "use copy"),
         ('restart = "always"\nsummary = "m.json"', "is not a job"),
         (
             (
