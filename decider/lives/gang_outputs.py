@@ -23,7 +23,7 @@ def with_gang_outputs_checked(state: ClusterState, node: ManagedNode) -> Managed
         if not (member and own and own.has_succeeded and type(own.fetch) is Fetched):
             return node
         job = lifecycle_of(member)
-        absent = job.lacking(own.fetch.missing, own.fetch.unwritten or ())
+        absent = own.lacking_outputs(job, own.fetch)
         lacking.update(absent)
         written.update(path for path in job.required_outputs if path not in absent)
     return replace(node, life=replace(life, lacks=tuple(sorted(lacking - written))))

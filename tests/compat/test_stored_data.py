@@ -605,6 +605,7 @@ def test_a_killed_search_of_d88da291_goes_on_and_does_not_prune_its_exempt_trial
     project.restore("killed_search.json")
     [found] = project.one("ps", "runs")["runs"]
     assert (found["pid"], found["succeeded"], found["pruned"]) == (None, 1, 1)
+    project.allow_empty_plots()
     project.hold("trial-3", "trial-5")
     project.ask("up -d")
     await_states("search", {"trial-1": "succeeded"})
@@ -628,6 +629,7 @@ def test_an_interrupted_rerun_of_d88da291_is_completed(project, has_state):
     success may count again."""
     project.use_search()
     project.restore("killed_rerun.json")
+    project.allow_empty_plots()
     if not has_state:
         shutil.rmtree(project.state / "runs")
 

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.process, pytest.mark.real_start]
 TASK = """
 echo "$CLUSTER_RECONCILER_NODE" >>@PLACE@/ran
 while [ -e "@PLACE@/$n.waits" ]; do sleep 0.1; done
-[ "$n" = early ] && [ "$1" = forgetful ] || echo "$n" >model.pt
+[ "$1" = forgetful ] && [ "${n%-*}" != queued ] || echo "$n" >model.pt
 echo '{"loss": 1}' >"loss-$n.json"
 echo "$CLUSTER_RECONCILER_NODE" >>@PLACE@/ended
 """
@@ -20,7 +20,7 @@ TIMES = ("early", "between", "late", "queued-1", "queued-2")
 COPY = 'copy = "app"\nparallel = 2\n'
 GROUPS = {
     "forgetful": f'{COPY}command = "sh task.sh forgetful"\noutputs = ["model.pt"]',
-    "piped": f'{COPY}command = "[ $n != early ] | cat; sh task.sh | cat"\noutputs = ["model.pt"]',
+    "piped": f'{COPY}command = "[ ${{n%-*}} = queued ] | cat; sh task.sh | cat"\noutputs = ["model.pt"]',
     "unlisted": f'{COPY}command = "sh task.sh"',
     "prepared": f'{COPY}setup = "sh prepare.sh"\ncommand = "sh task.sh"\noutputs = ["*.pt"]',
     "inplace": 'workdir = "shared"\nparallel = 2\ncommand = "sh task.sh"\noutputs = ["loss-$n.json"]',

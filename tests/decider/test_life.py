@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import Ending, JobResult, Life, LifePhase
-from cluster_reconciler.messages import EndCause, Fetched, NotFetched
+from cluster_reconciler.messages import EndCause, Fetched, Lifecycle, NotFetched
 
 AT = datetime(2030, 1, 1, tzinfo=UTC)
 SUCCESS = Ending(EndCause.EXIT, AT, exit_code=0, result=JobResult.SUCCEEDED)
@@ -55,3 +55,14 @@ def test_each_field_of_a_life_is_explained_under_one_topic():
     listed = re.findall(r"`(\w+)`", " ".join(topics))
 
     assert sorted(listed) == sorted(Life.__struct_fields__)
+
+
+@pytest.mark.parametrize(
+    ("is_old", "key", "lacking"),
+    [(False, None, ("model",)), (True, None, ()), (True, "written", ("model",))],
+)
+def test_a_life_from_before_an_upgrade_is_judged_by_the_explicit_key_only(is_old, key, lacking):
+    life = replace(SUCCEEDED, predates_required_outputs=is_old)
+    job = Lifecycle(restart="on-failure", outputs=("model",), require_outputs=key)
+
+    assert life.lacking_outputs(job, Fetched(missing=("model",))) == lacking
