@@ -29,6 +29,8 @@ class Reads(Struct, frozen=True, gc=False):
     """The names in the listed folders that the call also adds to, with its own."""
     copied: tuple[str, ...] = ()
     """The keys of `files` and `listings` that name originals in `copy`, whose copies were read."""
+    empty_searches: tuple[str, ...] = ()
+    """The relative globs and listings that found nothing on a rented machine."""
 
 
 UNSEEN = Reads(unchecked=("files", "env", "libraries"))

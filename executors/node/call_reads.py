@@ -28,8 +28,10 @@ MIXED = "mixed"
 """The fingerprint of a file that has changed while the call ran.  It equals no other."""
 SECRET = "secret"  # noqa: S105 - a marker, which stands in place of the digest
 """The fingerprint of a credential, whose renewal changes no result."""
+HIDDEN_PROJECT, HIDDEN_COPY = "<project>", "<copy>"
+"""What a rented machine gets in place of the paths of the script's folder and of `copy`."""
 
-_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED, _NOT_FOUND = range(7)
+_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED, _NOT_FOUND, _EMPTY = range(8)
 """The ways in which a call uses a path."""
 _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
@@ -52,7 +54,7 @@ _SEARCHES = {
     "os.scandir": ("iterdir",),
 }
 """The audit events of globs and listings, each with the library functions that pass it on."""
-_NOTHING_FOUND = (
+NOTHING_FOUND = (
     "the call found no {} in its own folder, but your script's folder has {}; send the files with "
     'copy="." or `inputs`, or use an absolute path; if the call is meant to start without them, '
     "list them in `checkpoints`"
@@ -259,7 +261,7 @@ class Watcher:
             tops = f"{self._modules_folder}/", self._own_folder, *unshared
             name = next((pattern[len(top) :] for top in tops if pattern.startswith(top)), "")
             if name and (match := self._match_only_in_project(pattern[: -len(name)], name)):
-                message = _NOTHING_FOUND.format(name, match)
+                message = NOTHING_FOUND.format(name, match)
                 self._others[message] = _NOT_FOUND
                 self._report_to_parent(message, _NOT_FOUND, _OTHER)
                 raise RuntimeError(message)
@@ -279,9 +281,10 @@ class Watcher:
                     start = os.path.dirname(start)
                 project, left_out = self._scope["project"], self._scope["own_paths"]
                 paths = sample_of_paths(project, start, left_out, FILES_MAX // 10)
-            for path in paths:
-                if _matches(path.split("/"), pattern.split("/")):
-                    return path
+            if match := first_match(paths, pattern):
+                return match
+            if self._scope["project"] == HIDDEN_PROJECT:
+                self._record_uncheckable_path(pattern, _EMPTY)
         self._searched.add(pattern)
         return ""
 
@@ -665,6 +668,7 @@ class Watcher:
             "made": [*self._relative_to_project(dict.fromkeys(made))],
             "names": self._relative_to_project(self._names_in_output_folders(made)),
             "copied": [*self._relative_to_project(dict.fromkeys(copied))],
+            "empty_searches": [pattern for pattern, use in self._others.items() if use == _EMPTY],
         }
 
     def _relative_to_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
@@ -741,6 +745,11 @@ def _pattern_of_search(event: str, where: Any, more: tuple[Any, ...]) -> str:
         return os.path.abspath(os.path.join(folder, pattern))
     except (OSError, TypeError):
         return ""
+
+
+def first_match(paths: list[str], pattern: str) -> str:
+    """Return the first of these paths that matches a glob, or ""."""
+    return next((path for path in paths if _matches(path.split("/"), pattern.split("/"))), "")
 
 
 def _matches(names: list[str], parts: list[str]) -> bool:

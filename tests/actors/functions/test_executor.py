@@ -35,6 +35,7 @@ from cluster_reconciler.actors.functions import call_run, executor, follower, ou
 from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.errors import UntrustedValue
 from cluster_reconciler.actors.functions.reuse import ReuseSummary
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
 from tests.kits.background import refusing_threads
@@ -51,10 +52,11 @@ class Memory:
 
     name, copy, is_rented, rented_calls, mode = "t", "", False, (), Mode.RESUME
     keeps_stale = False
-    outdated, earlier_calls, surroundings = (), (), None
+    outdated, earlier_calls = (), ()
 
     def __init__(self, path):
         self.path, self.run, self.folder, self.files = path, self, self, self
+        self.surroundings = ScriptSurroundings({}, is_local=True)
         self.views, self.nodes, self.events, self.warnings = {}, {}, [], []
         self.info = RunInfo("t", "t", "", "running", 1)
         self.now = self.steps = self.asked = self.takeovers = 0

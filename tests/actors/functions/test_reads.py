@@ -574,3 +574,74 @@ def test_the_numbered_folder_of_a_killed_call_is_no_change(project):
     Path("runs/version_1").mkdir()
 
     assert isinstance(ScriptSurroundings({}, is_local=True).assess_staleness(reads), Done)
+
+
+def rented(**keys):
+    return ScriptSurroundings(keys, is_local=False, is_rented=True)
+
+
+def test_a_rented_machine_is_told_nothing_about_this_computer(project, monkeypatch):
+    monkeypatch.setenv("OF_THE_SCRIPT", "1")
+
+    scope = rented(copy="data").settings_for_tracking_reads([f"{project.folder}"], ["data/a.csv"])
+
+    assert [*filter(None, scope.values())] == ["<project>", "<copy>"]
+
+
+def test_a_rented_machines_reads_are_compared_with_a_copy_below_the_project(project):
+    shutil.copytree("data", project.node, dirs_exist_ok=True)
+    project.surroundings = script = rented(copy="data")
+    project.call("def f(): os.listdir(), open('a.csv').close(), os.environ.get('UNSET')")
+    reads = script.reads_inside_copy(recorded_reads(project.node))
+
+    Path("data/b.csv").write_text("new")
+    assert script.assess_staleness(reads, is_copy_edited=True) == Done(("env", "libraries"))
+    Path("data/a.csv").write_text("new")
+    Path("data/c.csv").touch()
+
+    reasons = stale_reasons_text(script.assess_staleness(reads, is_copy_edited=True).reasons)
+    assert reasons == "data/a.csv has changed; data/*.csv has changed"
+
+
+@pytest.mark.parametrize(
+    "name", ["a.csv", "<copy>/../a", "<copy>/{}/a", "<copy>/link/a", "<copy>/a\0", "{}/data/a.csv"]
+)
+def test_a_rented_machines_path_outside_copy_is_not_looked_at(project, name):
+    Path("data/link").symlink_to(project.folder)
+    paths = {name.format(project.folder): "1 2 3"}
+
+    reads = rented(copy="data").reads_inside_copy(Reads(paths, paths, paths, paths, made=(*paths,)))
+
+    assert reads == Reads(unchecked=("files", "env", "libraries"))
+
+
+@pytest.mark.parametrize(
+    ("search", "fails"),
+    [
+        ("glob.glob('data/*.csv')", True),
+        ("[*Path().rglob('*.csv')]", True),
+        ("[*os.walk('data')]", True),
+        ("glob.glob('data/*.png')", False),
+        ("glob.glob('data/a.csv')", False),
+        ("glob.glob('saved/*')", False),
+    ],
+)
+def test_the_script_judges_the_empty_searches_of_a_rented_machine(project, search, fails):
+    Path("saved").mkdir()
+    Path("saved/last").touch()
+    project.surroundings = script = rented(checkpoints="saved")
+
+    assert project.call(f"def f(): return {search}") == []
+
+    assert ("has data/a.csv" in script.failed_search(recorded_reads(project.node))) == fails
+    assert bool(script.failed_search(recorded_reads(project.node))) == fails
+
+
+def test_an_edit_of_copy_does_not_repeat_a_call_that_read_only_its_inputs(project):
+    shutil.copytree("data", project.node / "sets")
+    keys = {"copy": ".", "inputs": {"sets": "data"}}
+    project.surroundings = script = ScriptSurroundings(keys, is_local=False)
+
+    project.call("def f(): os.listdir('sets'), open('sets/a.csv').close()")
+
+    assert script.assess_staleness(recorded_reads(project.node), is_copy_edited=True) == Done()
