@@ -22,7 +22,8 @@ from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
 
 def inherited_digests(loaded: LoadedShape) -> dict[str, str | None]:
     """Return `Settings.inherited` for a job that gets this process's variables."""
-    if not loaded.inherits_env:
+    # A run that is being ended has no groups.
+    if not (loaded.inherits_env and loaded.shape.groups):
         return {}
     [group] = loaded.shape.groups
     if group.boot.lifecycle and group.boot.lifecycle.task_inputs:

@@ -104,8 +104,8 @@ def result_of(life: Life) -> Result:
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     if life.lacks:
-        optional = "write an optional output as a glob, or set `require_outputs = false`"
-        remedy = f"correct the command or `outputs`; {optional}"
+        optional = "write it as a glob, or set `require_outputs = false` in a shape file"
+        remedy = f"correct the command or that path; if the path is optional, {optional}"
         return Result(JobResult.FAILED, f"{lacking_outputs_text(life)}; {remedy}")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 

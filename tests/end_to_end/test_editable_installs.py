@@ -137,6 +137,15 @@ def test_a_project_that_is_not_installed_gets_no_module_from_the_original(user):
     assert "No module named 'lab._version'" in said
 
 
+def test_a_job_can_look_for_a_module_after_its_current_folder_was_deleted(user):
+    write_project(user.folder / "project")
+    script = "import os, importlib.util as u; os.rmdir('../gone'); print(u.find_spec('absent'))"
+
+    seen, _ = run_job(user, f'mkdir gone; cd gone; python3 -c "{script}"')
+
+    assert seen == ["None"]
+
+
 def test_the_users_own_sitecustomize_and_other_folders_still_work(user):
     package = write_project(user.folder / "project")
     (user.folder / "tools").mkdir()

@@ -154,7 +154,7 @@ def test_a_container_finds_no_old_data_of_its_image_and_its_old_output_gets_a_wa
         matrix.t = {{ files = "texts/**/*.txt"{shards} }}
         mounts = ["./host:/app/texts/host"]
         command = "echo texts/* >seen; touch -t 200001010000 seen"
-        outputs = ["seen", "model.pt"]
+        outputs = ["seen", "*.pt"]
         [groups.merge]
         provider = "docker"
         after = ["w"]

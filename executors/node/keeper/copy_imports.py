@@ -25,7 +25,10 @@ NOTE = "[cluster-reconciler] the copy lacks {}, so {} is imported from {}, with 
 NOTE += '; to prevent that, set install = "."\\n'
 
 def moved(paths, old, new):
-    real = (os.path.realpath(path) + "/" for path in map(str, paths) if "/lib/python" not in path)
+    try:
+        real = [os.path.realpath(p) + "/" for p in map(str, paths) if "/lib/python" not in p]
+    except OSError:  # The current folder was deleted.
+        return moved([p for p in map(str, paths) if p[:1] == "/"], old, new)
     return [(new + path[len(old):])[:-1] for path in real if path.startswith(old + "/")]
 
 def lacked_binary(package):

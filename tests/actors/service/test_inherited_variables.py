@@ -65,6 +65,18 @@ def test_a_detached_run_and_its_next_reconciler_inherit_the_environment(user):
 
 
 @pytest.mark.process
+def test_a_detached_run_can_be_ended_after_its_reconciler_has_died(user):
+    Path("code").mkdir()
+    user("run -d --name far --copy code -- sleep 1000")
+    user.commands(1)
+    user.kill(name="far")
+
+    user("down far")
+
+    assert not user.processes("sleep")
+
+
+@pytest.mark.process
 def test_a_result_of_run_is_stale_once_a_variable_that_its_code_names_has_changed(
     user, monkeypatch
 ):

@@ -17,7 +17,7 @@ from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
-ADVICE = "write an optional output as a glob, or set `require_outputs = false`"
+ADVICE = "if the path is optional, write it as a glob, or set `require_outputs = false`"
 CALLS = """
 import pathlib
 from cluster_reconciler import ClusterExecutor

@@ -46,11 +46,21 @@ def test_the_ssh_guide_runs_a_job_with_its_package_and_data(user, lab, host):
     assert Path("outputs/worker-0/model.pt").read_text() == "total 6\n"
 
 
-def test_without_outputs_the_command_that_up_prints_fetches_the_new_files(user, lab, host):
+def test_without_outputs_a_job_fetches_its_new_files(user, host):
     said = user(f"init --job --host {host.address}:{host.port} 'echo weights >model.pt'")
-    assert "stay on the host" in said and "100 such folders or 10 GB" in said
+    assert "without --outputs" not in said
     assert "uploaded files stay on the host for 7 days" in said
     assert '\nkeep_cache = "7d"' in Path("cluster.toml").read_text()
+
+    user("up")
+
+    assert Path("outputs/worker-0/model.pt").read_text() == "weights\n"
+
+
+def test_with_empty_outputs_the_command_that_up_prints_fetches_the_new_files(user, lab, host):
+    user(f"init --job --host {host.address}:{host.port} 'echo weights >model.pt'")
+    file = Path("cluster.toml")
+    file.write_text(file.read_text().replace("\ncommand =", "\noutputs = []\ncommand ="))
 
     [words] = re.findall("`scp (.*)`", user("up -d") + user("wait"))
     # OpenSSH does not look for its configuration in a test's HOME.
