@@ -233,7 +233,8 @@ def assess_cached_call_freshness(then: Reads, now: Reads) -> Done | Stale:
     reasons: list[Reason] = [InputChanged(path) for path in paths]
     reasons += (SettingChanged(f"${name}") for name in variables)
     reasons += (LibraryChanged(path.rpartition("/")[2]) for path in libraries)
-    return Stale(tuple(reasons)) if reasons else Done(then.unchecked)
+    inherited: tuple[Part, ...] = () if then.inherited == now.inherited else ("inherited",)
+    return Stale(tuple(reasons)) if reasons else Done(then.unchecked + inherited)
 
 
 def tasks_to_rerun(assessment: FreshnessAssessment, chosen: Container[TaskKey]) -> Running:

@@ -31,6 +31,10 @@ class Reads(Struct, frozen=True, gc=False):
     """The keys of `files` and `listings` that name originals in `copy`, whose copies were read."""
     empty_searches: tuple[str, ...] = ()
     """The relative globs and listings that found nothing on a rented machine."""
+    inherited: str = ""
+    """One hash of the inherited variables except secrets, if the call has passed them all on."""
+    copy: str | None = None
+    """The folder `copy` that the call had, "" for none, or None if that is not known."""
 
 
 UNSEEN = Reads(unchecked=("files", "env", "libraries"))

@@ -11,12 +11,9 @@ from itertools import filterfalse
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.checks.unused_settings import (
-    mentioned_file_beginnings,
-    variables_in,
-)
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.made_from import Sources, recorded_settings_of
+from cluster_reconciler.executors.node.call_reads import mentioned_file_beginnings, variables_in
 from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
 
 

@@ -16,7 +16,7 @@ import sys
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import FrameType
-    from typing import Any, BinaryIO, Callable, Iterable, Iterator
+    from typing import Any, BinaryIO, Callable, Iterable, Iterator, Mapping
 
 FILES_MAX = 10_000
 """The most files and folders that are noted.  Beyond that, none of a call's files is checked."""
@@ -44,6 +44,8 @@ _WRAPPER_MODULES = (
     "pathlib._abc",
     "pathlib._local",
 )
+_EXPANDERS = ("expandvars", "repl")
+"""The functions in which `os.path.expandvars` reads a variable."""
 _SEARCHES = {
     "glob.glob/2": ("glob", "iglob"),
     "pathlib.Path.glob": ("glob",),
@@ -61,6 +63,20 @@ NOTHING_FOUND = (
 )
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
+_WORDS_MAX = 100
+_COMMANDS_MAX = 20
+_SCRIPT_BYTES_MAX = 256 * 1024
+EXPANSION = r"\$\{?[#!]?(\w+)"
+_ARITHMETIC = r"\$\(\(([^\n]{0,200}?)\)\)"
+_LOOKUP = r"""(?i)env(?:iron|var)?(?:\.get|\.fetch|::var)?(?:[\[(=]\s*["']|[.:{])(\w+)\b(?!\()"""
+"""Matches how programs read a variable, as in `environ["seed"]`, `getenv("seed")` or
+`oc.env:seed`.  The bare name does not count: a script with an option `--seed` has it too.
+"""
+_OF_A_LOGIN = (
+    *("SSH_", "TERM=", "TERM_", "COLORTERM=", "COLUMNS=", "LINES=", "TMUX", "STY=", "PATH="),
+    *("DISPLAY=", "WINDOWID=", "XDG_SESSION_", "DBUS_", "GPG_TTY=", "LANG=", "LC_"),
+)
+"""The beginnings of the `NAME=value` entries that may differ in a new terminal."""
 
 
 def digest_of(content: bytes) -> str:
@@ -73,6 +89,37 @@ def digest_of(content: bytes) -> str:
 def short_fingerprint(fingerprint: str) -> str:
     """Shorten the hash of an environment variable, so that it cannot reveal the value."""
     return fingerprint if fingerprint == SECRET else fingerprint[:4]
+
+
+def digest_of_variables(names: Iterable[str], values: Mapping[str, str]) -> str:
+    """Return one short hash for the values of all these variables."""
+    return digest_of(ascii([(name, values.get(name)) for name in sorted(names)]).encode())[:4]
+
+
+def variables_in(text: str) -> set[str]:
+    """Return the names of the environment variables that the text appears to read."""
+    import re
+
+    in_arithmetic = re.findall(r"\w+", " ".join(re.findall(_ARITHMETIC, text)))
+    return {*re.findall(EXPANSION, text), *re.findall(_LOOKUP, text), *in_arithmetic}
+
+
+def mentioned_file_beginnings(folder: str, command: list[str]) -> Iterator[str]:
+    """Yield the beginning of each file in `folder` that the command mentions.
+
+    A word such as `pkg.train` also stands for `pkg/train.py` and `pkg/train/__main__.py`.
+    """
+    import re
+    from contextlib import suppress
+
+    for word in re.findall(r"[\w./-]+", " ".join(command))[:_WORDS_MAX]:
+        module = word.replace(".", "/")
+        for name in (word, f"{module}.py", f"{module}/__main__.py"):
+            file = os.path.join(folder, name)
+            # Open only regular files, because reading a named pipe would block.
+            if os.path.isfile(file):
+                with suppress(OSError), open(file, "rb") as script:
+                    yield script.read(_SCRIPT_BYTES_MAX).decode(errors="replace")
 
 
 def size_and_times_of(path: str) -> str | None:
@@ -186,6 +233,12 @@ class Watcher:
         self._uses: dict[tuple[str, int], Any] = {}
         """The stamp or the listing of each path, when it was first used in each way."""
         self._variables: dict[str, bytes | None] = {}
+        self._env_at_start = dict(os.environ)
+        self._has_passed_on_env = False
+        self._commands: set[tuple[str, str]] = set()
+        """The folder and the text of the first commands that the call has started."""
+        self._mentioned: set[str] = set()
+        """The variables that the call may have read in another way than from `os.environ`."""
         self._others: dict[str, int] = {}
         """The first use of each path that the caller cannot compare."""
         self._lacking_files: set[str] = set()
@@ -204,6 +257,8 @@ class Watcher:
             "os.symlink": self._on_link,
             "sqlite3.connect": self._on_sqlite_connect,
             "subprocess.Popen": self._on_popen,
+            "os.system": lambda command: self._record_command([command]),
+            "os.posix_spawn": lambda _program, words, _variables: self._record_command(words),
         }
         # Assume that the function uses every path that it gets as an argument.  C code could open
         # such a path without triggering the audit hook.
@@ -350,8 +405,16 @@ class Watcher:
 
     def _on_popen(self, _program: object, words: Any, folder: Any, _variables: object) -> None:
         """Record the files in a subprocess's arguments, which it may read or write unobserved."""
+        self._record_command(words, folder)
         for word in words:
             self._record_path_argument(os.path.join(os.fsdecode(folder or ""), os.fsdecode(word)))
+
+    def _record_command(self, words: Any, folder: Any = None) -> None:
+        """Record that the call starts a program, which inherits its variables."""
+        self._has_passed_on_env = True
+        if len(self._commands) < _COMMANDS_MAX:
+            text = " ".join(map(os.fsdecode, words))
+            self._commands.add((os.path.abspath(os.fsdecode(folder or "")), text))
 
     def _record_path_access(self, given: Any, use: int) -> None:
         """Record a read, write or listing of a path, with its current metadata or list of names."""
@@ -444,6 +507,7 @@ class Watcher:
 
     def _open_child_report_file(self) -> None:
         """Open the file in which forked children, such as DataLoader workers, report reads."""
+        self._has_passed_on_env = True
         if self._from_children is None and self._handlers:
             import tempfile
 
@@ -542,6 +606,11 @@ class Watcher:
         listed: dict[str, str] = {}
 
         def __iter__(environ: Any) -> Any:  # noqa: N807
+            self._has_passed_on_env = True
+            if not _is_torch_compiling() and self._is_own_frame(by := _caller_of(sys._getframe(1))):
+                # In `os.environ.copy()["LR"]`, the name is among the function's constants.
+                texts = (each for each in by.f_code.co_consts if type(each) is str)
+                self._mentioned.update(self._env_at_start.keys() & texts)
             for name in iterate(environ):
                 listed[name] = name
                 yield name
@@ -558,19 +627,35 @@ class Watcher:
                 # has set itself is not an input of the call.
                 if os.environb.get(key) == at_start.get(key):
                     self._variables[name] = at_start.get(key)
+            elif is_by_name and sys._getframe(1).f_code.co_name in _EXPANDERS:
+                self._has_passed_on_env = True
+                self._mentioned.add(name)
             return get(environ, name)
 
         kind.__getitem__, kind.__iter__ = __getitem__, __iter__
 
     def _is_user_code(self, frame: FrameType) -> bool:
         """Return whether this stack frame is in the user's script or modules, not a library."""
-        while frame.f_back and frame.f_globals.get("__name__") in _WRAPPER_MODULES:
-            frame = frame.f_back
-        return self._is_own_frame(frame)
+        return self._is_own_frame(_caller_of(frame))
 
     def _is_own_frame(self, frame: FrameType) -> bool:
         is_of_script = frame.f_globals.get("__name__") == "__main__"
         return is_of_script or frame.f_code.co_filename.startswith(self._modules_folder)
+
+    def _note_passed_on_env(self) -> str:
+        """Record the variables that the call's commands name, and return `Reads.inherited`."""
+        has_passed_on = self._has_passed_on_env or "multiprocessing.spawn" in sys.modules
+        if not (has_passed_on and self._scope["inherited"]):
+            return ""
+        texts = {text for _, text in self._commands}
+        for folder, text in self._commands:
+            texts.update(t for t in mentioned_file_beginnings(folder, [text]) if "\0" not in t)
+        for name in self._mentioned.union(*map(variables_in, texts)):
+            value = self._env_at_start.get(name)
+            counts = name in self._scope["inherited"] or value is None
+            if counts and os.environ.get(name) == value and not f"{name}=".startswith(_OF_A_LOGIN):
+                self._variables[name] = None if value is None else os.fsencode(value)
+        return digest_of_variables(self._scope["inherited"], self._env_at_start)
 
     def _compare_env_with_script(self) -> tuple[dict[str, str], list[str]]:
         """Compare the environment variables that the call has read with those of the user's script.
@@ -629,6 +714,7 @@ class Watcher:
         self._handlers.clear()
         self._merge_child_reports()
         libraries, has_all_libraries = self._imported_library_versions()
+        inherited = self._note_passed_on_env()
         variables, lacking_variables = self._compare_env_with_script()
         unchecked = [] if has_all_libraries else ["libraries"]
         is_past_limit = len(self._uses) > FILES_MAX
@@ -669,6 +755,8 @@ class Watcher:
             "names": self._relative_to_project(self._names_in_output_folders(made)),
             "copied": [*self._relative_to_project(dict.fromkeys(copied))],
             "empty_searches": [pattern for pattern, use in self._others.items() if use == _EMPTY],
+            "inherited": inherited,
+            "copy": self._scope["copy"].replace(self._scope["project"], ".", 1),
         }
 
     def _relative_to_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
@@ -761,6 +849,13 @@ def _matches(names: list[str], parts: list[str]) -> bool:
     if parts[0] == "**":
         return _matches(names, parts[1:]) or _matches(names[1:], parts)
     return fnmatchcase(names[0], parts[0]) and _matches(names[1:], parts[1:])
+
+
+def _caller_of(frame: FrameType) -> FrameType:
+    """Return the nearest frame, from this one up, that is not in a module like `os`."""
+    while frame.f_back and frame.f_globals.get("__name__") in _WRAPPER_MODULES:
+        frame = frame.f_back
+    return frame
 
 
 def _is_incidental_access() -> bool:

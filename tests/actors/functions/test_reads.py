@@ -15,6 +15,7 @@ import pytest
 from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.errors import CallError
 from cluster_reconciler.actors.functions.outcomes import read_outcome, recorded_reads
+from cluster_reconciler.actors.functions.reuse import ReuseSummary
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.actors.reports.staleness import stale_reasons_text
 from cluster_reconciler.executors.node import call_reads
@@ -62,7 +63,9 @@ class Project:
 
     def why_stale(self):
         verdict = self.verdict()
-        return "" if verdict == Done() else stale_reasons_text(verdict.reasons)
+        return (
+            "" if verdict in (Done(), Done(("inherited",))) else stale_reasons_text(verdict.reasons)
+        )
 
     def lacks(self):
         return "\n".join(
@@ -217,13 +220,14 @@ def test_another_machines_file_at_the_same_path_is_not_checked(project, monkeypa
 
 
 def test_only_a_variable_that_the_users_code_reads_by_name_counts(project, monkeypatch):
-    project.inherited = "RATE", "COPIED", "OF_A_LIBRARY", "HF_TOKEN", "PGPASSWORD"
+    project.inherited = "RATE", "COPIED", "HF_TOKEN", "PGPASSWORD"
     for name in project.inherited:
         monkeypatch.setenv(name, f"hf_{'x' * 34}" if name == "HF_TOKEN" else "1")
     project.call("""
+def copy(): dict(os.environ), os.environ.copy()
 def f():
     os.getenv("RATE"), os.environ["HF_TOKEN"], os.environ["PGPASSWORD"], "UNSET" in os.environ
-    dict(os.environ), os.environ.copy(), os.path.expandvars("$OF_A_LIBRARY")
+    copy()
 """)
     assert (project.why_stale(), project.lacks()) == ("", "")
 
@@ -414,6 +418,7 @@ def test_a_log_that_only_a_configuration_names_makes_nothing_stale(project):
 @pytest.mark.parametrize(
     "run", ["read()", "multiprocessing.get_context('fork').Pool(1).apply(read)"]
 )
+@pytest.mark.usefixtures("inheriting")
 def test_a_file_outside_the_project_that_nothing_names_is_reported_as_not_checked(project, run):
     Path("../other.txt").touch()
     read = "Path(os.getcwd()).with_name('other.txt').read_text"
@@ -449,6 +454,7 @@ def test_a_call_carries_nothing_from_which_a_variable_can_be_guessed(project, mo
         "[os.system(f'cat {file} >/dev/null') for file in folder.iterdir()]",
     ],
 )
+@pytest.mark.usefixtures("inheriting")
 def test_a_folder_whose_files_only_another_program_opens_is_not_checked(project, body):
     project.call(f"def f(folder): {body}", project.folder / "data")
 
@@ -645,3 +651,104 @@ def test_an_edit_of_copy_does_not_repeat_a_call_that_read_only_its_inputs(projec
     project.call("def f(): os.listdir('sets'), open('sets/a.csv').close()")
 
     assert script.assess_staleness(recorded_reads(project.node), is_copy_edited=True) == Done()
+
+
+@pytest.fixture
+def inheriting(project, monkeypatch):
+    """A project whose calls inherit all of the script's few variables."""
+    for name in os.environ.keys() - {"PATH"}:
+        monkeypatch.delenv(name)
+    for name in ("LR", "OTHER", "TERM", "SSH_TTY"):
+        monkeypatch.setenv(name, "1")
+    project.inherited = os.environ
+    (project.node / "train.py").write_text("import os; os.getenv('LR'), os.getenv('TERM')")
+    return project
+
+
+def set_variables(monkeypatch, value, *names):
+    for name in names:
+        monkeypatch.setenv(name, value)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        f"subprocess.check_output([{sys.executable!r}, 'train.py'])",
+        f"subprocess.check_output([{sys.executable!r}, '-m', 'train'])",
+        "os.system('echo $LR $SSH_TTY >/dev/null')",
+        "os.environ.copy().get('LR')",
+        "{**os.environ}['LR']",
+        "os.path.expandvars('$LR')",
+    ],
+)
+def test_a_variable_that_a_call_names_counts_and_others_are_not_checked(
+    inheriting, monkeypatch, body
+):
+    inheriting.call(f"def f(): {body}")
+    assert inheriting.verdict() == Done()
+
+    set_variables(monkeypatch, "2", "OTHER", "TERM", "SSH_TTY")
+    assert inheriting.verdict() == Done(("inherited",))
+    set_variables(monkeypatch, "2", "LR")
+    assert inheriting.why_stale() == "$LR has changed"
+
+
+@pytest.mark.parametrize(
+    ("body", "unchecked"),
+    [
+        ("pass", ()),
+        ("multiprocessing.get_context('fork').Pool(1).apply(os.getenv, ['LR'])", ("inherited",)),
+    ],
+)
+def test_only_a_call_that_passes_on_its_variables_has_unchecked_ones(
+    inheriting, monkeypatch, body, unchecked
+):
+    inheriting.call(f"def f(): {body}")
+
+    set_variables(monkeypatch, "2", "LR")
+
+    assert inheriting.verdict() == Done(unchecked)
+
+
+@pytest.mark.parametrize(
+    ("name", "unchecked"),
+    [("DB_PASSWORD", ()), ("SSHPASS", ("inherited",)), ("SORT_KEY", ("inherited",))],
+)
+def test_nothing_recorded_depends_on_a_secret_that_a_command_names(
+    inheriting, monkeypatch, name, unchecked
+):
+    reads = []
+    for value in "hunter2hunter", "swordfish":
+        set_variables(monkeypatch, value, name)
+        inheriting.call(f"def f(): os.system('true ${name}')")
+        reads.append(recorded_reads(inheriting.node))
+
+    assert reads[0] == reads[1]
+    assert inheriting.verdict() == Done(unchecked)
+
+
+@pytest.mark.parametrize("path", ["data/a.csv", ".call-modules/data/a.csv"])
+def test_a_call_that_lacked_a_file_is_stale_once_after_copy_is_added(project, path):
+    source = f"def f(): os.path.exists({path!r})"
+    project.call(source)
+    project.surroundings = script = ScriptSurroundings({"copy": "."}, is_local=True)
+
+    verdict = script.assess_staleness(recorded_reads(project.node))
+    assert stale_reasons_text(verdict.reasons) == "data/a.csv was added"
+    assert script.assess_staleness(Reads(lacking_files=(path,))) == Done()
+
+    # The node lacks the file again, as it does if Git ignores it.
+    project.call(source)
+    assert script.assess_staleness(recorded_reads(project.node)) == Done()
+
+
+def test_the_summary_gives_each_reason_once():
+    reuse = ReuseSummary()
+    reuse.mark_call_as_rerun("f-0", "$A has changed; $B has changed")
+    reuse.mark_call_as_rerun("f-1", "$B has changed")
+    reuse.unchecked.add("inherited")
+
+    assert str(reuse) == (
+        "kept 0 results; 2 repeated ($B has changed; $A has changed); "
+        "not checked for changes: inherited variables"
+    )
