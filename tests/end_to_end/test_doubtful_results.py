@@ -1,5 +1,7 @@
 """Ordinary mistakes with files are named where the user reads the results."""
 
+import re
+
 import pytest
 
 from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
@@ -24,6 +26,17 @@ def test_trials_that_take_turns_in_a_workdir_get_no_note_for_identical_files(use
     write(user.folder, {"cluster.toml": SWEEP + 'parallel = 1\ncommand = "echo 1 > model.pt"'})
 
     assert SHARED not in user("up") + user("results --csv")
+
+
+def test_a_trial_that_skips_its_work_because_an_earlier_trials_file_exists_fails(user):
+    command = 'command = "[ -e model.pt ] || echo $lr > model.pt"'
+    write(user.folder, {"cluster.toml": SWEEP.replace("*.pt", "model.pt") + command})
+
+    said = user("up", code=JOBS_FAILED)
+
+    assert re.search(r"t-0 +succeeded", said) and re.search(
+        r"t-1 failed.* without writing to model\.pt", said
+    )
 
 
 def test_a_failure_on_an_ignored_file_gives_the_line_with_which_the_job_succeeds(user):
