@@ -66,6 +66,7 @@ Once a limit is reached, the files of jobs without `outputs` expire like any oth
 The limits are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
+SETUP_BEGUN, SETUPS_FILE = "setup-begun", "setups.json"
 TICK_MAX_MS = 20
 """The longest wait for the next tick of the clock that dates files.  Linux's takes up to 10 ms."""
 UNWRITTEN_MARKER = "in-vain"
@@ -504,7 +505,7 @@ def mark_outputs_unfetched(
     if has_begun or not is_setup:
         record_unfetched_outputs(folder, outputs)
     if not is_setup and not has_begun:
-        _write_begun_marker(folder, logs)
+        _write_begun_marker(os.path.join(folder, BEGUN), logs)
     # Ignore errors, because a full disk must not prevent the start.
     with suppress(OSError):
         if is_setup:
@@ -513,16 +514,31 @@ def mark_outputs_unfetched(
         else:
             # Save the uploaded files' sizes and times, to detect which ones the command rewrites.
             _record_uploaded_files(folder)
+        if has_begun:
+            _time_repeated_setup(folder, is_setup=is_setup)
 
 
-def _write_begun_marker(folder: str, logs: Sequence[str]) -> None:
-    """Record the command's start time as the modification time of a file, `begun`, so that the
+def _time_repeated_setup(folder: str, *, is_setup: bool) -> None:
+    """Record when a `setup` ran between two tries, so that its files are not taken for theirs."""
+    marker = os.path.join(folder, SETUP_BEGUN)
+    if is_setup and not os.path.exists(marker):
+        _write_begun_marker(marker, ())
+    elif not is_setup and os.path.exists(marker):
+        began = os.stat(marker).st_mtime
+        _write_begun_marker(marker, ())
+        spans = read_json_object(folder, SETUPS_FILE).get("spans", [])
+        spans.append((began, os.stat(marker).st_mtime))
+        os.unlink(marker)
+        write_atomically(os.path.join(folder, SETUPS_FILE), json.dumps({"spans": spans}).encode())
+
+
+def _write_begun_marker(path: str, logs: Sequence[str]) -> None:
+    """Record a command's start time as the modification time of the file `path`, so that the
     command's files can be distinguished from older ones.
 
     File times advance in steps of some milliseconds, so the last file of a `setup` could get the
     same time and be mistaken for a result.  This function therefore waits for the next step.
     """
-    path = os.path.join(folder, BEGUN)
     if logs:
         write_atomically(path, os.fsencode("\0".join(logs)))
     else:
@@ -859,6 +875,7 @@ def _created_files(
         patterns = [*outputs, ".call-modules/**/*.py"]
         sent = _uploaded_code_and_inputs(folder)
         states = read_json_object(folder, SENT_FILE)
+        setups = read_json_object(folder, SETUPS_FILE).get("spans", ())
         known = set(safe)
         known.update(map(os.path.normpath, os.fsdecode(_read_node_file(folder, BEGUN)).split("\0")))
         layer = PackageBuildRecord(folder)
@@ -871,7 +888,8 @@ def _created_files(
             if path in states:
                 is_new = states[path] != _size_and_mtime(entry.path)
             else:
-                is_new = path not in sent and entry.stat().st_mtime >= begun
+                at = entry.stat().st_mtime
+                is_new = path not in sent and at >= begun and not any(a < at < b for a, b in setups)
             if is_new and not any(glob_covers(pattern, path) for pattern in patterns):
                 created.append(path)
                 if len(created) == most:

@@ -77,7 +77,22 @@ def tasks_share_a_machine(site):
     assert site.process.returncode == 0
 
 
+def a_setup_is_repeated(site):
+    prep = site.project / "code/prep.sh"
+    prep.write_text("echo 1 > built; echo 1 > changed")
+    first = "echo w > early; echo saved; sleep 600"
+    command = f"if grep -q 1 built; then {first}; fi; echo w > changed; cp data model"
+    site.up(command=command, setup="sh prep.sh")
+    site.until(lambda: "saved" in site.run("logs"), "the job has saved")
+
+    prep.write_text("echo 22 > built; echo 22 > changed")
+    site.run("apply", "--yes", "--no-wait")
+
+    assert expiring_files(site) == {"job-0/early": "w\n", "job-0/changed": "w\n"}
+
+
 ROWS = a_job_writes_beside_its_output, a_job_fails, a_job_is_stopped, a_job_is_cancelled
+ROWS += (a_setup_is_repeated,)
 
 
 def rows(*in_full_ci, reuses=True):
@@ -85,7 +100,10 @@ def rows(*in_full_ci, reuses=True):
     return as_parameters({row.__name__: row for row in every}, in_full_ci)
 
 
-@pytest.mark.parametrize("row", rows("a_job_writes_beside_its_output", "a_job_fails", reuses=False))
+@pytest.mark.parametrize(
+    "row",
+    rows("a_job_writes_beside_its_output", "a_job_fails", "a_setup_is_repeated", reuses=False),
+)
 def test_on_local_nodes(row, tmp_path):
     with Process(tmp_path) as site:
         row(site)
@@ -131,6 +149,16 @@ def test_the_model_that_a_call_saves_is_kept(user):
 
     [model] = default_state_dir().glob("expiring/*/*/*")
     assert model.read_text() == "weights" and str(model.parent) in ended.stderr
+
+
+def test_one_path_covers_the_files_of_all_jobs_of_a_group(user):
+    job = "count = 3\ncommand = 'touch model last.ckpt'\noutputs = ['model']"
+    Path("cluster.toml").write_text(f"[groups.trial]\n{job}")
+
+    [pattern] = re.findall(r"more jobs left unlisted files; see /(\S+)", user("up"))
+
+    found = Path("/").glob(f"{pattern}last.ckpt")
+    assert sorted(file.parent.name for file in found) == ["trial-0", "trial-1", "trial-2"]
 
 
 def test_a_service_keeps_nothing(user):
