@@ -17,7 +17,7 @@ from cluster_reconciler.messages.shape import ClusterShape
 
 OutdatedSetups = tuple[tuple[str, str, str], ...]
 """Each entry has a group, its `setup`, and an earlier snapshot in which a file that this `setup`
-names differs from the group's new code.
+names differs from the group's new code.  For a `workdir`, it has a node, its `setup`, and "".
 """
 
 

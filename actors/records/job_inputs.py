@@ -27,6 +27,8 @@ from cluster_reconciler.executors.made_from import (
     sources_of,
 )
 from cluster_reconciler.executors.sources.input_hashes import InputFiles, InputHashScan
+from cluster_reconciler.executors.sources.listings import Listing
+from cluster_reconciler.executors.sources.workdir_code import hash_named_files
 from cluster_reconciler.executors.support.background import NO_LIMIT, BackgroundRunner, Loop, Round
 from cluster_reconciler.messages import NodeAttemptId
 from cluster_reconciler.messages.records import MIXED, OWN_FILES, STAMPED, Fingerprints, JobRecord
@@ -44,6 +46,10 @@ class _InputRecheck(Struct, frozen=True):
     name: str
     use: InputUse
     ended: float
+
+
+def _workdir(node: ManagedNode) -> str:
+    return os.path.expanduser(node.record.desired.shape.options.get("workdir", ""))
 
 
 class JobInputHasher:
@@ -76,6 +82,8 @@ class JobInputHasher:
         """The inputs that this reconciler has sent to each machine."""
         self._own: dict[NodeAttemptId, str | None] = {}
         """The fingerprint of the own files that each task had at its first start, if known."""
+        self._setups: dict[NodeAttemptId, tuple[Listing, str]] = {}
+        """For each machine, the hashes of the files that its `setup` named and of its `workdir`."""
         self._taken_over: dict[NodeAttemptId, datetime | None] = {}
         """The machines that may hold inputs from an earlier reconciler, with their start times."""
         self._checked: dict[NodeAttemptId, int] = {}
@@ -103,11 +111,33 @@ class JobInputHasher:
         """Discard the cached input hashes of a node whose machine has been destroyed."""
         self._copies.pop(node.attempt, None)
         self._own.pop(node.attempt, None)
+        self._setups.pop(node.attempt, None)
         self._checked.pop(node.attempt, None)
+
+    def note_start(self, node: ManagedNode, life: Life) -> None:
+        """Remember the files that the node's `setup` names, if it has a local `workdir`."""
+        spec, setup = node.record.desired, lifecycle_of(node).setup
+        if not (setup and spec.provider in self._linking and _workdir(node)):
+            return
+        # A setup may write its own arguments, so those count only from the command's start.
+        files = hash_named_files(_workdir(node), setup, scripts_only=life.is_setup)
+        if life.is_setup:
+            given = self._shared_fingerprints(node, life)
+            self._setups[node.attempt] = files, given.workdir or ""
+        elif ran := self._setups.get(node.attempt):
+            self._setups[node.attempt] = files | ran[0], ran[1]
+
+    def has_old_setup(self, node: ManagedNode) -> bool:
+        """Return whether a `workdir` file has changed since the machine's `setup` used it."""
+        files, _ = self._setups.get(node.attempt, ({}, ""))
+        now = hash_named_files(_workdir(node), lifecycle_of(node).setup) if files else {}
+        return any(now.get(path, digest) != digest for path, digest in files.items())
 
     def fingerprint_at_start(self, node: ManagedNode, life: Life) -> Fingerprints:
         """Return the fingerprints of the code, variables and data for a command about to start."""
         given = self._shared_fingerprints(node, life)
+        if (ran := self._setups.get(node.attempt)) and self.has_old_setup(node):
+            given = replace(given, workdir=f"{ran[1]}{MIXED}{given.workdir or ''}")
         if files := per_task_files_of(node.record.desired):
             own = self._task_files_fingerprint(node, files)
             return replace(given, inputs=(given.inputs or {}) | {OWN_FILES: own})
@@ -116,7 +146,7 @@ class JobInputHasher:
     def missing_summary_file_name(self, node: ManagedNode) -> str:
         """Return the name of the job's metrics file if its local `workdir` lacks it, or else ""."""
         spec, summary = node.record.desired, lifecycle_of(node).summary
-        workdir = os.path.expanduser(spec.shape.options.get("workdir", ""))
+        workdir = _workdir(node)
         is_local = workdir and spec.provider in self._linking
         return summary if summary and is_local and is_summary_absent(workdir, summary) else ""
 

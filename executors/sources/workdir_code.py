@@ -69,6 +69,16 @@ def paths_named_in(line: str) -> set[str]:
     return {path for path, _ in _paths_in_shell_line(line)}
 
 
+def hash_named_files(folder: str, line: str, *, scripts_only: bool = False) -> Listing:
+    """Return a hash of each readable file in `folder` that a shell command line names."""
+    listing: Listing = {}
+    for path, is_script in _paths_in_shell_line(line):
+        with suppress(OSError, ValueError):
+            if (is_script or not scripts_only) and os.path.isfile(at := os.path.join(folder, path)):
+                listing[path] = _file_fingerprint(at, os.stat(at))
+    return listing
+
+
 def _paths_in_commands(boot: BootSpec) -> list[tuple[str, bool]]:
     """Return each path that the node's command or `setup` may name, and whether it is a script."""
     setup = boot.lifecycle.setup if boot.lifecycle else ""
