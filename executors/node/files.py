@@ -830,42 +830,60 @@ def with_created_files(folder: str, work: str, paths: Sequence[str]) -> tuple[li
     """Return the output patterns `paths` with the special entry `ALL_MADE` expanded, and the files
     that the command has made but that this expansion leaves out.
     """
-    files = []
-    for path in _created_files(folder, work, 100_000, paths) if ALL_MADE in paths else ():
+    files, links = [], {}
+    made = _created_files(folder, work, 100_000, paths, links=True) if ALL_MADE in paths else ()
+    for path in made:
         with suppress(OSError):
-            info = os.lstat(os.path.join(work, path))
+            info = os.lstat(full := os.path.join(work, path))
             files.append((info.st_mtime, path, info.st_size))
+            if stat.S_ISLNK(info.st_mode):
+                links[path] = os.path.relpath(os.path.realpath(full), os.path.realpath(work))
     sent = _uploaded_code_and_inputs(folder) if files and not _has_succeeded(folder) else ()
-    return expand_all_made(paths, files, sent)
+    return expand_all_made(paths, files, sent, links)
 
 
 def expand_all_made(
-    paths: Sequence[str], files: Iterable[tuple[Any, str, int]], sent: Container[str]
+    paths: Sequence[str],
+    files: Iterable[tuple[Any, str, int]],
+    sent: Container[str],
+    links: dict[str, str],
 ) -> tuple[list[str], list[str]]:
     """Replace `ALL_MADE` in `paths` by the newest `files` that fit into the limits on number and
     size.  Return those patterns, and the other files.  Each file is (mtime, path, size).
 
     `sent` has the uploaded code and inputs of a job that may run again.  They are left out, because
     on its next machine they would replace versions that the user has edited since.
+
+    `links` maps the symbolic links among `files` to their real paths.  A link is taken only with
+    its target, and is otherwise ignored.
     """
     inputs = tuple(f"{path.partition('/')[2]}/" for path in paths if f"{ALL_MADE}/" in path)
-    taken: list[str] = []
+    listed = [path for path in paths if not path.startswith(ALL_MADE)]
+    taken: dict[str, str] = {}
     left, room = [], CARRIED_MAX
-    for _, path, size in sorted(files, reverse=True):
+    for _, path, size in sorted(files, key=lambda f: (f[1] not in links, f), reverse=True):
+        if (to := links.get(path)) and not (to in taken or any(glob_covers(g, to) for g in listed)):
+            continue
         if size > room or len(taken) == STRAYS_MAX or path in sent or f"{path}/".startswith(inputs):
             left.append(path)
         else:
-            taken.append(re.sub(r"[*?[]", r"[\g<0>]", path))
+            taken[path] = re.sub(r"[*?[]", r"[\g<0>]", path)
             room -= size
-    return [*(path for path in paths if not path.startswith(ALL_MADE)), *taken], left
+    return [*listed, *taken.values()], left
 
 
 def _created_files(
-    folder: str, work: str, most: int, outputs: Sequence[str], safe: Iterable[str] = ()
+    folder: str,
+    work: str,
+    most: int,
+    outputs: Sequence[str],
+    safe: Iterable[str] = (),
+    links: bool = False,
 ) -> list[str]:
     """Return up to `most` files in `work` that the node's command has created or rewritten.
 
     Omit files that match the patterns `outputs`, the paths in `safe`, logs and build products.
+    With `links`, a symbolic link to a file counts as a file.
     """
     created: list[str] = []
     with suppress(OSError):
@@ -881,14 +899,14 @@ def _created_files(
         layer = PackageBuildRecord(folder)
         known.update(path for path in layer.files if layer.is_build_product(work, path))
         prefix = len(os.path.join(work, ""))
-        for _, entry in zip(range(100_000), _walk_files(work)):
+        for _, entry in zip(range(100_000), _walk_files(work, links)):
             path = entry.path[prefix:]
             if path in known or layer.is_log_of_rebuild(path):
                 continue
             if path in states:
                 is_new = states[path] != _size_and_mtime(entry.path)
             else:
-                at = entry.stat().st_mtime
+                at = entry.stat(follow_symlinks=False).st_mtime
                 is_new = path not in sent and at >= begun and not any(a < at < b for a, b in setups)
             if is_new and not any(glob_covers(pattern, path) for pattern in patterns):
                 created.append(path)
@@ -897,9 +915,10 @@ def _created_files(
     return created
 
 
-def _walk_files(path: str) -> Iterator[os.DirEntry[str]]:
+def _walk_files(path: str, links: bool) -> Iterator[os.DirEntry[str]]:
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
-    yield from (entry for entry in entries if entry.is_file(follow_symlinks=False))
+    files = (e for e in entries if (os.path.isfile(e) if e.is_symlink() else e.is_file()))
+    yield from (entry for entry in files if links or not entry.is_symlink())
     for entry in entries:
         # Skip the caches of tools, which are not results.  Do not move this check into
         # `is_generated_folder`, because the hashes of existing `copy` folders depend on that
@@ -908,7 +927,7 @@ def _walk_files(path: str) -> Iterator[os.DirEntry[str]]:
             continue
         if entry.is_dir(follow_symlinks=False) and not is_generated_folder(entry.path):
             with suppress(OSError):
-                yield from _walk_files(entry.path)
+                yield from _walk_files(entry.path, links)
 
 
 def _outputs_record(folder: str) -> dict[str, Any]:

@@ -162,7 +162,9 @@ def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_s
 def test_files_in_the_folder_of_an_input_are_not_carried_to_the_next_machine():
     made = [(1, "state", 1), (2, "data/cache", 1), (3, "train.py", 1)]
 
-    paths, _ = files.expand_all_made([ALL_MADE, f"{ALL_MADE}/data"], made, sent={"train.py"})
+    paths, _ = files.expand_all_made(
+        [ALL_MADE, f"{ALL_MADE}/data"], made, sent={"train.py"}, links={}
+    )
 
     assert paths == ["state"]
 

@@ -49,6 +49,22 @@ def test_new_and_rewritten_files_are_fetched_but_not_code_caches_or_those_of_set
     assert "warning" not in site.said()
 
 
+@pytest.mark.parametrize("site", [Process, *proofs(Docker, Ssh)], indirect=True)
+def test_a_link_is_fetched_only_if_it_leads_to_a_fetched_file(site):
+    (site.project / "code/table").write_text("older")
+    (site.project.parent / "rows").write_text("rows")
+    links = "ln -s 1.pt ck/best; ln -s ck/best last; ln -s table code; ln -s rows input"
+
+    site.up(
+        command=f"mkdir ck; echo 1 >ck/1.pt; {links}; ln -s /bin/sh outside; ln -s loop loop",
+        **{"inputs.rows": str(site.project.parent / "rows")},
+    )
+
+    assert fetched(site) == {"ck/1.pt", "ck/best", "last"}
+    assert str((site.project / "outputs/job-0/ck/best").readlink()) == "1.pt"
+    assert "warning" not in site.said()
+
+
 @pytest.mark.parametrize("site", proofs(Process, Docker, Ssh, Vast), indirect=True)
 def test_files_beyond_the_limit_are_named_and_kept(site):
     site.up(command="i=0; while [ $i -lt 1002 ]; do i=$((i+1)); echo $i >part$i; done")

@@ -223,6 +223,11 @@ def list_files_script(mounts: Iterable[str]) -> str:
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
 
 
+def list_links_script(mounts: Iterable[str]) -> str:
+    """Return shell code like `list_files_script`, for the symbolic links only."""
+    return list_files_script(mounts).replace("[ -f ", "[ -h ", 1)
+
+
 def file_stats_script(mounts: Iterable[str]) -> str:
     """Return shell code that prints "SIZE MTIME/PATH" for the files in the working folder.
 
