@@ -90,6 +90,10 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     """The outputs that a `workdir` on a host lacked before the job.  They have no older rows."""
     written: tuple[str, ...] | UnsetType = UNSET
     """The required outputs that the job has written.  They count for its next try."""
+    restorable: tuple[str, ...] | UnsetType = UNSET
+    """If set, the job has failed, and may have left files half written.  When it starts afresh, it
+    gets back only what these globs cover.
+    """
 
     def was_absent_at_start(self, glob: str) -> bool:
         """Return whether `glob` certainly matched no file in `workdir` before the job ran."""

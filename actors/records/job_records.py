@@ -723,7 +723,8 @@ def _checkpoint_fingerprints(
         before and before.began_at and lifecycle_of(node).checkpoints
     )
     is_on_machine = before and before.attempt == node.attempt and may_have_saved
-    if not (is_on_machine or any(map(os.path.lexists, filter(None, (life.resumes, *life.shared))))):
+    folders = filter(os.path.lexists, filter(None, (life.resumes, *life.shared)))
+    if not is_on_machine and all(map(code.has_nothing_to_restore, folders)):
         return ()
     made = before.made_from if before else MadeFrom()
     last = Fingerprints(

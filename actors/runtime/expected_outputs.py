@@ -10,6 +10,7 @@ from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.globs import glob_covers
 from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
+from cluster_reconciler.executors.sources.code import restorable_paths
 from cluster_reconciler.executors.sources.named_inputs import walk_folder
 from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.addresses import natural_sort_key
@@ -62,7 +63,7 @@ def _resumed_files_and_origin(life: Life) -> tuple[frozenset[str], origins.Origi
             folder = origins.find(life.resumes, life.origin)
         if folder:
             files = frozenset(path for path, entry in walk_folder(folder) if not entry.is_dir())
-            return files, origins.read(folder)
+            return files.intersection(restorable_paths(folder)), origins.read(folder)
     return frozenset(), None
 
 

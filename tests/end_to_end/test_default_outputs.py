@@ -134,3 +134,42 @@ def test_the_long_form_counts_like_the_short_one(user, keys, expected):
     user("up")
 
     assert fetched("t-0") == expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "restored"),
+    [
+        ("", set()),
+        ("count = 2\ntogether = true", set()),
+        ("checkpoints = ['ck/*.pt']", {"ck/1.pt"}),
+        ("checkpoints = ['last']", {"last", "ck/1.pt"}),
+        ("outputs = ['cache', 'ck*']", {"cache", "ck/1.pt", "ck/tmp"}),
+    ],
+)
+def test_a_failed_job_resumes_with_only_the_files_that_it_names(user, keys, restored):
+    Path("train.sh").write_text(
+        "mkdir ck; echo 1 >ck/1.pt; ln -s ck/1.pt last; echo half | tee cache >ck/tmp\n"
+        "[ $CLUSTER_RECONCILER_NODE = t-0 ] || exec sleep 1000; exit 1"
+    )
+    write(keys)
+    assert ("left files from which" in user("up", code=5)) == bool(restored)
+    assert Path("outputs/t-0/cache").read_text() == "half\n"
+    Path("train.sh").write_text("find . ! -type d | cut -c3- >../seen; mv ../seen cache")
+
+    user("up --resume")
+
+    assert {*Path("outputs/t-0/cache").read_text().split()} - {
+        "train.sh",
+        "cluster.toml",
+    } == restored
+    assert [path.read_text() for path in Path().glob("outputs/earlier/t-0-*/cache")] == ["half\n"]
+    assert ("would run 0 of" in user("plan --stale")) == (not restored)
+
+
+def test_a_link_to_a_file_that_is_too_large_does_not_fetch_it(user, monkeypatch):
+    monkeypatch.setattr(files, "CARRIED_MAX", 100)
+    write(command="sh train.sh; head -c 101 /dev/zero >large; ln -s large best")
+
+    user("up")
+
+    assert fetched("t-0") == {"model", "m.json"}
