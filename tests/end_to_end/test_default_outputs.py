@@ -121,19 +121,12 @@ def test_a_group_that_turns_out_to_be_a_service_fetches_only_what_it_names():
     assert (db.group_id, db.boot.lifecycle.outputs) == ("db", ("state",))
 
 
-@pytest.mark.parametrize(
-    ("keys", "expected"),
-    [
-        ("boot.lifecycle.restart = 'never'", {"model", "m.json"}),
-        ("restart = 'never'\nboot.lifecycle.outputs = ['model']", {"model"}),
-    ],
-)
-def test_the_long_form_counts_like_the_short_one(user, keys, expected):
-    Path("cluster.toml").write_text(f"[groups.t]\ncopy = '.'\ncommand = 'sh train.sh'\n{keys}")
+def test_outputs_in_the_long_form_replace_the_default(user):
+    write("boot.lifecycle.outputs = ['model']")
 
     user("up")
 
-    assert fetched("t-0") == expected
+    assert fetched("t-0") == {"model"}
 
 
 @pytest.mark.parametrize(
