@@ -26,6 +26,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.providers.common.outputs import (
+    move_back_if_free,
     move_to_earlier,
     temporarily_writable,
 )
@@ -151,10 +152,11 @@ class ReusedFilesInstaller:
             source.node,
             self._found.outputs_root_of(source),
         )
-        if offer.job.outputs and not is_in_place:
-            self._link_or_copy_fetched_folder(
-                self._found.outputs_folder_of(source), offer, offer.job.outputs
-            )
+        folder = self._found.outputs_folder_of(source) if offer.job.outputs else None
+        if is_in_place:
+            move_back_if_free(folder, f"{offer.home}/{offer.job.outputs}")
+        else:
+            self._link_or_copy_fetched_folder(folder, offer, offer.job.outputs)
 
     def _link_or_copy_checkpoints(self, offer: ReuseCandidate, source: JobRecord) -> None:
         """Put a reused job's saved checkpoints where the new run expects them.

@@ -166,3 +166,60 @@ def test_a_link_to_a_file_that_is_too_large_does_not_fetch_it(user, monkeypatch)
     user("up")
 
     assert fetched("t-0") == {"model", "m.json"}
+
+
+@pytest.mark.parametrize("keys", ["", "outputs = ['mod*']", "checkpoints = ['model']"])
+@pytest.mark.parametrize("line", ["up", "up --stale"])
+def test_the_previous_result_of_a_job_that_makes_nothing_moves_to_earlier(user, keys, line):
+    write(keys)
+    user("up")
+
+    Path("train.sh").write_text("echo nothing")
+    said = user(line)
+
+    (old,) = Path("outputs/earlier").glob("t-0-*")
+    assert not Path("outputs/t-0").exists() and (old / "model").exists()
+    assert "made no output this time" in said
+    assert "t-0" in user(f"origin {old}")
+    assert old.name in user("results --all --json") and old.name not in user("results --json")
+    assert "would run 0 of 1" in user("plan --stale")
+    user("up --resume")
+    assert not Path("outputs/t-0").exists()
+
+
+@pytest.mark.parametrize(
+    ("keys", "code"), [("require_outputs = false", 0), ("outputs = ['model']", 5)]
+)
+def test_the_previous_result_stays_if_nothing_is_required_or_the_job_fails(user, keys, code):
+    write(keys)
+    user("up")
+
+    Path("train.sh").write_text("echo nothing")
+    user("up", code=code)
+
+    assert "model" in fetched("t-0")
+
+
+def test_a_job_that_makes_nothing_leaves_a_folder_of_the_user(user):
+    Path("outputs/t-0").mkdir(parents=True)
+    Path("outputs/t-0/notes").touch()
+    write(command="true")
+
+    user("up")
+
+    assert fetched("t-0") == {"notes"}
+
+
+@pytest.mark.parametrize(("keys", "place"), [("outputs = ['par*']", "t-0"), ("", "earlier/t-0-*")])
+def test_a_job_that_makes_nothing_leaves_a_failed_try_in_place_if_it_continued_from_it(
+    user, keys, place
+):
+    write(keys)
+    Path("train.sh").write_text("touch part; false")
+    user("up", code=5)
+
+    Path("train.sh").write_text("rm -f part")
+    user("up --resume")
+
+    (part,) = Path("outputs").rglob("part")
+    assert part.match(f"outputs/{place}/part")

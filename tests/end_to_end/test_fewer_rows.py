@@ -1,4 +1,4 @@
-"""A plain start moves the folders of jobs that their group no longer has to `earlier/`."""
+"""A start moves the folders of jobs that their group no longer has to `earlier/`."""
 
 import shutil
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from cluster_reconciler import Cluster, ClusterShape, Group
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -71,14 +72,60 @@ def test_the_folders_of_a_project_that_was_moved_are_still_its_own(user, monkeyp
 
 
 @pytest.mark.parametrize("line", ["up --resume", "up --stale", "up --rerun trial-0"])
-def test_a_start_that_keeps_results_moves_none(user, line):
+@pytest.mark.parametrize(("place", "gone"), [("copy", []), ("workdir", ["trial-1"])])
+def test_a_start_that_keeps_results_moves_folders_only_for_a_step_in_a_workdir(
+    user, line, place, gone
+):
+    file = Path("cluster.toml")
     write("matrix.x = [1, 2]")
+    file.write_text(file.read_text().replace('workdir = "."', f'{place} = "."'))
     user("up")
 
-    write("matrix.x = [1]")
+    file.write_text(file.read_text().replace("[1, 2]", "[1]"))
     user(line)
 
-    assert Path("outputs/trial-1/score").exists()
+    assert moved() == gone and Path("outputs/trial-1").exists() != bool(gone)
+
+
+def test_a_stale_merge_leaves_out_a_removed_row_from_the_middle(user):
+    write("matrix.x = [1, 2, 3]")
+    user("up")
+
+    write("matrix.x = [1, 3]")
+    user("up --stale")
+
+    assert Path("merged").read_text().split() == ["trial-0", "trial-2"]
+
+
+@pytest.mark.parametrize("step", ["", "after = ['trial']\n"])
+def test_a_kept_result_moves_back_when_its_row_returns(user, step):
+    for rows, line in ("[1, 2]", "up"), ("[1]", "up"), ("[1, 2]", "up --resume"):
+        text = SHAPE.format(size=f"matrix.x = {rows}", name="sweep", more="")
+        Path("cluster.toml").write_text(text if step else text.partition("[groups.merge]")[0])
+        said = user(line)
+
+    assert Path("outputs/trial-1/score").exists() and moved() == [], said
+    assert "would run 0 of" in user("plan --resume")
+
+
+def test_a_merge_follows_the_rows_that_apply_removes_and_adds_again(user):
+    def merge_becomes(*names):
+        merged = Path("merged")
+        until(lambda: merged.exists() and merged.read_text().split() == [*names])
+
+    lasting = "[groups.lasting]\ncommand = 'sleep 600'\nrestart = 'never'"
+    write("matrix.x = [1, 2]", more=lasting)
+    user("up -d")
+    merge_becomes("trial-0", "trial-1")
+
+    write("matrix.x = [1]", more=lasting)
+    user("apply --yes")
+    merge_becomes("trial-0")
+
+    write("matrix.x = [1, 2]", more=lasting)
+    user("apply --yes")
+    merge_becomes("trial-0", "trial-1")
+    user("down")
 
 
 def test_folders_of_another_run_of_the_user_or_of_a_removed_group_stay(user):

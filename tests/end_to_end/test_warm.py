@@ -101,3 +101,14 @@ def test_a_second_up_command_with_fewer_jobs_moves_the_other_folders_away(projec
     assert not (project.folder / "outputs/worker-1").exists()
     assert len([*project.folder.glob("outputs/earlier/worker-1-*/model")]) == 1
     assert len(project.fake.rentals) == 1
+
+
+def test_a_second_up_command_moves_the_result_of_a_job_that_now_makes_nothing(project):
+    group = GROUP.partition("outputs")[0]
+    for script in ("echo weights >model", "echo nothing"):
+        (project.folder / "train.sh").write_text(script)
+        project.write(f"{group}idle_timeout = '10m'")
+        assert project.run("up")[0] == 0
+
+    assert not (project.folder / "outputs/worker-0").exists()
+    assert len([*project.folder.glob("outputs/earlier/worker-0-*/model")]) == 1
