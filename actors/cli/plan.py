@@ -84,7 +84,7 @@ def _load_old_and_new(options: Options) -> tuple[shape_file.Loading | None, shap
         return old, shape_file.load(options.new, provider=options.provider)
     from cluster_reconciler.actors.service.chosen_provider import load_shape_with_provider
 
-    return None, load_shape_with_provider(options.new, options.provider)
+    return None, load_shape_with_provider(options.new, options.provider, predicts_start=True)
 
 
 def _warn_if_run_is_up(loaded: shape_file.LoadedShape, output: Output) -> None:

@@ -50,6 +50,7 @@ def load_shape_with_provider(
     *,
     run: str | None = None,
     starts: bool = False,
+    predicts_start: bool = False,
     checks_staleness: bool = False,
     opener: Opener | None = None,
 ) -> Loading:
@@ -62,6 +63,7 @@ def load_shape_with_provider(
     loading = load(
         file,
         starts=starts,
+        predicts_start=predicts_start,
         checks_staleness=checks_staleness,
         provider=provider or kept,
         opener=opener,

@@ -95,8 +95,9 @@ def failed_line_hint(code: int, lines: Iterable[str], command: str) -> str:
     text = "".join(command.split("\n")[int(numbers[-1]) - 1 :][:1]).strip()
     hint = f"; line {numbers[-1]} failed: `{shorten_middle(text, QUOTED_MAX)}`"
     if code == CLOSED_PIPE:
-        hint += "; a program wrote to a pipe whose reader had exited, as in `zcat data | head`"
-    return f"{hint}; to go on after a failure, begin with `{GO_ON};`"
+        cause = "a program wrote to a pipe whose reader had exited"
+        hint += f"; {cause}, which you can allow as in `{{ zcat data || true; }} | head`"
+    return f"{hint}; if that failure is harmless, begin the script with `{GO_ON};`"
 
 
 def left_running_message(commands: list[str], seconds: float) -> str:

@@ -51,8 +51,13 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
         case Cause.NOT_CODE:
             text = (
                 f"the copy lacks {files}, because it leaves out what matches `outputs`, fetched "
-                "results, env_file, the data of a matrix and virtual environments; if the command "
-                "needs that file, move it, or name the outputs more narrowly"
+                "results, env_file and the data of a matrix; if the command needs that file, "
+                "move it, or name the outputs more narrowly"
+            )
+        case Cause.VIRTUAL_ENVIRONMENT:
+            text = (
+                f"the copy lacks {files}, because virtual environments are not copied; use the "
+                "absolute path of one that the machine has, or `requirements`"
             )
         case Cause.IN_OUTPUTS_FOLDER:
             name = free_outputs_folder(settings.base)

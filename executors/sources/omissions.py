@@ -37,6 +37,7 @@ class Cause(Enum):
     EXCLUDED = auto()
     NOT_CODE = auto()
     """The file matches `outputs`, is generated, or is meant to reach the node in another way."""
+    VIRTUAL_ENVIRONMENT = auto()
     IN_OUTPUTS_FOLDER = auto()
     """Git tracks the files, but they are in the folder to which outputs are fetched."""
     EMPTY_FOLDER = auto()
@@ -144,6 +145,9 @@ class OmissionFinder:
         """
         if path.partition("/")[0] in {"", ".", ".."} or self._is_input(path):
             return None
+        for folder in parent_folders(path):
+            if os.path.isfile(f"{self._folder}/{folder}/pyvenv.cfg"):
+                return Omission(Cause.VIRTUAL_ENVIRONMENT, (folder,))
         for folder in filter(None, (path, os.path.dirname(path))):
             is_kept = any(os.path.isfile(f"{self._folder}/{folder}/{n}") for n in _KEEPS_FOLDER)
             if is_kept and not self._is_copied(folder):

@@ -9,6 +9,9 @@ import pytest
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, ShapeRefused
 from cluster_reconciler.actors.runtime import launch
 from cluster_reconciler.executors.support.shell_code import ends_in_background
+from tests.kits.control.fixtures import user
+
+__all__ = ["user"]
 
 pytestmark = pytest.mark.process
 REFUSAL = "must not end in `&`"
@@ -19,7 +22,8 @@ REFUSAL = "must not end in `&`"
     [
         ("nohup train >log 2>&1 &\n", True),
         ("prepare\ntrain & # it's slow", True),
-        ("train & wait", False),
+        ("exec sh -c 'train &'", True),
+        ("train & wait $!", False),
         ("echo '&' \\& # &", False),
         ("cat <<EOF\na &\nEOF", False),
     ],
@@ -39,8 +43,30 @@ def test_up_starts_nothing(options, tmp_path):
         capture_output=True, text=True, check=False,
     )  # fmt: skip
 
-    assert done.returncode == 2 and REFUSAL in done.stderr.splitlines()[-1]
+    assert done.returncode == 2 and done.stderr.count(REFUSAL) == 1
     assert not (tmp_path / "ran").exists()
+
+
+def test_run_refuses_such_a_script(user):
+    assert user("run -- sh -c 'true &'", 2).count(REFUSAL) == 1
+
+
+@pytest.mark.parametrize("verb", ["validate", "plan"])
+def test_a_check_of_the_file_exits_as_up_does(verb, user):
+    (user.folder / "cluster.toml").write_text("[groups.a]\nrestart = 'never'\ncommand = 'true &'")
+
+    assert user(verb, 2).count(REFUSAL) == 1
+
+
+def test_the_file_of_a_stored_run_still_loads(user):
+    file = user.folder / "cluster.toml"
+    file.write_text("[groups.a]\nrestart = 'never'\ncommand = 'sleep 300'")
+    user("up -d")
+
+    file.write_text(file.read_text().replace("300", "300 &"))
+
+    assert REFUSAL in user("validate")
+    user("down")
 
 
 def shape_with(**commands):

@@ -56,6 +56,8 @@ def test_a_program_gets_turns_too(user):
 
 def test_parallel_is_refused_for_a_new_run(user):
     assert "add `--copy .`" in user("run --matrix lr=1,2 --parallel 2 --outputs m -- a '$lr'", 2)
+    (user.folder / "cluster.toml").write_text(f"{FILE}command = 'a $lr'\nparallel = 2")
+    assert [user(verb, 2).count(REFUSAL) for verb in ("validate", "plan", "up")] == [1, 1, 1]
 
     with pytest.warns(UserWarning, match=REFUSAL):
         group = Group("t", parallel=2, **KEYS)

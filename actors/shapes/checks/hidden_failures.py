@@ -6,18 +6,13 @@ This is a heuristic, not a shell parser.  It reports nothing when a command is a
 import os
 import re
 import shlex
-from contextlib import suppress
 
 from cluster_reconciler.actors.shapes.checks.matrix_command import LINE_MAX
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
-from cluster_reconciler.executors.support.shell_code import (
-    IN_BACKGROUND,
-    blank_text,
-    ends_in_background,
-)
+from cluster_reconciler.executors.support.shell_code import BEGIN, blank_text, unwrap_sh_c_script
 
 _SHELLS = "sh", "ash", "dash", "bash", "ksh", "mksh", "zsh"
 _HARMLESS = frozenset({
@@ -40,12 +35,10 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
         key = ("command",) if "command" in group.short else ("boot", "start_swactor_command")
         line = f"{group.command_line} {shlex.join(group.short.get('args', group.boot.args))}"
         lines[*path, *key] = line
-        if ends_in_background(line):
-            document.add_caution((*path, *key), IN_BACKGROUND, LoggedNotice)
     shell = group.short.get("shell") or group.boot.shell
     is_strict = not shell or "bash" in map(os.path.basename, shell.split())
     for key_path, line in lines.items():
-        is_judged = len(line) <= LINE_MAX and any(sign in line.strip() for sign in "|;\n")
+        is_judged = len(line) <= LINE_MAX and any(sign in line.strip() for sign in "|;&\n")
         if not is_judged or document.has_fault_about_key("shell", path):
             continue
         script = unwrap_sh_c_script(line) or (line, "bash -eo pipefail" if is_strict else shell)
@@ -61,7 +54,8 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
         return None
     code = re.sub(r"(&&|\|)&?\s+", r"\1 ", re.sub(_EXPANSION, "_", code))
     # Leave out what runs in the background, and what has its own answer to a failure.
-    parts = (re.split(r"(?<!&)&(?!&)", part)[-1].strip() for part in re.split(r"[;\n]", code))
+    lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
+    parts = (programs[-1].strip() for programs in lists)
     statements = ["" if "||" in part else part for part in parts if part not in {"", "}", "exit"}]
     stops = re.search(r"\bset\s(?:[^\n;&|]*\s)?(?:-[a-zA-Z]*e|errexit)", f"set {options}\n{code}")
     earlier = [statement.split("&&") for statement in statements[:-1]]
@@ -75,19 +69,10 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     if any(_failure_matters(first) for programs in earlier for first in programs[:-1]):
         cause = "after a failure before `&&`, the shell goes on with the next line"
         return f"{cause}; write `;` or a new line in place of `&&`"
-    return None
-
-
-def unwrap_sh_c_script(line: str) -> tuple[str, str] | None:
-    """Return `(script, shell)` if the command line is just `sh -c SCRIPT`, or else None.
-
-    This is how users pass a shell pipeline to the `run` subcommand.
-    """
-    with suppress(ValueError):
-        *words, script = shlex.split(line)
-        shell = " ".join(words).removeprefix("exec ")
-        if re.fullmatch(r"[\w/.-]*sh(?: -\w+| pipefail| errexit)* -[a-z]*c[a-z]*", shell):
-            return script, shell
+    has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
+    if has_bare_wait and any(_failure_matters(one) for programs in lists for one in programs[:-1]):
+        cause = "a bare `wait` ignores the failures of programs in the background"
+        return f"{cause}; wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
     return None
 
 

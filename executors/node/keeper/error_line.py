@@ -68,10 +68,9 @@ def find_error_line(stdout: OutputTail, stderr: OutputTail, command: str) -> str
     err, out = (_without_torchrun([one for one in lines if one[0] >= since]) for lines in own)
     worked_at = out[-_WORK_LINES][0] if err and len(out) >= _WORK_LINES else 0.0
     lasts = (lines[-1][1] for lines in (err, out, *worded) if lines)
-    words = (
-        "no words at its end" if any(one[1] for lines in printed for one in lines) else "nothing"
-    )
-    line = _last_exception(err or out, worked_at) or next(lasts, f"`{command}` printed {words}")
+    has_printed = any(one[1] for lines in printed for one in lines)
+    words = "it printed no error message" if has_printed else f"`{command}` printed nothing"
+    line = _last_exception(err or out, worked_at) or next(lasts, words)
     return line.strip()
 
 

@@ -7,18 +7,25 @@ import subprocess
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.reasons import ENDED_AT, GO_ON
-from cluster_reconciler.executors.support.shell_code import blank_text, find_bash_syntax
+from cluster_reconciler.executors.support.shell_code import (
+    blank_text,
+    find_bash_syntax,
+    possible_code,
+)
 
 _STATEMENTS_MAX = 300
 """The most statements that are numbered, because each takes a run of the local shell."""
+_PIPE = r"(?<![|>])\|(?!\|)"
+_SEVERAL_PROGRAMS = rf"{_PIPE}|[;\n]\s*+[^\s}}]"
 
 # These two choose the shell on the node, and run the script `$1` in it.  Under sshd, Debian's bash
 # reads ~/.bashrc unless it gets --norc.
 _PREFER_BASH = """command -v bash >/dev/null && exec bash --norc -o pipefail -c "$1"
 command set -o pipefail 2>/dev/null; eval "shift; $1\""""
-# For a pipe alone, `echo "a\tb"` and `{a,b}` must keep the meaning that they have in dash.
+# For a pipe alone, `echo "a\tb"` and `{a,b}` must keep the meaning that they have in dash.  So
+# must `UID=5`: bash treats such a variable as an ordinary one if it inherits it, at the `%s`.
 _FIND_PIPEFAIL = """command set -o pipefail 2>/dev/null || {
-  command -v bash >/dev/null && exec bash --norc +B -O xpg_echo -o pipefail -c "$1"
+  command -v bash >/dev/null && %sexec bash --norc +B -O xpg_echo -o pipefail -c "$1"
   echo "warning: this machine has no bash, so a failure before | counts as a success" >&2
 }; eval "shift; $1\""""
 # `trap` is quoted so that a keeper, which looks for that word, sees no trap for the stop signal.
@@ -42,16 +49,19 @@ def strict_arguments(line: str, shell: tuple[str, ...]) -> tuple[str, ...]:
     rest = line if shell else re.sub(rf"\A\s*{re.escape(GO_ON)}(?:;|(?=\n))", "", line)
     code = blank_text(rest)
     is_bash = bool(shell or find_bash_syntax(code))
-    has_pipe = re.search(r"(?<![|>])\|(?!\|)", code)
     if rest != line:
         return (_PREFER_BASH, "/bin/sh", line) if is_bash else (rest,)
-    script = line
-    if has_pipe or re.search(r"[;\n]\s*+[^\s}]", code.strip()):
-        options = "-eo pipefail" if shell else "-e"
-        script = f"set {options}; {_with_line_numbers(line, code, is_bash=is_bash)}"
-    if shell or not (is_bash or has_pipe):
+    # A mistake of `blank_text` may cost the line numbers, but never the options.
+    script, possible = line, possible_code(line).strip()
+    if re.search(_SEVERAL_PROGRAMS, possible):
+        if re.search(_SEVERAL_PROGRAMS, code.strip()):
+            script = _with_line_numbers(line, code, is_bash=is_bash)
+        script = f"set {'-eo pipefail' if shell else '-e'}; {script}"
+    if shell or not (is_bash or re.search(_PIPE, possible)):
         return (script,)
-    return _PREFER_BASH if is_bash else _FIND_PIPEFAIL, "/bin/sh", script
+    assigned = re.findall(r"\b(\w+)=", code)
+    inherited = "".join(f"{name}=${name} " for name in ("GROUPS", "UID") if name in assigned)
+    return _PREFER_BASH if is_bash else _FIND_PIPEFAIL % inherited, "/bin/sh", script
 
 
 def _with_line_numbers(line: str, code: str, *, is_bash: bool) -> str:

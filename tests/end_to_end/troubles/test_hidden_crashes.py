@@ -40,4 +40,4 @@ def test_a_crash_that_is_not_the_last_program_fails_the_job(site, keys, line):
 
     assert site.process.returncode != 0
     assert f"code 7: ValueError: no data; line 2 failed: `{line}`" in site.said()
-    assert "begin with `set +e +o pipefail;`" in site.said()
+    assert "harmless, begin the script with `set +e +o pipefail;`" in site.said()

@@ -70,6 +70,19 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works():
     assert (succeeds(command), notices(command=command)) == (False, [])
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("command", ["false & true & wait", "for n in 1 2; do false & done\nwait"])
+def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
+    [notice] = notices(command=command)
+    assert succeeds(command)
+
+    remedy = re.search("as in `(.*?)`", notice)[1]
+
+    for a, b in ("false", "true"), ("true", "false"):
+        command = remedy.replace("a &", f"{a} &").replace("b &", f"{b} &")
+        assert (succeeds(command), notices(command=command)) == (False, [])
+
+
 @pytest.mark.parametrize(
     "command",
     [
@@ -83,6 +96,7 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works():
         "echo y | train",
         "train | head -n 3",
         "serve & train",
+        "sleep 9 & wait",
         "prepare || exit\ntrain",
         "train; code=$?; report; exit $code",
         "if probe | count; then\n  train\nelse\n  report\nfi",

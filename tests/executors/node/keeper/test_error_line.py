@@ -137,5 +137,5 @@ def test_a_handled_exception_is_not_the_cause_of_a_later_failure(later):
 
 def test_a_command_without_an_error_line_is_described():
     assert cause_of() == "`train` printed nothing"
-    assert cause_of("-----") == "`train` printed no words at its end"
+    assert cause_of("-----") == "it printed no error message"
     assert cause_of("wandb: Please log in") == "wandb: Please log in"

@@ -392,7 +392,7 @@ def test_background_output_after_a_job_fails_does_not_change_its_failure_time_or
     [
         ("printf 'crash\\n\\033[31m====\\n' >&2; echo bye", ": crash"),
         ("echo crash; echo ==== >&2", ": crash"),
-        ("echo ====", "printed no words at its end"),
+        ("echo ====", "it printed no error message"),
         ("printf 'crash\\n\\r 80%%|##| 40/50 [00:34<00:08,  1.17it/s]\\n' >&2", ": crash"),
         ("echo crash; echo '7it [1:00:34, 2.1s/it, loss=0.3]' >&2", ": crash"),
         ("echo '0/50 [00:00<?, ?it/s]crash in [1, 2]' >&2", "crash in [1, 2]"),

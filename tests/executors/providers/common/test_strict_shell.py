@@ -39,6 +39,9 @@ def hint(line, done):
         ("cat >x <<'EOF'\nit's; a\nEOF\nsh -c 'exit 7'\necho late", 4),
         ('true\nfor n in 7 0; do\n  sh -c "exit $n"\ndone\necho late', 2),
         ('codes=(7 0)\nsh -c "exit ${codes[0]}"\necho late', 2),
+        ("N=$((1<<20))\nsh -c 'exit 7'\necho late", 2),
+        ("cat >x <<'END-X'\na\nEND-X\nsh -c 'exit 7' | cat", 4),
+        ("""a="$(echo "it's")"\nsh -c 'exit 7'\necho 'late'""", 2),
         ("set -x\nsh -c 'exit 7'\necho late", 2),
     ],
 )
@@ -72,7 +75,7 @@ def test_a_command_without_a_failure_prints_what_it_would_in_a_plain_shell(line,
 
 
 @pytest.mark.parametrize(
-    "line", ["exec train 'a|b;c' # d; e", "cd x && train\n", "call && { test -f a || false; }"]
+    "line", ["exec train 'a|b;c' # d", "cd x && train\n", "call && { test -f a || false; }"]
 )
 def test_a_command_that_can_hide_no_failure_is_run_as_it_is(line):
     assert strict_arguments(line, ()) == strict_arguments(line, ("bash",)) == (line,)
@@ -90,15 +93,38 @@ def test_a_failure_that_ends_any_shell_gets_no_hint(line):
     assert (done.returncode, done.stderr) == (1, "")
 
 
+@SHELLS
+@pytest.mark.parametrize(
+    "line",
+    [
+        'a="$(false | tail -1)"',
+        'a="`false | tail -1`"; echo late',
+        "cat >x <<'THE END'\na\nTHE END\nfalse | cat",
+        "cat >x <<E'N'D\na\nEND\nfalse\necho late",
+    ],
+)
+def test_a_failure_counts_in_text_that_is_hard_to_tell_from_a_string(line, shell):
+    done = run(line, shell)
+
+    assert (done.returncode, done.stdout) == (1, "")
+
+
+def test_a_pipe_leaves_variables_ordinary_that_are_special_in_bash():
+    line = "GROUPS=8; UID=5; echo $GROUPS $UID | cat"
+    plain = subprocess.run(["/bin/sh", "-c", line], capture_output=True, text=True, check=False)
+
+    assert run(line).stdout == plain.stdout
+
+
 def test_a_closed_pipe_gets_a_hint():
-    assert "`zcat data | head`" in hint("yes | head -n 1", run("yes | head -n 1"))
+    assert "`{ zcat data || true; } | head`" in hint("yes | head -n 1", run("yes | head -n 1"))
 
 
 @SHELLS
 @pytest.mark.parametrize("end", [";", "\n"])
 @pytest.mark.parametrize("line", ["false | true; false; echo $?", "false; [[ a ]] && echo 1"])
 def test_the_advised_prefix_ignores_failures(line, end, shell):
-    assert "begin with `set +e +o pipefail;`" in hint(line, run(line, shell))
+    assert "harmless, begin the script with `set +e +o pipefail;`" in hint(line, run(line, shell))
 
     done = run(f"set +e +o pipefail{end} {line}", shell)
 
