@@ -2,10 +2,9 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from posixpath import normpath
 
 from cluster_reconciler.messages.group import RunNodeGroupSpec
-from cluster_reconciler.messages.lifecycle import is_literal_path
+from cluster_reconciler.messages.lifecycle import is_literal_path, normalize_input_name
 from cluster_reconciler.messages.matrix import substitute_variables, variables_in
 from cluster_reconciler.messages.shape import ShapeError
 
@@ -28,7 +27,7 @@ def is_written_by_several(path: str, group: RunNodeGroupSpec, command: str = "")
 
     A command does that for the folder "runs" if it has a word such as `runs/$lr`.
     """
-    inside = rf"(?<![\w.-]){re.escape(normpath(path))}[\"']?/[^\s;&|<>]*"
+    inside = rf"(?<![\w.-]){re.escape(normalize_input_name(path))}[\"']?/[^\s;&|<>]*"
     places = [path, *re.findall(inside, command)]
     names = {name for place in places for name in variables_in(place)}
     if names & _NODE_VARIABLES:

@@ -42,7 +42,8 @@ def check_shared_workdir(
     own_folders = "add `--copy .`" if document.is_from_options else OWN_FOLDERS
     # Turns protect only a file that each task replaces.  A task may append to any other summary,
     # and pruning would read the previous task's file.
-    is_replaced = job.summary.endswith(".json") and not (has_wildcard(job.summary) or job.prune)
+    is_json = os.path.splitext(job.summary)[1] == ".json"
+    is_replaced = is_json and not (has_wildcard(job.summary) or job.prune)
     if job.summary and not is_replaced and is_written_by_several(job.summary, group):
         cause = "all nodes run in one folder, so one node would show the metrics of another"
         document.report_conflict((*path, "summary"), cause, own_folders)

@@ -744,8 +744,8 @@ def test_a_call_that_lacked_a_file_is_stale_once_after_copy_is_added(project, pa
 
 def test_the_summary_gives_each_reason_once():
     reuse = ReuseSummary()
-    reuse.mark_call_as_rerun("f-0", "$A has changed; $B has changed")
-    reuse.mark_call_as_rerun("f-1", "$B has changed")
+    reuse.mark_call_as_rerun("f-0", ["$A has changed", "$B has changed"])
+    reuse.mark_call_as_rerun("f-1", ["$B has changed"])
     reuse.unchecked.add("inherited")
 
     assert str(reuse) == (
