@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, product
 from pathlib import Path
 
 from cluster_reconciler.executors.node.trees.listing import version_from_stat
@@ -21,19 +21,24 @@ def with_imported_modules(folder: str, scripts: Iterable[str]) -> list[str]:
     programs = [path for path in found if path.endswith(".py")]
     roots = {"", "src", *(at for path in programs for at in _with_parents(os.path.dirname(path)))}
     roots = {root for root in roots if programs and os.path.isdir(os.path.join(folder, root))}
-    # Treat each script as imported too, because `python -m pkg.train` runs `pkg/__init__.py`.
-    due, seen = [path.removesuffix(".py") for path in programs], set[str]()
+    # `python -m pkg.train` also runs `pkg/__init__.py`, and may find its package in any root.
+    due = [
+        (root, path.removesuffix(".py"))
+        for path in programs
+        for root in (roots if "/" in path else [""])
+    ]
+    seen = set[str]()
     while due:
-        names = {name for module in due for name in _with_parents(module)} - seen
-        seen |= names
-        stems = {os.path.normpath(os.path.join(root, name)) for root in roots for name in names}
+        paths = (os.path.join(root, name) for root, module in due for name in _with_parents(module))
+        stems = {*map(os.path.normpath, paths)} - seen
+        seen |= stems
         files = [stem + end for stem in stems for end in (".py", "/__init__.py")]
         due = []
         for path in (path for path in files if os.path.isfile(os.path.join(folder, path))):
             found.append(path)
             with suppress(OSError):
                 version = version_from_stat(os.stat(os.path.join(folder, path)))
-                due += _imports_of(folder, path, version)
+                due += product(roots, _imports_of(folder, path, version))
     return [*dict.fromkeys(found)]
 
 

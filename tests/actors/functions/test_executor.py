@@ -66,7 +66,7 @@ class Memory:
         self.monotonic = lambda: self.now
         self.pid, self.news = lambda: self.info.pid, lambda: self
         self.rerun_failed = self.restart = self.start
-        self.rerun_reason = lambda _: "env has changed"
+        self.rerun_reason = lambda _: ("env has changed",)
 
     def pause(self):
         self.steps += 1
