@@ -211,6 +211,10 @@ PROOFS = {
         "`results` and `plan --stale` in a large project, in turns with 0.10.0",
         "tests.proofs.finder_costs",
     ),
+    "default-costs": Proof(
+        "trivial tasks and `plan --stale`, in turns with the last release",
+        "tests.proofs.default_costs",
+    ),
     "prune-costs": Proof("what `prune` saves and costs", "tests.proofs.prune_costs"),
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
