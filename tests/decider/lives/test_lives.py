@@ -585,7 +585,7 @@ def test_a_job_that_succeeds_during_a_long_provider_outage_is_not_rerun():
 
 @pytest.mark.parametrize(("code", "warnings"), [(0, ["g-0 has no output a"]), (1, [])])
 def test_missing_outputs_cause_a_warning_only_for_a_succeeded_job(code, warnings):
-    world = World(job(outputs=("a",), retries=0))
+    world = World(job(outputs=("a",), require_outputs=False, retries=0))
     world.provider.script.fetch("g-0").play(lambda *_: Fetched(missing=("a",)), None)
 
     world.exit("g-0", code=code)
