@@ -139,6 +139,8 @@ class Pipeline:
         (given(env={"LR": "1"}), given(env={"LR": "2"}), stale(SettingChanged("$LR"))),
         (given(env={"LR": "1"}), given(env={"LR": None}), Done(("env",))),
         (made(), given(env={"LR": "1"}), Done(("env",))),
+        (given(inherited={"LR": "1"}), given(inherited={"LR": "2"}), stale(SettingChanged("$LR"))),
+        (given(inherited={"": "1"}), given(inherited={"": "2"}), Done(("inherited",))),
         (given(has_mounts=True), given(), Done(("mounts",))),
         (given(outputs=("a/b",)), given(outputs=("a",)), stale(OutputAdded("a"))),
         (given(outputs=("*.pt",)), given(outputs=("a/b.pt",)), stale(OutputAdded("a/b.pt"))),

@@ -13,6 +13,7 @@ setup = "pwd -P >set-up"
 command = ".venv/bin/train"
 restart = "never"
 outputs = ["**/*.pt", "runs", "old.txt", "old"]
+require_outputs = false
 summary = "metrics.json"
 
 [groups.judge]

@@ -53,7 +53,7 @@ def test_code_is_uploaded_once_for_all_slurm_tasks_and_each_task_gets_an_isolate
         assert len({host for host, *_ in seen}) > 1
         assert {" ".join(rest) for _, *rest in seen} == {"seen train.py weights code 10000000"}
         assert len(NOISE) < bytes_to_hosts(alice.cluster) - before < 2 * len(NOISE)
-        assert [*alice.cluster.home.glob(f"{STATE}/machines/*")] == []
+        assert [one.name for one in alice.cluster.home.glob(f"{STATE}/machines/*")] == ["expiring"]
 
 
 @pytest.mark.parametrize("verb", ["down", "gc cluster.toml --yes"])
@@ -120,4 +120,5 @@ def test_queued_slurm_jobs_get_their_code_from_the_shared_disk_after_the_reconci
         seen = [path.read_text().split()[1:] for path in alice.folder.glob("outputs/*/seen")]
         whole = ["seen", "set", "train.py", "weights", "code", "10000000"]
         assert seen == ([] if is_lost else [whole] * 4)
-        assert [*home.glob(f"{STATE}/machines/*")] == []
+        left = [one.name for one in home.glob(f"{STATE}/machines/*")]
+        assert left == ([] if is_lost else ["expiring"])

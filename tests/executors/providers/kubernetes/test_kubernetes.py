@@ -184,7 +184,7 @@ memory = '80m'
 outputs = ['steps']
 setup = 'touch /installed'
 command = '''test -e /installed || exit 9; test -e steps && echo $STEP >>steps && exit
-echo saved >steps; python3 -c "b = bytes(1) * 2**28"; echo ate; exec sleep 1000'''
+echo saved >steps; python3 -c "b = bytes(1) * 2**28" || true; echo ate; exec sleep 1000'''
 """
 
 
