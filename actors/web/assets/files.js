@@ -32,9 +32,9 @@ function ofMove(group) {
 
 export function ofFailed(group) {
   if (group.workdir) return `A job that failed finds its files in ${group.workdir}.`;
-  return group.outputs_to
+  return group.outputs.length
     ? `A job that failed gets back what was fetched of ${outputsOf(group)}, and no other files.`
-    : "A job that failed starts without its files, as the group has no outputs.";
+    : "A job that failed starts without its files, as the group lists no outputs.";
 }
 
 export const ofFreshStart = (group) =>

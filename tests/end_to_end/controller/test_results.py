@@ -204,7 +204,7 @@ def test_up_command_fetches_the_results_left_by_a_finished_run_instead_of_repeat
     starts = go.with_name("starts")
     edit(laptop, "until", f"echo >> {starts}; until")
     if case == "no outputs":
-        edit(laptop, 'outputs = ["result"]', "")
+        edit(laptop, 'outputs = ["result"]', "outputs = []")
     laptop("up", "-d")
     go.touch()
     await_end(laptop)
