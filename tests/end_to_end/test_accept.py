@@ -378,7 +378,7 @@ def test_a_clone_honours_an_acceptance_and_can_withdraw_it(user, monkeypatch, re
     if records != "outputs":
         Path("cluster.toml").write_text(
             "[groups.trial]\nmatrix.x = [1, 2]\ncopy = 'code'\ncommand = 'echo loss $x'\n"
-            "scalars.loss = 'loss {}'"
+            "scalars.loss = 'loss {}'\noutputs = []"
         )
     user("up")
     append("code/plot.sh")

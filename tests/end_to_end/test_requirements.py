@@ -244,7 +244,8 @@ def test_the_stored_error_of_a_build_has_no_secrets(user, monkeypatch):
 def test_a_program_gives_the_key_to_a_group_and_to_an_executor(user):
     keys = {"command": REPORT, "restart": "never", "outputs": ["seen"]}
     up([Group("w", requirements="requirements.txt", **keys)], name="program").wait()
-    with ClusterExecutor(requirements=user.folder / "requirements.txt") as pool:
+    # An inherited variable such as PIP_FIND_LINKS would rightly select another environment.
+    with ClusterExecutor(requirements=user.folder / "requirements.txt", inherit_env=False) as pool:
         found = pool.submit(eval, "__import__('tiny').VERSION, __import__('sys').prefix").result()
 
     assert seen(user.folder) == {found} == {("1.0", str(*environments()))}

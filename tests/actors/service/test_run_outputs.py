@@ -176,14 +176,13 @@ def test_up_command_refuses_a_workdir_inside_a_saved_checkpoint_folder_that_the_
 
 
 @pytest.mark.process
-def test_run_command_warns_before_starting_several_nodes_that_write_outputs_in_the_same_folder(
+def test_the_nodes_of_run_that_write_one_output_in_the_same_folder_each_get_their_own(
     user, project
 ):
-    # given two nodes that write the same file, when they run here
-    said = user("run -n 2 --outputs m -- touch m")
+    user("run -n 2 --outputs m -- sh -c 'echo $CLUSTER_RECONCILER_NODE >m'")
 
-    # then the remedy comes before the start
-    assert said.index("add `--copy .`") < said.index("2 nodes")
+    for node in "job-0", "job-1":
+        assert Path("outputs", node, "m").read_text() == f"{node}\n"
 
 
 @pytest.mark.process

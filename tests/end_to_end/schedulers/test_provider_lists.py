@@ -66,7 +66,7 @@ def test_steps_pass_their_files_through_four_kinds_and_a_kill(
     monkeypatch.setenv("PATH", str(slurm.clients), prepend=":")
     # A task goes on when the test ends this command, so no quick provider takes a slow one's task.
     hold = f"/bin/sleep {10**8 + uuid.uuid4().int % 10**9}"
-    steps = PIPELINE.replace("sleep 5", hold)
+    steps = PIPELINE.replace("sleep 5", f"{hold} || true")
     with own_engine() as engine:
         pods = f'kind = "kubernetes"\nimage = "{kubernetes_cluster.IMAGE}"'
         write(steps, 4, lab=SSH, box=docker(engine.host), pods=pods, hpc='kind = "slurm"')
