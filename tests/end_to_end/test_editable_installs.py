@@ -112,12 +112,10 @@ def test_a_group_in_python_imports_a_package_that_was_deleted_since(user):
 def test_a_call_imports_the_copy(user):
     package = write_project(user.folder / "project")
 
-    def edit_and_import(line):
-        __import__("os").system(line)
-        return __import__("lab").WORD
+    edit_and_import = f"__import__('os').system({editing(package)!r}) or __import__('lab').WORD"
 
     with ClusterExecutor(copy="project", env={"PYTHONPATH": str(package.parent)}) as pool:
-        assert pool.submit(edit_and_import, editing(package)).result() == "copied"
+        assert pool.submit(eval, edit_and_import).result() == "copied"
 
 
 def test_exec_imports_the_copy(user):

@@ -65,7 +65,7 @@ def test_a_job_without_outputs_gets_no_notice_and_one_line_on_leaving(user, init
 
 def test_a_notice_stands_out_even_with_quiet_and_advice_is_left_to_validate(user, terminal):
     FILE.write_text(
-        '[groups.t]\ncommand = "false | cat"\nrestart = "never"\nreuse = true\ncount = 1'
+        '[groups.t]\ncommand = "false && true; true"\nrestart = "never"\nreuse = true\ncount = 1'
     )
 
     for command in "up -q -d --keep", "apply --dry-run":

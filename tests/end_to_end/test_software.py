@@ -100,10 +100,10 @@ def test_the_pins_of_a_conda_environment_give_the_old_release_again(user):
 
 
 def test_jobs_without_outputs_that_end_while_the_reconciler_is_dead_have_their_software(user):
-    write(user, "command = 'test $n = 1 || sleep 300; true'\nmatrix.n = [1]")
+    write(user, "command = 'test $n = 1 || sleep 300 || true'\nmatrix.n = [1]")
     user("up")
     release(user)
-    write(user, "command = 'test $n = 1 || sleep 300; true'\nmatrix.n = [1, 2]")
+    write(user, "command = 'test $n = 1 || sleep 300 || true'\nmatrix.n = [1, 2]")
     user("up -d --resume")
     [sleeper] = user.commands(1)
 

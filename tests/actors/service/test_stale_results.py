@@ -104,7 +104,7 @@ def test_a_job_resumed_from_a_checkpoint_written_by_older_code_is_stale(user):
     write("code/train", "echo 1 > model; false")
     user(f"{run} -- sh train", code=5)
 
-    write("code/train", "test -e model")
+    write("code/train", "test -e model && touch model")
     said = user(f"{run} --failed -- sh train")
 
     assert "1 stale (continued from a checkpoint, since which train has changed): job-0" in said

@@ -44,7 +44,9 @@ def submit_rows(project, flag):
     keys = project.keys_of("trial")
     for key in ("command", "matrix", "after"):
         del keys[key]
-    with ClusterExecutor(NAME, resume=RESUME[flag], **keys) as pool:
+    # For calls, "keep" is the mode that repeats no success, as `--resume` does for jobs.
+    resume = "keep" if flag == "--resume" else RESUME[flag]
+    with ClusterExecutor(NAME, resume=resume, **keys) as pool:
         futures = [
             pool.submit(getattr(calls, row), project.words_of("trial", row)) for row in project.rows
         ]

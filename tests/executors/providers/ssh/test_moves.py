@@ -67,7 +67,7 @@ def test_when_a_two_node_job_loses_a_host_the_other_node_restarts_on_its_own_hos
     user, lab
 ):
     hosts = [lab.host() for _ in range(3)]
-    gang = {"count": 2, "together": True, "restart": "never", "command": COUNTS}
+    gang = {"count": 2, "together": True, "restart": "never", "command": COUNTS, "outputs": []}
     write_project(user.folder, lab, {"rank": gang})
     user("up -d")
     await_commands(hosts, [1, 1, 0])
