@@ -35,7 +35,8 @@ def remove_host(user, name):
 
 def starts(host):
     try:
-        return [path.read_text().split() for path in paths_under(host.home, "starts")]
+        paths = (path for path in paths_under(host.home, "starts") if "expiring" not in path.parts)
+        return [path.read_text().split() for path in paths]
     except FileNotFoundError:  # The node's folder is being removed.
         return None
 
