@@ -6,7 +6,8 @@ build needs over 10 % more CPU time.
 tasks  `up` of 1 000 trivial local tasks, eight at a time.  They run without files, in a copy
        without `outputs`, and in a copy in which each writes its one output.
 stale  `plan --stale` of a current result, in a Git project with 100 000 data files and 20 modules.
-       The job has the project as its `copy`, or as its `workdir`.  Each build has run the job.
+       The job has the project as its `copy`, or as its `workdir`.  Each build has run the job,
+       and both read the same files.
 
 A figure is the user and system time of all the command's processes.  It is the least of all rounds,
 because other programs can only add time.
@@ -62,8 +63,8 @@ def run_tasks(build, keys, count):
         return cpu_seconds(build, "up", project, f"{count} of {count} jobs succeeded")
 
 
-def make_finished_project(build, project, key, files):
-    write_job(project, f'{key} = "."\ncommand = "python3 m0.py"\noutputs = ["model"]')
+def write_large_project(project, files):
+    project.mkdir()
     for number in range(MODULES):
         text = f"import m{number + 1}" if number + 1 < MODULES else "open('model', 'w')"
         (project / f"m{number}.py").write_text(text)
@@ -71,7 +72,6 @@ def make_finished_project(build, project, key, files):
         (folder := project / f"data/{number // FILES_IN_FOLDER}").mkdir(parents=True, exist_ok=True)
         (folder / f"{number}.txt").write_text(f"{number}\n")
     subprocess.run("git init -q && git add .", shell=True, cwd=project, check=True)
-    cpu_seconds(build, "up", project, "1 of 1 job succeeded")
 
 
 def rows(builds, top, options):
@@ -84,10 +84,15 @@ def rows(builds, top, options):
     for name, keys in TASKS.items() if "tasks" in options.parts else ():
         sides = [partial(run_tasks, build, keys, options.tasks) for build in builds]
         yield compare(f"{options.tasks} tasks {name}", sides)
-    for key in ("copy", "workdir") if "stale" in options.parts else ():
+    if "stale" not in options.parts:
+        return
+    write_large_project(top / "large", options.files)
+    for key in "copy", "workdir":
         sides = []
         for build in builds:
-            make_finished_project(build, project := top / f"{build.name}-{key}", key, options.files)
+            keys = f'{key} = "../large"\ncommand = "python3 m0.py"\noutputs = ["model"]'
+            write_job(project := top / f"{build.name}-{key}", keys)
+            cpu_seconds(build, "up", project, "1 of 1 job succeeded")
             sides.append(partial(cpu_seconds, build, "plan --stale", project, "would run 0 of 1"))
         yield compare(f"`plan --stale`, {options.files} files in `{key}`", sides)
 
