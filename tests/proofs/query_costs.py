@@ -37,12 +37,12 @@ PROGRAM = Path(sys.executable).with_name("cluster-reconciler")
 TO_VERSION_MAX = 2
 HELD_MAX_S = 0.05
 SHAPE = """[groups.job]
-command = "test $(($x * 100 + $y)) -lt {done} || sleep 600"
+command = "{write}test $(($x * 100 + $y)) -lt {done} || sleep 600"
 restart = "never"
 parallel = 2
 matrix = {{ x = {values}, y = {hundred} }}
 """
-OUTPUTS = 'setup = "echo 1 > out"\noutputs = ["out"]\n'
+OUTPUTS = 'outputs = ["out"]\n'
 ASKER = """
 import json, sys, threading, time
 from cluster_reconciler import Cluster, load_shape
@@ -79,7 +79,8 @@ cluster.close(drain=False)
 
 def write_sweep(folder, tasks, done, more=""):
     values, hundred = [*range(max(1, tasks // 100))], [*range(min(tasks, 100))]
-    shape = SHAPE.format(done=done, values=values, hundred=hundred)
+    write = "echo 1 > out; " if OUTPUTS in more else ""
+    shape = SHAPE.format(write=write, done=done, values=values, hundred=hundred)
     Path(folder, "project", "cluster.toml").write_text(shape + more)
 
 

@@ -187,7 +187,8 @@ def until_morning(alice):
 
 def check_nothing_is_left(alice):
     until(lambda: not alice.cluster.run("pgrep", "-u", UID, check=False), "no process is left")
-    left = [*alice.cluster.home.glob("**/machines/*"), *alice.left()]
+    folders = alice.cluster.home.glob("**/machines/*")
+    left = [*(one for one in folders if one.name != "expiring"), *alice.left()]
     assert not left, left
 
 

@@ -263,8 +263,8 @@ class Project:
             keys["row_files"] = ["sample"]
         if "retries" in self.keys:
             keys |= {"restart": "on-failure", "retries": 100, "final_exit_codes": [int(FAILURE)]}
-        if self.requires_outputs:
-            keys["require_outputs"] = True
+        if "require_outputs" in self.keys:
+            keys["require_outputs"] = self.requires_outputs
         if self.max_failures:
             keys["max_failures"] = self.max_failures
         return keys
