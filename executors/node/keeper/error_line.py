@@ -13,10 +13,12 @@ from cluster_reconciler.executors.node.keeper.streams import as_terminal_shows
 from cluster_reconciler.executors.node.reasons import SHOWN_MAX, may_explain_failure
 
 _KEPT_BYTES, _KEPT_LINES = 256 * 1024, 1000
-_RECENT_S, _REMARKS_MAX, _WORK_LINES = 60.0, 100, 30
-"""An exception was handled if the command still printed this much later, or this many lines on the
-same stream, or this many on stdout before it next wrote to stderr.
-"""
+_RECENT_S = 60.0
+"""An exception was handled if the command still printed this much later."""
+_REMARKS_MAX = 100
+"""An exception was handled if more lines than this follow it on the same stream."""
+_WORK_LINES = 30
+"""An exception on stderr was handled if stdout got this many lines before stderr got its next."""
 _MESSAGE_S, _MESSAGE_LINES = 1.0, 5
 """The lines that follow an exception this closely may belong to its message."""
 _EXCEPTION = r"([\w.]+(Error|Exception)|Exception|([a-z_]\w*\.)+[A-Z]\w+(?<!Warning))(:|: .*)?"
@@ -27,6 +29,9 @@ _FAILURE = (
     r"|not found|no such|killed|abort\w*|fault|giving up)\b"
 )
 _OF_PROGRAM = r"\S+:|Killed|Aborted"
+"""Matches the start of another program's message, such as `sh: plot: not found`."""
+_ASIDE = "Exception ignored", "Exception in thread"
+"""The headings of tracebacks that do not end a Python program."""
 _RELAYED = (
     r"wandb: |make\S*: \*\*\*|.*([Ee]xit(ed|s) with \w* ?code|`conda run .*` failed"
     r"|CalledProcessError: Command '\['\S*python)"
@@ -37,6 +42,8 @@ _TRACKER = (
     r"|\[cluster-reconciler\] "
 )
 """Matches what experiment trackers print, which they may do for minutes after an exception."""
+_TORCHRUN_REPORT = r"(?s)(failed \(exitcode: (-?)[^\n]*).*?Root Cause.*? rank +: (\d+)"
+"""Captures the failure, the minus sign of a signal's exit code, and the rank that failed first."""
 
 
 class OutputTail:
@@ -61,52 +68,84 @@ class OutputTail:
 
 def find_error_line(stdout: OutputTail, stderr: OutputTail, command: str) -> str:
     """Return the line that best explains a command's exit, or say that there is none."""
-    printed = stderr.lines(), stdout.lines()
-    worded = [[one for one in lines if may_explain_failure(one[1])] for lines in printed]
-    own = [[one for one in lines if not re.match(_TRACKER, one[1])] for lines in worded]
-    since = max((lines[-1][0] for lines in own if lines), default=0.0) - _RECENT_S
-    err, out = (_without_torchrun([one for one in lines if one[0] >= since]) for lines in own)
+    all_err, all_out = stderr.lines(), stdout.lines()
+    err, out = _recent_own_lines(all_err, all_out)
     worked_at = out[-_WORK_LINES][0] if err and len(out) >= _WORK_LINES else 0.0
-    lasts = (lines[-1][1] for lines in (err, out, *worded) if lines)
-    has_printed = any(one[1] for lines in printed for one in lines)
-    words = "it printed no error message" if has_printed else f"`{command}` printed nothing"
-    line = _last_exception(err or out, worked_at) or next(lasts, words)
-    return line.strip()
+    if exception := _last_exception(err or out, worked_at):
+        return exception.strip()
+    # Without an exception, take the last line.  A tracker's line is better than none.
+    if lines := err or out or _without_noise(all_err) or _without_noise(all_out):
+        return lines[-1][1].strip()
+    has_printed = any(line for _, line in all_err + all_out)
+    return "it printed no error message" if has_printed else f"`{command}` printed nothing"
+
+
+def _without_noise(lines: list[tuple[float, str]]) -> list[tuple[float, str]]:
+    """Drop blank lines, separators and progress bars."""
+    return [(at, line) for at, line in lines if may_explain_failure(line)]
+
+
+def _recent_own_lines(*streams: list[tuple[float, str]]) -> list[list[tuple[float, str]]]:
+    """Return each stream's recent lines, without those of trackers and of `torchrun`."""
+    own = [
+        [(at, line) for at, line in _without_noise(lines) if not re.match(_TRACKER, line)]
+        for lines in streams
+    ]
+    since = max((lines[-1][0] for lines in own if lines), default=0.0) - _RECENT_S
+    return [_without_torchrun([(at, line) for at, line in lines if at >= since]) for lines in own]
 
 
 def _without_torchrun(lines: list[tuple[float, str]]) -> list[tuple[float, str]]:
     """Drop the report of `torchrun`, and the lines of the ranks that did not fail first."""
     text = "\n".join(line for _, line in lines)
-    ends = [
-        *re.finditer(r"(?s)(failed \(exitcode: (-?)[^\n]*).*?Root Cause.*? rank +: (\d+)", text)
-    ]
-    if not ends:
+    reports = list(re.finditer(_TORCHRUN_REPORT, text))
+    if not reports:
         return lines
-    (failure, by_signal, rank), end = ends[-1].groups(), text.count("\n", 0, ends[-1].start())
-    others = rf"\[rank(?!{rank}\])|.*torch.distributed\S*( \[WARNING)?\]"
-    kept = [one for one in lines[:end] if not re.match(others, one[1])]
+    failure, by_signal, rank = reports[-1].groups()
+    before_report = lines[: text.count("\n", 0, reports[-1].start())]
+    of_others = rf"\[rank(?!{rank}\])|.*torch.distributed\S*( \[WARNING)?\]"
+    kept = [(at, line) for at, line in before_report if not re.match(of_others, line)]
+    # A rank that a signal has killed printed no cause, so only the report can name one.
     return kept if kept and not by_signal else [(0.0, f"rank {rank} {failure}")]
 
 
 def _last_exception(lines: list[tuple[float, str]], worked_at: float) -> str:
-    """Return the exception that has ended the command, or "".  The command was still at work at the
-    time `worked_at`.
+    """Return the exception that has ended the command, or "".
+
+    The command was still at work at the time `worked_at`.
     """
-    found, found_at, later, is_in_frame, is_aside = "", 0.0, 0, False, False
-    for at, whole in lines:
-        line = re.sub(r"^\[rank\d+\]: ?", "", whole)[:SHOWN_MAX]
+    found, found_at, lines_since = "", 0.0, 0
+    is_in_frame = is_in_aside = False
+    for at, with_rank in lines:
+        line = re.sub(r"^\[rank\d+\]: ?", "", with_rank)[:SHOWN_MAX]
+        lines_since += 1
         is_exception = re.fullmatch(_AFTER_FRAME if is_in_frame else _EXCEPTION, line)
+        # A traceback's frame is a `File` line and the indented source code below it.
         is_in_frame = line.startswith('  File "') or (is_in_frame and line.startswith(" "))
-        is_failure, later = re.search(_FAILURE, line), later + 1
-        is_close = found and later <= _MESSAGE_LINES and at - found_at < _MESSAGE_S
         if is_in_frame or (found and re.match(_RELAYED, line)):
             continue
-        if is_aside or (found and line.startswith(("Exception ignored", "Exception in thread"))):
-            is_aside = not is_exception
+        is_close = lines_since <= _MESSAGE_LINES and at - found_at < _MESSAGE_S
+        went_on_working = lines_since > _REMARKS_MAX or found_at < worked_at < at
+        if is_in_aside or (found and line.startswith(_ASIDE)):
+            # Skip this traceback, up to and including its exception.
+            is_in_aside = not is_exception
         elif is_exception:
-            found, found_at, later = whole, at, 0
-        elif is_close and (found.endswith(":") or (is_failure and not re.match(_OF_PROGRAM, line))):
-            found, later = f"{found} {line.strip()}", _MESSAGE_LINES
-        elif later > _REMARKS_MAX or found_at < worked_at < at or (is_failure and line[0] != " "):
+            found, found_at, lines_since = with_rank, at, 0
+        elif found and is_close and _continues_message(found, line):
+            # Add only one line: the count puts the following ones out of reach.
+            found, lines_since = f"{found} {line.strip()}", _MESSAGE_LINES
+        elif went_on_working or _reports_another_failure(line):
             found = ""
     return found
+
+
+def _continues_message(exception: str, line: str) -> bool:
+    """Return whether a line that closely follows an exception adds to its message."""
+    if exception.endswith(":"):
+        return True
+    return bool(re.search(_FAILURE, line)) and not re.match(_OF_PROGRAM, line)
+
+
+def _reports_another_failure(line: str) -> bool:
+    """Return whether a line names a failure, and is not an indented detail of an earlier line."""
+    return bool(re.search(_FAILURE, line)) and not line.startswith(" ")
