@@ -25,7 +25,8 @@ _HARMLESS = frozenset({
 ignores their exit code.
 """
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
-_UNCLEAR = r"\b(?:case|function|if|while|until)\s|\(\)|\bset\s+\+e"
+_BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+-\w*q))"
+_UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
 def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
@@ -50,16 +51,25 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     """Return a warning if `shell`, with its options, could hide a failure in the command."""
     program, _, options = shell.strip().partition(" ")
     code = blank_text(line)
-    if os.path.basename(program) not in _SHELLS or re.search(_UNCLEAR, code) or "$?" in line:
+    if os.path.basename(program) not in _SHELLS or re.search(r"\bset\s+\+e", code):
         return None
+    is_unclear = re.search(_UNCLEAR, code) or "$?" in line
     code = re.sub(r"(&&|\|)&?\s+", r"\1 ", re.sub(_EXPANSION, "_", code))
-    # Leave out what runs in the background, and what has its own answer to a failure.
+    # Only one branch of an `if` runs, so its last program is followed by `else` as if by `||`.
+    code = re.sub(r"[;\n]\s*+(?:else\s|(?=elif\s))", " || _;", code)
+    # A condition may fail, so leave it out.
+    code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
+    background = [one for programs in lists for one in programs[:-1]]
+    if (warning := _background_warning(line, code, background)) or is_unclear:
+        return warning
     parts = (programs[-1].strip() for programs in lists)
-    statements = ["" if "||" in part else part for part in parts if part not in {"", "}", "exit"}]
+    statements = [part for part in parts if part not in {"", "}", "fi", "exit"}]
     stops = re.search(r"\bset\s(?:[^\n;&|]*\s)?(?:-[a-zA-Z]*e|errexit)", f"set {options}\n{code}")
-    earlier = [statement.split("&&") for statement in statements[:-1]]
-    piped = re.findall(r"([^|&\n]+)\|(?!\s*(?:head\b|grep\s+-\w*q))", "\n".join(statements))
+    earlier = [part.split("&&") for part in statements[:-1] if "||" not in part]
+    # `a | b || exit` sees only the failure of `b`, but `a | b || true` is meant to ignore both.
+    checked = "\n".join(part for part in statements if not re.search(r"\|\| ?(true|:)$", part))
+    piped = re.findall(_BEFORE_PIPE, checked)
     has_pipefail = re.search(r"(?i)pipefail|pipestatus", options + line)
     if (not has_pipefail and any(map(_failure_matters, piped))) or (
         not stops and any(_failure_matters(programs[-1]) for programs in earlier)
@@ -69,10 +79,20 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     if any(_failure_matters(first) for programs in earlier for first in programs[:-1]):
         cause = "after a failure before `&&`, the shell goes on with the next line"
         return f"{cause}; write `;` or a new line in place of `&&`"
+    return None
+
+
+def _background_warning(line: str, code: str, background: list[str]) -> str | None:
+    """Return a warning if `wait` could hide a failure of one of the `background` pipelines."""
     has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
-    if has_bare_wait and any(_failure_matters(one) for programs in lists for one in programs[:-1]):
+    if has_bare_wait and any(map(_failure_matters, background)):
         cause = "a bare `wait` ignores the failures of programs in the background"
         return f"{cause}; wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
+    # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.
+    piped = re.findall(_BEFORE_PIPE, "\n".join(one for one in background if "&&" not in one))
+    if "$!" in line and re.search(rf"{BEGIN}wait\s", code) and any(map(_failure_matters, piped)):
+        cause = "`wait` can miss a failure before `|` in the background"
+        return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`"
     return None
 
 
@@ -82,7 +102,7 @@ def _failure_matters(pipeline: str) -> bool:
     That is not so for housekeeping, such as `echo`, setting a variable or activating an
     environment.
     """
-    last = pipeline.rpartition("|")[2].strip("{ \t")
+    last = pipeline.rpartition("|")[2].rpartition("{ ")[2].strip("{ \t")
     words = re.sub(
         r"^(?:do\s+|for\s.*|done\b.*|\w+=\S*\s*)*(?:exec\s+\d?[<>].*)?", "", last
     ).split()

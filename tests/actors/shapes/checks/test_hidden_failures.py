@@ -24,11 +24,15 @@ HIDDEN_BY_SH = [
     "false | cat",
     "cd / && A=1 false 2>&1 |\n cat",
     "set -e; false | cat",
+    "false | cat || exit 1",
     "false\ncat /dev/null",
+    "false; echo done",
     "false; exit 0",
     "false | cat\nfalse\necho 'a|b'",
     "false <<EOF\na\nEOF\necho done",
     "for n in 1 2; do expr $n - 1; done",
+    "if true; then false; fi; echo done",
+    "if false; then :; else false | cat; fi",
 ]
 
 
@@ -60,8 +64,8 @@ def test_another_shell_or_an_inner_one_gets_a_notice_whose_remedy_works(script):
 
 
 @pytest.mark.process
-def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works():
-    command = "false && true\ntrue"
+@pytest.mark.parametrize("command", ["false && true\ntrue", "if :; then false && :; fi; true"])
+def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works(command):
     [notice] = notices(command=command)
     assert succeeds(command) and "write `;` or a new line in place of `&&`" in notice
 
@@ -71,7 +75,16 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works():
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("command", ["false & true & wait", "for n in 1 2; do false & done\nwait"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "false & true & wait",
+        "for n in 1 2; do false & done\nwait",
+        "train() { false; }; train & train & wait",
+        "echo a | while read -r n; do false & wait; done",
+        "if true; then false & fi; wait",
+    ],
+)
 def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
     [notice] = notices(command=command)
     assert succeeds(command)
@@ -81,6 +94,17 @@ def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
     for a, b in ("false", "true"), ("true", "false"):
         command = remedy.replace("a &", f"{a} &").replace("b &", f"{b} &")
         assert (succeeds(command), notices(command=command)) == (False, [])
+
+
+@pytest.mark.process
+def test_a_pipe_in_the_background_gets_a_notice_whose_remedy_works():
+    rest = "p=$!; while kill -0 $p; do sleep 0.01; done; wait $p"
+    [notice] = notices(command=f"false | tee /dev/null & {rest}")
+
+    remedy = re.search("as in `(.*?)`", notice)[1]
+
+    command = f"{remedy.replace('a |', 'false |').replace('log', '/dev/null')} {rest}"
+    assert (succeeds(command), notices(command=command)) == (False, [])
 
 
 @pytest.mark.parametrize(
@@ -97,6 +121,10 @@ def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
         "train | head -n 3",
         "serve & train",
         "sleep 9 & wait",
+        "pause() { sleep 9 & wait; }; pause",
+        "set +e +o pipefail; train & train & wait",
+        "train | tee log || true",
+        "if probe && count; then train; elif probe; then resume; else report; fi",
         "prepare || exit\ntrain",
         "train; code=$?; report; exit $code",
         "if probe | count; then\n  train\nelse\n  report\nfi",
