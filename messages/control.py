@@ -16,8 +16,10 @@ from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
 
 OutdatedSetups = tuple[tuple[str, str, str], ...]
-"""Each entry has a group, its `setup`, and an earlier snapshot in which a file that this `setup`
-names differs from the group's new code.  For a `workdir`, it has a node, its `setup`, and "".
+"""The setups that must run again, because a file that they name was edited.
+
+An entry is (group, `setup`, snapshot), and applies to the group's machines that have this earlier
+snapshot.  A `workdir` has no snapshots, so its entry is (node, `setup`, "").
 """
 
 

@@ -51,7 +51,9 @@ RestartOn = Literal["same-machine", "new-machine"]
 WRITTEN = "written"
 """The value of `require_outputs` with which only files that a try has written count."""
 _HYDRA_FOLDER = "hydra-job"
-"""The output that the launcher for Hydra adds.  It stays empty if Hydra's logging is turned off."""
+"""The output that the launcher for Hydra adds.  It is not required by default, because it stays
+empty if Hydra's logging is turned off.
+"""
 
 TRIALS_MIN = 3
 """How many trials must have reached a rung before any is pruned there."""
@@ -189,8 +191,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     row_folder: str = ""
     """The absolute local path at which those values begin.  `Group` and the loader fill it in."""
     require_outputs: bool | Literal["written"] | None = None
-    """Whether a job that exits with 0 has failed if it lacks its results.  None is not False; see
-    `required_outputs`.
+    """Whether a job that exits with 0 has failed if it lacks its results.  The default, None,
+    requires the plain paths, whereas False requires nothing.  See `required_outputs`.
     """
     max_failures: int | None = None
     """How many of the group's tasks may fail for good before no further one begins."""

@@ -28,7 +28,9 @@ class Reads(Struct, frozen=True, gc=False):
     names: dict[str, tuple[str, ...]] = {}
     """The names in the listed folders that the call also adds to, with its own."""
     copied: tuple[str, ...] = ()
-    """The keys of `files` and `listings` that name originals in `copy`, whose copies were read."""
+    """The keys of `files` and `listings` that lie in `copy`.  The call read the node's copies of
+    them, which may differ from the originals, so they are compared only after an edit of `copy`.
+    """
     empty_searches: tuple[str, ...] = ()
     """The relative globs and listings that found nothing on a rented machine."""
     inherited: str = ""

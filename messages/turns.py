@@ -57,7 +57,10 @@ def parallel_conflict(
 def refuse_new_overwrites(
     groups: Iterable[RunNodeGroupSpec], earlier: Sequence[RunNodeGroupSpec]
 ) -> None:
-    """Raise ShapeError for such a `parallel`, unless the run's `earlier` groups have it too."""
+    """Raise ShapeError if a group's `parallel` lets its tasks overwrite each other's outputs.
+
+    A group that already had this conflict among the run's `earlier` groups may go on.
+    """
     for group in groups:
         if why := parallel_conflict(group):
             kept = (was.group_id for was in earlier if parallel_conflict(was))

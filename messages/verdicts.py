@@ -14,7 +14,9 @@ class FolderDiff(Struct, frozen=True, gc=False):
     unchecked: tuple[str, ...] = ()
     """The files of a `workdir` that differ, but perhaps without an edit by the user."""
     added_data: tuple[str, ...] = ()
-    """Those `added` files of the code that a job may read as data, as with `glob("data/*.csv")`."""
+    """The `added` files that make a result stale, because a new run may read them as data, as with
+    `glob("data/*.csv")`.  Any other added file leaves the result current.
+    """
 
 
 REMOVED = FolderDiff(removed=("",))

@@ -83,7 +83,12 @@ class JobInputHasher:
         self._own: dict[NodeAttemptId, str | None] = {}
         """The fingerprint of the own files that each task had at its first start, if known."""
         self._setups: dict[NodeAttemptId, tuple[Listing, str]] = {}
-        """For each machine, the hashes of the files that its `setup` named and of its `workdir`."""
+        """What each machine's `setup` ran with in a local `workdir`: the hashes of the files that
+        the setup names, and the fingerprint of the whole folder.
+
+        If one of those files is edited, a restart repeats the setup.  A job that starts without
+        that repetition is recorded as made from both versions of the folder.
+        """
         self._taken_over: dict[NodeAttemptId, datetime | None] = {}
         """The machines that may hold inputs from an earlier reconciler, with their start times."""
         self._checked: dict[NodeAttemptId, int] = {}
@@ -119,7 +124,8 @@ class JobInputHasher:
         spec, setup = node.record.desired, lifecycle_of(node).setup
         if not (setup and spec.provider in self._linking and _workdir(node)):
             return
-        # A setup may write its own arguments, so those count only from the command's start.
+        # Hash only the scripts before the setup runs, because it may write the other files that it
+        # names.  Those are hashed when the command starts.
         files = hash_named_files(_workdir(node), setup, scripts_only=life.is_setup)
         if life.is_setup:
             given = self._shared_fingerprints(node, life)

@@ -91,7 +91,8 @@ class JobRecords:
     ) -> None:
         """`progressed` is called for each job of an update, which can take minutes in all.
 
-        `inherited` is as in `RunStore`.
+        `inherited` has the digests of the variables that jobs inherit from this process, or is None
+        if they do not inherit its environment.
         """
         self._inherited = inherited or {}
         self._inherited_secrets = frozenset(() if inherited is None else secrets_among(os.environ))

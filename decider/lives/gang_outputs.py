@@ -1,7 +1,7 @@
 """Fails a gang if none of its members has written a required output.
 
-Often one member writes alone, so the verdict needs every member's fetch.  It is given with the last
-fetch, to that member.  As after a lost download, one failed member makes the gang a failure.
+Often only one member writes the outputs, so the check waits until every member's files have been
+fetched.  The member that is fetched last then fails, and one failed member fails the whole gang.
 """
 
 from msgspec.structs import replace
