@@ -5,6 +5,7 @@ import json
 import math
 import os
 import shutil
+import signal
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import Group, all_results, connect
+from cluster_reconciler import ClusterExecutor, Group, all_results, connect
 from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.results import result_lines
 from cluster_reconciler.actors.cli.running.result_table import (
@@ -634,6 +635,21 @@ def test_the_note_of_a_failed_job_is_its_cause_and_not_its_missing_summary(value
     table = table_of(replace(job(0), state="failed", result="failed", error=cause, values=values))
 
     assert column(table, "note") == [cause]
+
+
+@pytest.mark.process
+def test_the_note_of_a_failed_call_says_why_it_has_no_value(user):
+    # given a call that raises, and one that is killed
+    with ClusterExecutor("t", retries=0) as pool:
+        pool.submit(int, "one")
+        pool.submit(signal.raise_signal, signal.SIGKILL)
+
+    # when
+    raised, killed = (row["note"] for row in user.json("results t")["rows"])
+
+    # then
+    assert raised == "exited with code 86: ValueError (the caller gets its message)"
+    assert killed.startswith("exited with code 137")
 
 
 def test_the_results_of_calls_do_not_claim_that_their_code_is_current():
