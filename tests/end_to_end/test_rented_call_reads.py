@@ -76,3 +76,15 @@ def test_a_changed_input_variable_or_requirement_repeats_the_calls_but_other_cod
 
     Path("requirements.txt").write_text("--no-index\n")
     assert not {*third} & {*start(**keys, env={"MODE": "fast"})[0]}
+
+
+@pytest.mark.parametrize(("before", "resume"), [({}, True), ({"copy": "code"}, "keep")])
+def test_a_call_whose_glob_failed_runs_again_after_its_files_have_moved_into_copy(before, resume):
+    Path("code").mkdir()
+    Path("code/notes.md").write_text("no call reads this")
+    assert all(line.startswith("CallError") for line in start(**before)[0])
+
+    Path("shards").rename("code/shards")
+    (a, b), said = start(copy="code", resume=resume)
+
+    assert "['old']" in a and "['old']" in b, said
