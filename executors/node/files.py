@@ -23,6 +23,8 @@ import stat
 import time
 from contextlib import suppress
 from functools import lru_cache
+from heapq import nlargest
+from itertools import chain, islice
 
 from cluster_reconciler.executors.node.globs import (
     glob_covers,
@@ -643,7 +645,8 @@ def has_unfetched_results(folder: str, work: str) -> bool:
     try:
         missing = _unmatched_globs(work, paths)
         if is_owed and (
-            len(missing) < len(paths) or (ALL_MADE in paths and _created_files(folder, work, 1, ()))
+            len(missing) < len(paths)
+            or (ALL_MADE in paths and any(_created_files(folder, work, ())))
         ):
             return True
         is_suspect = _outputs_seem_mistyped(folder, paths, missing)
@@ -810,19 +813,19 @@ def _is_glob(pattern: str) -> bool:
 def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
     """Return up to `most` files that the command created or rewrote, and that no output covers.
 
-    This never raises, and examines at most 100 000 files.
+    This never raises.
     """
     outputs = _outputs_record(folder)["paths"]
     if ALL_MADE in outputs:
         return with_created_files(folder, work, outputs)[1][:most]
-    created = _created_files(folder, work, most, outputs)
+    created = [*islice(_created_files(folder, work, outputs), most)]
     with suppress(OSError):
         # A fetch also takes the files to which the outputs link.
         sources = list_outputs(work, outputs).sources.values() if created else ()
         real = os.path.join(os.path.realpath(work), "") if sources else ""
         fetched = {source.path[len(real) :] for source in sources if source.path.startswith(real)}
         if fetched.intersection(created):
-            return _created_files(folder, work, most, outputs, fetched)
+            return [*islice(_created_files(folder, work, outputs, fetched), most)]
     return created
 
 
@@ -830,14 +833,17 @@ def with_created_files(folder: str, work: str, paths: Sequence[str]) -> tuple[li
     """Return the output patterns `paths` with the special entry `ALL_MADE` expanded, and the files
     that the command has made but that this expansion leaves out.
     """
-    files, links = [], {}
-    made = _created_files(folder, work, 100_000, paths, links=True) if ALL_MADE in paths else ()
-    for path in made:
-        with suppress(OSError):
-            info = os.lstat(full := os.path.join(work, path))
-            files.append((info.st_mtime, path, info.st_size))
-            if stat.S_ISLNK(info.st_mode):
-                links[path] = os.path.relpath(os.path.realpath(full), os.path.realpath(work))
+    links = {}
+
+    def dated_files() -> Iterator[tuple[float, str, int]]:
+        for path in _created_files(folder, work, paths, links=True) if ALL_MADE in paths else ():
+            with suppress(OSError):
+                info = os.lstat(full := os.path.join(work, path))
+                if stat.S_ISLNK(info.st_mode):
+                    links[path] = os.path.relpath(os.path.realpath(full), os.path.realpath(work))
+                yield info.st_mtime, path, info.st_size
+
+    files = nlargest(100_000, dated_files())
     sent = _uploaded_code_and_inputs(folder) if files and not _has_succeeded(folder) else ()
     return expand_all_made(paths, files, sent, links)
 
@@ -873,21 +879,19 @@ def expand_all_made(
 
 
 def _created_files(
-    folder: str,
-    work: str,
-    most: int,
-    outputs: Sequence[str],
-    safe: Iterable[str] = (),
-    links: bool = False,
-) -> list[str]:
-    """Return up to `most` files in `work` that the node's command has created or rewritten.
+    folder: str, work: str, outputs: Sequence[str], safe: Iterable[str] = (), links: bool = False
+) -> Iterator[str]:
+    """Yield the files in `work` that the node's command has created or rewritten.
 
     Omit files that match the patterns `outputs`, the paths in `safe`, logs and build products.
     With `links`, a symbolic link to a file counts as a file.
     """
-    created: list[str] = []
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime
+        touched = (entry for entry in _walk_files(work, links) if _last_change(entry) >= begun)
+        # The records below grow with the copy, so read them only if there is a file to judge.
+        if (first := next(touched, None)) is None:
+            return
         # Exclude the declared outputs, and the modules that `call.py` unpacks to run a Python
         # function.
         patterns = [*outputs, ".call-modules/**/*.py"]
@@ -899,7 +903,7 @@ def _created_files(
         layer = PackageBuildRecord(folder)
         known.update(path for path in layer.files if layer.is_build_product(work, path))
         prefix = len(os.path.join(work, ""))
-        for _, entry in zip(range(100_000), _walk_files(work, links)):
+        for entry in chain([first], touched):
             path = entry.path[prefix:]
             if path in known or layer.is_log_of_rebuild(path):
                 continue
@@ -909,10 +913,15 @@ def _created_files(
                 at = entry.stat(follow_symlinks=False).st_mtime
                 is_new = path not in sent and at >= begun and not any(a < at < b for a, b in setups)
             if is_new and not any(glob_covers(pattern, path) for pattern in patterns):
-                created.append(path)
-                if len(created) == most:
-                    break
-    return created
+                yield path
+
+
+def _last_change(entry: os.DirEntry[str]) -> float:
+    """Return when the file was last written or replaced, or 0 if it is gone."""
+    with suppress(OSError):
+        info = entry.stat(follow_symlinks=False)
+        return max(info.st_mtime, info.st_ctime)
+    return 0.0
 
 
 def _walk_files(path: str, links: bool) -> Iterator[os.DirEntry[str]]:
