@@ -80,7 +80,8 @@ def main():
     with tempfile.TemporaryDirectory() as top:
         if not environments:
             venv.create(f"{top}/venv", with_pip=True)
-            pip = [f"{top}/venv/bin/pip", "install", "--quiet", HYDRA, f"{ROOT}[functions]"]
+            # The old version is outside site-packages.  This build must be too, for equal keys.
+            pip = [f"{top}/venv/bin/pip", "install", "--quiet", HYDRA, "-e", f"{ROOT}[functions]"]
             subprocess.run(pip, check=True)
             environments = [Path(top, "venv")]
         for environment in environments:
