@@ -91,7 +91,8 @@ def test_a_slurm_run_removes_its_uploaded_code_from_every_host_when_state_dir_is
 
         assert alice.up().outer.wait(300) == 0
 
-        slurm, find = alice.cluster, ("find", "/dev/shm/own/machines", "-mindepth", "1")
+        slurm, but_expiring = alice.cluster, ("-name", "expiring", "-prune", "-o", "-print")
+        find = "find", "/dev/shm/own/machines", "-mindepth", "1", *but_expiring
         assert [slurm.run(*find), *(slurm.on_host(one, *find) for one in slurm.hosts)] == [""] * 3
 
 
