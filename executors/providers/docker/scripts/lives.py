@@ -20,7 +20,7 @@ And in `KEPT`:
 - `owed`: "yes" while there may be outputs that nobody has fetched.  A fetch adds its globs.  "job"
   for a job without `outputs`, and "sum" while such a job's summary is not yet fetched.
 - `results`: the `Lifecycle.main_outputs` with which the command began.
-- `before`: the working folder's files before the command first ran.
+- `before`: the working folder's files before the command first ran, up to `LISTED_MAX`.
 - `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
   entry that was listed completely.
 - `states`: what `file_stats_script` printed before the first try since the last upload or setup.
@@ -57,7 +57,12 @@ REASON_MAX = 1500
 """The maximum bytes of the reason for stopping a command, so that it fits into the container's
 fixed-size state file.
 """
-LISTED_MAX = 20_000
+LISTED_MAX, SEARCHED_MAX = 20_000, 200_000
+"""The most entries of the working folder that are listed before a command, and after it.  The first
+limit is lower, because a request to start must be answered within `ANSWER_S`.
+"""
+UNSEARCHED = f"anything beyond the first {SEARCHED_MAX} entries of its folder"
+"""This stands in a list of created files for those that the search has not reached."""
 
 # This is the entrypoint of a container that is reused for several commands.  It avoids three races:
 # (1) A signal can arrive just before the script sleeps.  The handler sets `cr_woken`, which cuts
@@ -155,16 +160,16 @@ RECORD describes the command's latest start.  It is read last, so it is never ol
 """
 
 _SKIPPED = "|".join(f"*/{name}/" for name in ("__pycache__", ".git", *CACHES))
-# This script lists the working folder, and stops after `LISTED_MAX` entries.  It lists files before
+# This script lists the working folder, and stops after `$cr_max` entries.  It lists files before
 # subfolders, so that one large subfolder cannot crowd out the files beside it.
 _LIST = f"""
 cr_list() {{
   for cr_file in "$1"* "$1".[!.]*; do
-    [ $((cr_count += 1)) -le {LISTED_MAX} ] || return
+    [ $((cr_count += 1)) -le $cr_max ] || return
     [ -f "$cr_file" ] && printf '%s\\000' "$cr_file"
   done
   for cr_file in "$1"*/ "$1".[!.]*/; do
-    [ $cr_count -le {LISTED_MAX} ] || return
+    [ $cr_count -le $cr_max ] || return
     case /$cr_file in {_SKIPPED}|$2) continue;; esac
     [ -d "$cr_file" ] && [ ! -h "${{cr_file%/}}" ] && [ ! -e "$cr_file"pyvenv.cfg ] &&
       cr_list "$cr_file"
@@ -214,26 +219,35 @@ _NOTE_SHM = f"""[ -e {FOLDER}/shm ] || {_EACH_SEGMENT}; true >"$cr_y"; done; tru
 _FORGET_SHM = f"[ ! -e {FOLDER}/shm ] || rm -f {FOLDER}/shm*"
 
 
-def list_files_script(mounts: Iterable[str]) -> str:
-    """Return shell code that lists up to `LISTED_MAX` files of the working folder, each ended by
-    NUL.
+def list_files_script(mounts: Iterable[str], most: int) -> str:
+    """Return shell code that lists up to `most` files of the working folder, each ended by NUL.
 
     The folders in `mounts` are skipped.
     """
-    return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
+    skipped = "".join(f"|{quote(f'/{mount}/')}" for mount in mounts)
+    return f"cr_max={most}{_LIST.replace('|$2', skipped)}"
+
+
+def search_files_script(mounts: Iterable[str]) -> str:
+    """Return shell code like `list_files_script`, which adds `UNSEARCHED` to an incomplete list."""
+    mark = f"[ $cr_count -le $cr_max ] || printf '%s\\000' {quote(UNSEARCHED)}"
+    return f"{list_files_script(mounts, SEARCHED_MAX)}; {mark}"
 
 
 def list_links_script(mounts: Iterable[str]) -> str:
     """Return shell code like `list_files_script`, for the symbolic links only."""
-    return list_files_script(mounts).replace("[ -f ", "[ -h ", 1)
+    return list_files_script(mounts, SEARCHED_MAX).replace("[ -f ", "[ -h ", 1)
 
 
-def file_stats_script(mounts: Iterable[str]) -> str:
-    """Return shell code that prints "SIZE MTIME/PATH" for the files in the working folder.
+def file_stats_script(
+    mounts: Iterable[str], most: int, fields: str = "%s %y", more: str = ""
+) -> str:
+    """Return shell code that prints "FIELDS/PATH" for the files in the working folder, and for the
+    paths in `more`.  The default fields are the size and the mtime.
 
     The code needs `xargs` and `stat` in the image.
     """
-    return f"({list_files_script(mounts)}) | TZ=UTC0 xargs -0 stat -c '%s %y/%n' --"
+    return f"({list_files_script(mounts, most)}) | TZ=UTC0 xargs -0 stat -c '{fields}/%n' -- {more}"
 
 
 def _find_files_script(globs: Iterable[str]) -> str:
@@ -278,10 +292,9 @@ def start_life_script(
         lines += [f"true >{before}; true >{found}; true >{states}"]
     else:
         lines += [f"[ -s {states} ] || [ ! -s {KEPT}/{LINKS_FILE} ] || . {KEPT}/{LINKS_FILE}"]
-        lines += [f"[ -s {states} ] || {file_stats_script(mounts)} >{states}"]
-        lines += [
-            f"[ -s {before} ] || {{ printf '\\000'; {list_files_script(mounts)}; }} >{before}"
-        ]
+        lines += [f"[ -s {states} ] || {file_stats_script(mounts, LISTED_MAX)} >{states}"]
+        listing = list_files_script(mounts, LISTED_MAX)
+        lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing}; }} >{before}"]
         noted = f"{KEPT}/recipe"
         recipe = quote(spec.get("recipe", ""))
         lines += [f"cr_x=; [ ! -s {noted} ] || read cr_x <{noted}"]
