@@ -1,6 +1,7 @@
 """A laptop whose controller is one name for two login nodes, with Slurm only in login shells."""
 
 import json
+import re
 import sys
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -124,6 +125,7 @@ def test_a_reconciler_in_slurm_needs_no_particular_login_node(site, laptop):
 @pytest.mark.proof
 def test_another_login_node_takes_over_when_that_of_the_reconciler_is_gone(site, laptop):
     start_on_login1(site, laptop)
+    until(lambda: re.search(r"job-0 +running", laptop("status").said), "the job runs")
     assert laptop("exec", "job-0", "--", "hostname").stdout == "box\n"
     jobs = site.slurm.jobs()
     site.slurm.signal("login1")
