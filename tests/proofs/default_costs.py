@@ -1,4 +1,4 @@
-"""Measures what the safe defaults of jobs cost, in turns with the last release, and fails if this
+"""Measures what the safe defaults of jobs cost, beside the last release, and fails if this
 build needs over 10 % more CPU time.
 
     python -m tests.proofs.default_costs [tasks] [stale]
@@ -9,8 +9,9 @@ stale  `plan --stale` of a current result, in a Git project with 100 000 data fi
        The job has the project as its `copy`, or as its `workdir`.  Each build has run the job,
        and both read the same files.
 
-A figure is the user and system time of all the command's processes.  It is the least of all rounds,
-because other programs can only add time.
+A figure is the user and system time of all the command's processes.  The speed of a shared machine
+drifts by more than the limit, so both builds run at the same time.  The table shows the round with
+the median ratio.
 """
 
 import ctypes
@@ -19,7 +20,9 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from operator import call
 from pathlib import Path
 
 from tests.kits.documents import HERE
@@ -27,7 +30,7 @@ from tests.kits.releases import LAST_RELEASE, LAST_VERSION, unpack
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PR_SET_CHILD_SUBREAPER, collect_all
 from tests.proofs.many_files import seconds_of_children
-from tests.proofs.release_costs import least_in_turns, python_with, report
+from tests.proofs.release_costs import python_with, report
 
 RATIO_MAX = 1.1
 FILES_IN_FOLDER, MODULES = 200, 20
@@ -42,12 +45,13 @@ def cpu_seconds(build, line, project, expected):
     """Run a command in the project, and return the CPU time of its processes."""
     words = [*python_with(build), "-m", "cluster_reconciler", *line.split()]
     env = os.environ | {"XDG_STATE_HOME": f"{project}-state"}
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     began = seconds_of_children()
     done = subprocess.run(words, cwd=project, env=env, capture_output=True, text=True, check=False)
     assert collect_all(60), "a process is left"
     said = done.stdout + done.stderr
     assert done.returncode == 0 and expected in said, said[-2000:]
-    return [seconds_of_children() - began]
+    return seconds_of_children() - began
 
 
 def write_job(project, keys):
@@ -78,7 +82,9 @@ def rows(builds, top, options):
     """Measure and print the rows, and yield whether each is within the limit."""
 
     def compare(name, sides):
-        [ours], [theirs] = least_in_turns(options.rounds, sides)
+        with ProcessPoolExecutor(len(sides)) as pool:
+            rounds = [[*pool.map(call, sides)] for _ in range(options.rounds)]
+        ours, theirs = sorted(rounds, key=lambda pair: pair[0] / pair[1])[len(rounds) // 2]
         return report(name, ours, theirs, "s", RATIO_MAX)
 
     for name, keys in TASKS.items() if "tasks" in options.parts else ():
@@ -107,7 +113,6 @@ def main():
     options.parts = options.parts or ["tasks", "stale"]
     if {*options.parts} - {"tasks", "stale"} or min(options.tasks, options.rounds) < 2:
         parser.error("the parts are tasks and stale, and --tasks and --rounds must be at least 2")
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # The first round compiles each build.
     with tempfile.TemporaryDirectory(prefix="default-costs-") as name:
         now, release = Path(name, "now"), Path(name, "release")
