@@ -282,11 +282,12 @@ def test_the_error_for_missing_python_in_a_slurm_gang_suggests_setting_its_path(
     project.write(gang(), 'python = "/opt/none/python3"')
     project.start("up")
 
-    # Either member may notice first.  The other then reports only that its peer has left.
-    nodes = project.until(lambda nodes: all(node["last_failure"] for node in nodes))
+    # The first member's login fails, which stops the run before the other member fails too.
+    nodes = project.until(lambda nodes: all(node["state"] == "stopped" for node in nodes))
 
-    failures = "\n".join(node["last_failure"] for node in nodes)
-    assert "/opt/none/python3: not found; set `python`" in failures
+    failures = "\n".join(node["last_failure"] or "" for node in nodes)
+    assert "/opt/none/python3: not found; install Python 3.8 or later there" in failures
+    assert "set `python` to its path" in failures
 
 
 @pytest.mark.parametrize("delay", [0, *proofs(15)])
