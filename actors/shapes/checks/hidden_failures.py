@@ -16,16 +16,17 @@ from cluster_reconciler.executors.support.shell_code import BEGIN, blank_text, u
 
 _SHELLS = "sh", "ash", "dash", "bash", "ksh", "mksh", "zsh"
 _HARMLESS = frozenset({
-    ".", ":", "[", "[[", "cd", "command", "date", "declare", "df", "echo", "eval", "exit", "export",
-    "grep", "hostname", "local", "ls", "mkdir", "module", "nproc", "nvidia-smi", "popd", "printenv",
-    "printf", "pushd", "pwd", "readonly", "rm", "seq", "set", "shopt", "sleep", "source", "test",
-    "touch", "trap", "true", "ulimit", "umask", "uname", "unset", "which", "whoami", "yes",
+    ".", ":", "[", "[[", "break", "cd", "command", "continue", "date", "declare", "df", "echo",
+    "eval", "exit", "export", "grep", "hostname", "local", "ls", "mkdir", "module", "nproc",
+    "nvidia-smi", "popd", "printenv", "printf", "pushd", "pwd", "readonly", "rm", "seq", "set",
+    "shopt", "sleep", "source", "test", "touch", "trap", "true", "ulimit", "umask", "uname",
+    "unset", "which", "whoami", "yes",
 })  # fmt: skip
 """Shell commands that only prepare, test or print something.  The user is not warned if a script
 ignores their exit code.
 """
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
-_BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+-\w*q))"
+_BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|)))"
 _UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
@@ -55,7 +56,7 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
         return None
     is_unclear = re.search(_UNCLEAR, code) or "$?" in line
     code = re.sub(r"(&&|\|)&?\s+", r"\1 ", re.sub(_EXPANSION, "_", code))
-    # Only one branch of an `if` runs, so its last program is followed by `else` as if by `||`.
+    # Nothing follows the last program of a branch of `if`.  Adding `||` exempts it below.
     code = re.sub(r"[;\n]\s*+(?:else\s|(?=elif\s))", " || _;", code)
     # A condition may fail, so leave it out.
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
@@ -84,12 +85,16 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
 
 def _background_warning(line: str, code: str, background: list[str]) -> str | None:
     """Return a warning if `wait` could hide a failure of one of the `background` pipelines."""
+    # A script that kills its background programs or uses `wait -n` manages them itself.
+    if re.search(r"\bkill\s+(?!-0)|\bwait\s+-n", code):
+        return None
     has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
     if has_bare_wait and any(map(_failure_matters, background)):
         cause = "a bare `wait` ignores the failures of programs in the background"
         return f"{cause}; wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.
-    piped = re.findall(_BEFORE_PIPE, "\n".join(one for one in background if "&&" not in one))
+    awaited = re.findall(r"([^;&\n]+)&\s*\w+\+?=[$_]", re.sub(r"[^;&\n]*&&[^;&\n]*", "", code))
+    piped = re.findall(_BEFORE_PIPE, "\n".join(one.rpartition(")")[2] for one in awaited))
     if "$!" in line and re.search(rf"{BEGIN}wait\s", code) and any(map(_failure_matters, piped)):
         cause = "`wait` can miss a failure before `|` in the background"
         return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`"
