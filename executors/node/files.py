@@ -829,6 +829,12 @@ def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list
     return created
 
 
+def may_have_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
+    """Return whether `paths` has a pattern of the user's, or `ALL_MADE` stands for any file."""
+    is_listed = any(not path.startswith(ALL_MADE) for path in paths)
+    return is_listed or any(_created_files(folder, work, (), links=True))
+
+
 def with_created_files(folder: str, work: str, paths: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the output patterns `paths` with the special entry `ALL_MADE` expanded, and the files
     that the command has made but that this expansion leaves out.
@@ -888,7 +894,7 @@ def _created_files(
     """
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime
-        touched = (entry for entry in _walk_files(work, links) if _last_change(entry) >= begun)
+        touched = _walk_files(work, links, begun)
         # The records below grow with the copy, so read them only if there is a file to judge.
         if (first := next(touched, None)) is None:
             return
@@ -916,18 +922,24 @@ def _created_files(
                 yield path
 
 
-def _last_change(entry: os.DirEntry[str]) -> float:
-    """Return when the file was last written or replaced, or 0 if it is gone."""
+def _last_change(path: str) -> float:
+    """Return when the file or folder was last written or replaced, or 0 if it is gone."""
     with suppress(OSError):
-        info = entry.stat(follow_symlinks=False)
+        info = os.lstat(path)
         return max(info.st_mtime, info.st_ctime)
     return 0.0
 
 
-def _walk_files(path: str, links: bool) -> Iterator[os.DirEntry[str]]:
+def _walk_files(path: str, links: bool, since: float) -> Iterator[os.DirEntry[str]]:
+    """Yield the files under `path` that may have changed at or after the time `since`."""
+    # Renaming a folder changes its parent's times, but not those of the files in it.
+    if since and _last_change(path) >= since:
+        since = 0
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
-    files = (e for e in entries if (os.path.isfile(e) if e.is_symlink() else e.is_file()))
-    yield from (entry for entry in files if links or not entry.is_symlink())
+    for entry in entries:
+        is_file = links and os.path.isfile(entry) if entry.is_symlink() else entry.is_file()
+        if is_file and (not since or _last_change(entry.path) >= since):
+            yield entry
     for entry in entries:
         # Skip the caches of tools, which are not results.  Do not move this check into
         # `is_generated_folder`, because the hashes of existing `copy` folders depend on that
@@ -936,7 +948,7 @@ def _walk_files(path: str, links: bool) -> Iterator[os.DirEntry[str]]:
             continue
         if entry.is_dir(follow_symlinks=False) and not is_generated_folder(entry.path):
             with suppress(OSError):
-                yield from _walk_files(entry.path, links)
+                yield from _walk_files(entry.path, links, since)
 
 
 def _outputs_record(folder: str) -> dict[str, Any]:
