@@ -70,6 +70,14 @@ def test_a_rewritten_file_is_fetched_from_the_part_of_a_copy_that_a_start_does_n
     assert not node.provider.kept_of(1)
 
 
+def test_a_renamed_folder_is_fetched_beside_thousands_of_other_files(make, tmp_path):
+    node, setup = Lives(make()), f"{unpack(2500)}; {TRAIN}"
+
+    fetched, missing = run_job(node, tmp_path / "out", "mv runs best", setup=setup)
+
+    assert (fetched, missing) == ({"best/model.pt"}, ())
+
+
 def test_a_container_is_kept_if_its_folder_is_too_large_to_search(make, tmp_path, monkeypatch):
     monkeypatch.setattr(lives, "SEARCHED_MAX", 20)
     node = Lives(make())
