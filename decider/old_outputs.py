@@ -34,7 +34,8 @@ def groups_to_tidy(
     """Yield each group whose leftover folders move, with its `outputs_to`.
 
     Unless all jobs begin afresh, only the groups that come before a step in a `workdir` are
-    affected, since such a step sees every folder.  An open matrix may yet get the missing jobs.
+    affected, since such a step sees every folder.  The folders of an open matrix always stay,
+    because it may get their jobs later.
     """
     names = shape.group_ids() if is_afresh else _groups_before_workdir_steps(shape)
     for group in shape.job_groups():

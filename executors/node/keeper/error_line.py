@@ -132,7 +132,7 @@ def _last_exception(lines: list[tuple[float, str]], worked_at: float) -> str:
         elif is_exception:
             found, found_at, lines_since = with_rank, at, 0
         elif found and is_close and _continues_message(found, line):
-            # Add only one line: the count puts the following ones out of reach.
+            # Add only one line: with this count, `is_close` is false for the next ones.
             found, lines_since = f"{found} {line.strip()}", _MESSAGE_LINES
         elif went_on_working or _reports_another_failure(line):
             found = ""
