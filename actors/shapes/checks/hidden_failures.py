@@ -6,6 +6,7 @@ This is a heuristic, not a shell parser.  It reports nothing when a command is a
 import os
 import re
 import shlex
+from itertools import chain
 
 from cluster_reconciler.actors.shapes.checks.matrix_command import LINE_MAX
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
@@ -26,7 +27,7 @@ _HARMLESS = frozenset({
 ignores their exit code.
 """
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
-_BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|)))"
+_BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s*exit))))"
 _UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
@@ -55,13 +56,13 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     if os.path.basename(program) not in _SHELLS or re.search(r"\bset\s+\+e", code):
         return None
     is_unclear = re.search(_UNCLEAR, code) or "$?" in line
-    code = re.sub(r"(&&|\|)&?\s+", r"\1 ", re.sub(_EXPANSION, "_", code))
+    code = re.sub(r"(&&?|\|)&?\s+", r"\1 ", re.sub(_EXPANSION, "_", code))
     # Nothing follows the last program of a branch of `if`.  Adding `||` exempts it below.
     code = re.sub(r"[;\n]\s*+(?:else\s|(?=elif\s))", " || _;", code)
     # A condition may fail, so leave it out.
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
-    background = [one for programs in lists for one in programs[:-1]]
+    background = [programs[:-1] for programs in lists if programs[1:]]
     if (warning := _background_warning(line, code, background)) or is_unclear:
         return warning
     parts = (programs[-1].strip() for programs in lists)
@@ -83,18 +84,21 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     return None
 
 
-def _background_warning(line: str, code: str, background: list[str]) -> str | None:
-    """Return a warning if `wait` could hide a failure of one of the `background` pipelines."""
-    # A script that kills its background programs or uses `wait -n` manages them itself.
-    if re.search(r"\bkill\s+(?!-0)|\bwait\s+-n", code):
-        return None
+def _background_warning(line: str, code: str, background: list[list[str]]) -> str | None:
+    """Return a warning if `wait` could hide a failure of a pipeline in the background.
+
+    Each list in `background` has pipelines that start one directly after the other.
+    """
+    # A `wait` directly after `kill` only lets the killed programs exit.
+    code = re.sub(r"\bkill\s[^;&\n]*+[;\n]\s*+wait\b", "kill", code)
     has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
-    if has_bare_wait and any(map(_failure_matters, background)):
+    if has_bare_wait and any(map(_failure_matters, chain(*background))):
         cause = "a bare `wait` ignores the failures of programs in the background"
         return f"{cause}; wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
+    # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.
+    awaited = (last.rpartition(")")[2] for *_, last in background if "&&" not in last)
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.
-    awaited = re.findall(r"([^;&\n]+)&\s*\w+\+?=[$_]", re.sub(r"[^;&\n]*&&[^;&\n]*", "", code))
-    piped = re.findall(_BEFORE_PIPE, "\n".join(one.rpartition(")")[2] for one in awaited))
+    piped = re.findall(_BEFORE_PIPE, "\n".join(awaited))
     if "$!" in line and re.search(rf"{BEGIN}wait\s", code) and any(map(_failure_matters, piped)):
         cause = "`wait` can miss a failure before `|` in the background"
         return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`"

@@ -25,6 +25,7 @@ HIDDEN_BY_SH = [
     "cd / && A=1 false 2>&1 |\n cat",
     "set -e; false | cat",
     "false | cat || exit 1",
+    "expr 0 | grep 0 || exit 1",
     "false\ncat /dev/null",
     "false; echo done",
     "false; exit 0",
@@ -83,6 +84,7 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works(comma
         "train() { false; }; train & train & wait",
         "echo a | while read -r n; do false & wait; done",
         "if true; then false & fi; wait",
+        "cleanup() { kill $(jobs -p); }; trap cleanup INT; false & true & wait",
     ],
 )
 def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
@@ -107,6 +109,13 @@ def test_a_pipe_in_the_background_gets_a_notice_whose_remedy_works():
     assert (succeeds(command), notices(command=command)) == (False, [])
 
 
+@pytest.mark.parametrize("saving", ["ids[0]=$!; p=${ids[0]}", "export p=$!", "echo started; p=$!"])
+def test_a_pipe_in_the_background_gets_a_notice_however_its_id_is_saved(saving):
+    [notice] = notices(command=f"watch & w=$!; train | tee log & {saving}; wait $p; kill $w")
+
+    assert "put the pipe in braces" in notice
+
+
 @pytest.mark.parametrize(
     "command",
     [
@@ -124,7 +133,7 @@ def test_a_pipe_in_the_background_gets_a_notice_whose_remedy_works():
         "serve | tee log & train & wait $!",
         "cleanup() { kill $(jobs -p); wait; }; trap cleanup EXIT; serve & train",
         "set -e; serve | tee log & s=$!; train; kill $s; wait $s || true",
-        "set -e; train & train & for n in 1 2; do wait -n; done; wait",
+        "serve | tee log &\ntrain &\nwait $!",
         "case $A in a|b) train & p=$!;; esac; wait $p",
         "pip list | grep torch || pip install torch",
         "set -e; for n in 1 2; do [ -e $n ] && continue; train; done",
