@@ -832,7 +832,7 @@ def files_outside_outputs(folder: str, work: str, most: int = NAMED_MAX) -> list
 def may_have_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
     """Return whether `paths` has a pattern of the user's, or `ALL_MADE` stands for any file."""
     is_listed = any(not path.startswith(ALL_MADE) for path in paths)
-    return is_listed or any(_created_files(folder, work, (), links=True))
+    return is_listed or (ALL_MADE in paths and any(_created_files(folder, work, (), links=True)))
 
 
 def with_created_files(folder: str, work: str, paths: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -916,29 +916,29 @@ def _created_files(
             if path in states:
                 is_new = states[path] != _size_and_mtime(entry.path)
             else:
-                at = entry.stat(follow_symlinks=False).st_mtime
+                at = _file_times(entry.path)[0]
                 is_new = path not in sent and at >= begun and not any(a < at < b for a, b in setups)
             if is_new and not any(glob_covers(pattern, path) for pattern in patterns):
                 yield path
 
 
-def _last_change(path: str) -> float:
-    """Return when the file or folder was last written or replaced, or 0 if it is gone."""
+def _file_times(path: str) -> tuple[float, float]:
+    """Return the mtime and ctime of a file or folder, or zeros if it is gone or out of reach."""
     with suppress(OSError):
         info = os.lstat(path)
-        return max(info.st_mtime, info.st_ctime)
-    return 0.0
+        return info.st_mtime, info.st_ctime
+    return 0.0, 0.0
 
 
 def _walk_files(path: str, links: bool, since: float) -> Iterator[os.DirEntry[str]]:
     """Yield the files under `path` that may have changed at or after the time `since`."""
-    # Renaming a folder changes its parent's times, but not those of the files in it.
-    if since and _last_change(path) >= since:
+    # Yield all files below a changed folder, because renaming a subfolder keeps their times.
+    if since and max(_file_times(path)) >= since:
         since = 0
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
     for entry in entries:
         is_file = links and os.path.isfile(entry) if entry.is_symlink() else entry.is_file()
-        if is_file and (not since or _last_change(entry.path) >= since):
+        if is_file and (not since or max(_file_times(entry.path)) >= since):
             yield entry
     for entry in entries:
         # Skip the caches of tools, which are not results.  Do not move this check into
