@@ -21,7 +21,7 @@ And in `KEPT`:
   for a job without `outputs`, and "sum" while such a job's summary is not yet fetched.
 - `results`: the `Lifecycle.main_outputs` with which the command began.
 - `before`: the working folder's files before the command first ran, up to `LISTED_MAX`.
-  `UNLISTED` ends a list that has reached this limit.
+  `COMPLETE` ends the list if that is all of them.
 - `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
   entry that was listed completely.
 - `states`: what `file_stats_script` printed before the first try since the last upload or setup.
@@ -64,7 +64,8 @@ limit is lower, because a request to start must be answered within `ANSWER_S`.
 """
 UNSEARCHED = f"anything beyond the first {SEARCHED_MAX} entries of its folder"
 """This stands in a list of created files for those that the search has not reached."""
-UNLISTED = "/"
+COMPLETE = "/"
+"""This marks a list of relative paths as complete.  The lists of 0.11.0 never have it."""
 
 # This is the entrypoint of a container that is reused for several commands.  It avoids three races:
 # (1) A signal can arrive just before the script sleeps.  The handler sets `cr_woken`, which cuts
@@ -230,10 +231,10 @@ def list_files_script(mounts: Iterable[str], most: int) -> str:
     return f"cr_max={most}{_LIST.replace('|$2', skipped)}"
 
 
-def search_files_script(mounts: Iterable[str], most: int, mark: str) -> str:
-    """Return shell code like `list_files_script`, which adds `mark` to an incomplete list."""
-    ending = f"[ $cr_count -le $cr_max ] || printf '%s\\000' {quote(mark)}"
-    return f"{list_files_script(mounts, most)}; {ending}"
+def search_files_script(mounts: Iterable[str]) -> str:
+    """Return shell code like `list_files_script`, which adds `UNSEARCHED` to an incomplete list."""
+    mark = f"[ $cr_count -le $cr_max ] || printf '%s\\000' {quote(UNSEARCHED)}"
+    return f"{list_files_script(mounts, SEARCHED_MAX)}; {mark}"
 
 
 def list_links_script(mounts: Iterable[str]) -> str:
@@ -295,7 +296,8 @@ def start_life_script(
     else:
         lines += [f"[ -s {states} ] || [ ! -s {KEPT}/{LINKS_FILE} ] || . {KEPT}/{LINKS_FILE}"]
         lines += [f"[ -s {states} ] || {file_stats_script(mounts, LISTED_MAX)} >{states}"]
-        listing = search_files_script(mounts, LISTED_MAX, UNLISTED)
+        listing = list_files_script(mounts, LISTED_MAX)
+        listing += f"; [ $cr_count -gt $cr_max ] || printf '{COMPLETE}\\000'"
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing}; }} >{before}"]
         noted = f"{KEPT}/recipe"
         recipe = quote(spec.get("recipe", ""))
