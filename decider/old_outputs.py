@@ -14,7 +14,7 @@ from cluster_reconciler.messages.lifecycle import output_folder_name
 from cluster_reconciler.messages.spec_changes import COPY
 
 
-class RunLabel(Struct, frozen=True):
+class RunLabel(Struct, frozen=True, gc=False):
     """The id, name and shape file by which an output folder's label identifies a run."""
 
     run_id: int
