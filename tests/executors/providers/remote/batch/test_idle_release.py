@@ -6,6 +6,7 @@ from cluster_reconciler import EventKind, JobsFailed
 from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.providers.common import first_process as words
 from cluster_reconciler.executors.providers.remote.machines import shared_disk
+from cluster_reconciler.messages import WaitKind
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -129,7 +130,7 @@ def test_without_a_reconciler_a_gang_keeps_its_machines_until_its_last_member_en
 def test_a_machine_that_ends_before_running_the_command_does_not_use_up_a_retry(jobs):
     jobs.batch.is_holding = True
     with jobs.running("touch state") as cluster:
-        until(lambda: any("its turn" in str(one) for one in cluster.status().nodes), "queued")
+        until(lambda: WaitKind.QUEUE in {one.wait_kind for one in cluster.status().nodes}, "queued")
         cluster.close(drain=False)
     jobs.batch.kill("m0", words.cause_of_exit(words.UNATTENDED))
     jobs.batch.is_holding = False
