@@ -71,7 +71,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     This is cleared when the machine reports how long it has run.
     """
 
-    def with_possible_overcharge(self, amount: float) -> "Bill":
+    def with_possible_overcharge(self, amount: float) -> Bill:
         """Return the bill with a note that it may be too high by a further `amount` dollars.
 
         This is for a period in which the machine may have been switched off.  The total does not
@@ -85,7 +85,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
 
     def with_hourly_rate(
         self, rate: float, now: datetime, unseen: timedelta = timedelta(0)
-    ) -> "Bill":
+    ) -> Bill:
         """Return this machine's bill, changed to charge `rate` dollars per hour from `now` on.
 
         `unseen` is additional time for which the machine ran without being counted.  That time is
@@ -96,7 +96,7 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
 
     def with_unattended_cost(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
-    ) -> "Bill":
+    ) -> Bill:
         """Return the bill plus the machine's estimated cost while no reconciler was running.
 
         Args:
@@ -170,7 +170,7 @@ class Account(Struct, frozen=True, gc=False):
 
     def with_bill_change(
         self, spec: LogicalNodeSpec, old: Bill | None, new: Bill | None, now: datetime
-    ) -> "Account":
+    ) -> Account:
         """Return the cost totals after one node's bill has changed from `old` to `new`.  None
         stands for a node without a bill.
         """

@@ -21,7 +21,7 @@ class RunLabel(Struct, frozen=True, gc=False):
     name: str
     file: str
 
-    def is_same_run(self, own: "RunLabel", *, is_file_gone: bool) -> bool:
+    def is_same_run(self, own: RunLabel, *, is_file_gone: bool) -> bool:
         """Return whether the label is of the run `own`.  Folders of other runs never move."""
         # If the label's shape file is gone, assume that the project was moved or renamed.
         is_same_file = self.file == own.file or is_file_gone

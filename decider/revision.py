@@ -34,7 +34,7 @@ class Situation(NamedTuple):
         """Return each group's node counts by condition, such as how many need a machine."""
         return self.count_groups(self.state, self.desired, self.now)
 
-    def with_nodes(self, nodes: Iterable[ManagedNode]) -> "Situation":
+    def with_nodes(self, nodes: Iterable[ManagedNode]) -> Situation:
         """Return a copy in which `nodes` replace their namesakes.  The node table is copied too."""
         changed = {node.record.logical_node_id: node for node in nodes}
         state = replace(self.state, nodes=self.state.nodes | changed)

@@ -4,7 +4,7 @@ import inspect
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from msgspec import Struct
 
@@ -51,8 +51,6 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.provider_lists import Supply
-
-T = TypeVar("T")
 
 
 class RentalAccount(Struct, frozen=True):
@@ -177,7 +175,7 @@ class Capabilities(Struct, frozen=True):
     """Whether `destroy_lease` may run beside a call of the same attempt that has timed out."""
 
     @staticmethod
-    def of(provider: object) -> "Capabilities":
+    def of(provider: object) -> Capabilities:
         """Detect a provider's capabilities.  The protocol checks are cached for each provider."""
         parts: dict[str, Any] = dict.fromkeys(_implemented_protocols(provider), provider)
         prices: Any = getattr(provider, "machine_prices", None)
@@ -229,7 +227,7 @@ class MachinesCapabilities(Struct, frozen=True):
     is_gone: bool
 
     @staticmethod
-    def of(machines: object) -> "MachinesCapabilities":
+    def of(machines: object) -> MachinesCapabilities:
         """Detect which optional methods a `Machines` object has."""
         names = MachinesCapabilities.__struct_fields__
         counted = names if traits_of(machines) else ("diagnose",)
@@ -284,7 +282,7 @@ def _implemented_protocols(provider: object) -> list[str]:
     return names
 
 
-def capabilities_by_kind(
+def capabilities_by_kind[T](
     providers: Iterable[Provider], part: Callable[[Capabilities], T | None]
 ) -> dict[str, T]:
     """Collect one optional feature from all providers that have it, keyed by `provider.kind`.

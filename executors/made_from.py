@@ -95,7 +95,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     outputs_to: str = ""
     matrix_files: MatrixFiles | None = None
     row_files: RowFiles | None = None
-    elsewhere: "dict[str, Sources]" = {}
+    elsewhere: dict[str, Sources] = {}
     """The group's sources under each provider's defaults, by the provider's name."""
 
     def input_files(self) -> dict[str, InputFiles]:
@@ -111,7 +111,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
                     files[name] = InputFiles(path, str(above / outputs.name))
         return files
 
-    def relative_to(self, folder: str) -> "Sources":
+    def relative_to(self, folder: str) -> Sources:
         """Return a copy in which the paths inside `folder` are relative to that folder."""
 
         def relative(path: str) -> str:
@@ -123,7 +123,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
             left_out_paths=tuple(map(relative, filter(os.path.isabs, self.left_out))),
         )
 
-    def with_absolute_paths(self, folder: str) -> "Sources":
+    def with_absolute_paths(self, folder: str) -> Sources:
         """Return a copy in which relative paths are made absolute, starting from `folder`."""
 
         def absolute(path: str) -> str:
@@ -132,7 +132,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
         left_out = (*self.left_out, *map(absolute, self.left_out_paths))
         return replace(self._with_converted_paths(absolute), left_out=left_out, left_out_paths=())
 
-    def _with_converted_paths(self, convert: Callable[[str], str]) -> "Sources":
+    def _with_converted_paths(self, convert: Callable[[str], str]) -> Sources:
         """Return a copy with `convert` applied to the paths of code, data, `.env` and outputs."""
         files = self.matrix_files
         named = self.row_files
@@ -686,7 +686,7 @@ def _env_file_digest(sources: Sources) -> str | None:
     """Return a digest of the variables of `env_file` that reach the job and are not secret."""
     try:
         variables = resolve_env({}, sources.env_file)
-    except (ReferenceUnresolved, ValueError):
+    except ReferenceUnresolved, ValueError:
         return None
     secrets = secret_values(variables, HARMLESS_NAME) if variables else set()
     plain = sorted(

@@ -130,7 +130,7 @@ def fetch_ids_of(folder: str) -> tuple[str, ...] | None:
     """
     try:
         return _IDS.decode(os.getxattr(folder, ATTRIBUTE)).ids
-    except (OSError, AttributeError, ValueError):
+    except OSError, AttributeError, ValueError:
         origin = read(folder)
         return origin.ids if origin else None
 

@@ -416,7 +416,7 @@ class _CurrentSources(NamedTuple):
     code_gaps: CodeGaps = CodeGaps()
     tags: Mapping[str, ImageTag] = {}
 
-    def with_task_files(self, own: TaskFiles) -> "_CurrentSources":
+    def with_task_files(self, own: TaskFiles) -> _CurrentSources:
         """Return a copy for one task, whose inputs include the files that it gets from its
         `matrix`.
         """

@@ -357,7 +357,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             return absent
         return tuple(path for path in absent if is_literal_path(path))
 
-    def with_values(self, row: Row) -> "Lifecycle":
+    def with_values(self, row: Row) -> Lifecycle:
         """Return the settings of one task, with its matrix values filled into the paths."""
         if not row or "$" not in "".join(self.outputs):
             return self
@@ -380,7 +380,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         tasks = map(self.with_values, rows) if rows and has_variables else (self,)
         return tuple(dict.fromkeys(path for task in tasks for path in task.listed_outputs))
 
-    def of_the_command(self) -> "Lifecycle":
+    def of_the_command(self) -> Lifecycle:
         """Return a copy that keeps only the settings that affect the running command.
 
         The others, such as `retries` and `outputs`, are reset to their defaults.  Comparing two

@@ -48,7 +48,7 @@ class MatrixFiles(Struct, frozen=True, gc=False, omit_defaults=True):
             return path
         return str(crc32(path.encode(errors="surrogateescape")) % self.shards)
 
-    def of_one_task(self) -> "MatrixFiles":
+    def of_one_task(self) -> MatrixFiles:
         """Return a copy with only the settings that affect a single task.
 
         If each file has its own task (no `shards`), the task's row names its file, so the glob

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from enum import Enum
 from hashlib import sha256
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -170,9 +170,6 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
         return self.settings is None
 
 
-_Try = TypeVar("_Try", bound=Fingerprints)
-
-
 class Acceptance(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The user's declaration that a later version of the code would give the same result."""
 
@@ -185,7 +182,7 @@ class Acceptance(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     unlisted_files: int = 0
     """How many edited files `files` omits, to keep the record small."""
 
-    def applied_to(self, old: _Try) -> _Try:
+    def applied_to[Try: Fingerprints](self, old: Try) -> Try:
         """Return the hashes that the try `old` would have if it had got the accepted code."""
         settings = old.settings and replace(old.settings, copy_exclude=self.copy_exclude)
         return replace(old, code=self.code, workdir=self.workdir, settings=settings)
@@ -203,7 +200,7 @@ class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=F
     this field shows the result as stale, which is the safe side.
     """
 
-    def accepted_versions(self) -> list["MadeFrom"]:
+    def accepted_versions(self) -> list[MadeFrom]:
         """Return a variant of these hashes for each accepted version of the code."""
         return [
             replace(each.applied_to(self), checkpoint=tuple(map(each.applied_to, self.checkpoint)))
@@ -408,12 +405,12 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         """Return whether the job has a result that an edit can make stale."""
         return self.outcome == "succeeded" or bool(self.pruned and not self.pruned.cancelled)
 
-    def cancelled(self) -> "JobRecord":
+    def cancelled(self) -> JobRecord:
         """Return a copy of this unsuccessful job's record that is marked as cancelled."""
         cause = "" if self.outcome == "skipped" else self.cause
         return replace(self, outcome="cancelled", cause=cause)
 
-    def uncancelled(self) -> "JobRecord":
+    def uncancelled(self) -> JobRecord:
         """Return a copy of this job's record with its cancellation undone.
 
         The outcome becomes "failed" if a cause was recorded, and otherwise "stopped".  A pruned
@@ -423,7 +420,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         job = replace(self, pruned=None, is_exempt=self.is_exempt or self.pruned is not None)
         return replace(job.with_acceptances(()), outcome="failed" if self.cause else "stopped")
 
-    def with_acceptances(self, accepted: tuple[Acceptance, ...]) -> "JobRecord":
+    def with_acceptances(self, accepted: tuple[Acceptance, ...]) -> JobRecord:
         """Return a copy of this record in which exactly these versions of the code are accepted."""
         return replace(self, made_from=replace(self.made_from, accepted=accepted))
 

@@ -14,7 +14,6 @@ from itertools import count, cycle
 from math import gcd
 from pathlib import Path
 from time import perf_counter, perf_counter_ns, process_time, sleep, thread_time, thread_time_ns
-from typing import TypeVar
 
 from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.production import SETTLE_TIME, DriverHarness
@@ -34,8 +33,6 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     SafetyTick,
 )
-
-T = TypeVar("T")
 
 LINES = 25
 PACKAGE = Path(__file__).parents[2]
@@ -124,7 +121,7 @@ def measure_repairs_under_load(
     }
 
 
-def scattered_order(names: Sequence[T]) -> Iterator[T]:
+def scattered_order[T](names: Sequence[T]) -> Iterator[T]:
     """Yield all `names` in a fixed, scattered order, in which consecutive items come from distant
     parts of the list.
     """

@@ -4,9 +4,6 @@ import gc
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from time import thread_time_ns
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def measure_cpu_microseconds(work: Callable[[], object]) -> float:
@@ -33,7 +30,7 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
-def evenly_spaced_sample(all_of_them: Collection[T], count: int) -> list[T]:
+def evenly_spaced_sample[T](all_of_them: Collection[T], count: int) -> list[T]:
     """Return up to `count` members, evenly spaced."""
     members = list(all_of_them)
     count = min(count, len(members))

@@ -2,7 +2,6 @@
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import closing
-from typing import TypeVar
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
@@ -25,7 +24,6 @@ from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.addresses import natural_sort_key
 from cluster_reconciler.messages.records import JobRecord
 
-_Key = TypeVar("_Key", bound=Hashable)
 _MIXED_CODE = "continued from files that older code wrote"
 
 
@@ -93,9 +91,11 @@ def _withdraw(results: EndedRunResults, options: Options, output: Output) -> Acc
     return report
 
 
-def _nodes_by(pairs: Iterable[tuple[_Key, JobRecord]]) -> list[tuple[_Key, tuple[str, ...]]]:
+def _nodes_by[Key: Hashable](
+    pairs: Iterable[tuple[Key, JobRecord]],
+) -> list[tuple[Key, tuple[str, ...]]]:
     """Return each distinct key with the sorted names of its jobs."""
-    nodes: dict[_Key, list[str]] = {}
+    nodes: dict[Key, list[str]] = {}
     for key, job in pairs:
         nodes.setdefault(key, []).append(job.node)
     return [(key, (*sorted(names, key=natural_sort_key),)) for key, names in nodes.items()]

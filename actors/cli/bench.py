@@ -7,7 +7,6 @@ complete.
 
 import signal
 from collections.abc import Iterator
-from typing import TypeAlias
 
 from loguru import logger
 
@@ -32,7 +31,7 @@ from cluster_reconciler.executors.provider import ProviderError
 PEER_NODES_MAX = 10_000
 """The maximum cluster size for benchmarking Ray and Dask, which take minutes on larger clusters."""
 
-Found: TypeAlias = Value | ProfileLine | ToolComparison | SkippedTool
+type Found = Value | ProfileLine | ToolComparison | SkippedTool
 
 DIGITS = 3
 """Number of significant digits to show.  More digits would differ from run to run."""

@@ -158,7 +158,7 @@ def terminal_width(stream: TextIO) -> int | None:
         return int(columns)
     try:
         return os.get_terminal_size(stream.fileno()).columns or 80
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 80
 
 
@@ -180,7 +180,7 @@ def wrap_to_terminal(text: str, stream: TextIO) -> str:
     """
     try:
         width = os.get_terminal_size(stream.fileno()).columns or 80
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return text
     return wrap_sentences(text, width)
 
@@ -251,7 +251,7 @@ def write_all_unbuffered(stream: TextIO, text: str) -> None:
     """
     try:
         descriptor = stream.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         # An in-memory stream has no file descriptor.
         stream.write(text)
         return

@@ -74,7 +74,7 @@ class Server:
         self._loop.renew(ACCEPT_S)
         try:
             client, _ = self._socket.accept()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             self._background.warn(_THREAD, None)
             self._background.report(_SERVING, None)
             return 0.0

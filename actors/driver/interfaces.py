@@ -105,7 +105,7 @@ class Asked(Struct, frozen=True):
     """A request to the driver, with the future on which its sender waits for the reply."""
 
     message: object
-    reply: "Future[object]"
+    reply: Future[object]
     given_as: RequestName | None = field(default_factory=current_order.get)
     """The name of the sender's command, if `message` alone does not identify it."""
     on_refusal: Callable[[Refusal], None] | None = field(default_factory=refusal_listener.get)

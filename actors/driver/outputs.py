@@ -91,7 +91,7 @@ class CycleDone(Struct, frozen=True, gc=False):
 class Reply(Struct, frozen=True):
     """An instruction to answer a caller that is waiting for the driver."""
 
-    to: "Future[object]"
+    to: Future[object]
     value: object = None
     error: Exception | None = None
     """The exception to raise in the waiting caller, if the request failed."""

@@ -23,7 +23,7 @@ from functools import partial
 from itertools import islice
 from os import PathLike
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from cluster_reconciler.actors.embedding.cluster import Cluster, run_reader_of
 from cluster_reconciler.actors.reports.events import ClusterEvent
@@ -54,8 +54,6 @@ POLL_S = 0.02
 """The interval, in seconds, at which async methods poll the cluster while they wait.  They poll so
 that no other thread has to call into the caller's event loop.
 """
-
-T = TypeVar("T")
 
 
 class AsyncCluster:
@@ -386,7 +384,7 @@ class _Events(AsyncIterator[ClusterEvent]):
         return self._taken.pop(0)
 
 
-def _take_batch_until_none(items: Iterable[T | None]) -> list[T | None]:
+def _take_batch_until_none[T](items: Iterable[T | None]) -> list[T | None]:
     """Take at most `LINES_AT_ONCE` items.  A None is included, and ends the batch early."""
     batch: list[T | None] = []
     for item in islice(items, LINES_AT_ONCE):
@@ -396,7 +394,7 @@ def _take_batch_until_none(items: Iterable[T | None]) -> list[T | None]:
     return batch
 
 
-async def _in_thread(call: Callable[[], T]) -> T:
+async def _in_thread[T](call: Callable[[], T]) -> T:
     """Run a blocking call in a new thread, and wait for its end even if the task is cancelled."""
     cancelled = None
     with ThreadPoolExecutor(1, "async-cluster") as thread:

@@ -73,6 +73,6 @@ def _start_unless_run_id_in_use(launch: PreparedStart) -> RunningCluster:
 def _is_run_id_stored(run_id: int) -> bool:
     try:
         return has_run_folder(run_id)
-    except (OSError, ProviderError):
+    except OSError, ProviderError:
         # The state directory cannot be used, so treat the id as free.
         return False

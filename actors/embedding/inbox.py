@@ -23,7 +23,7 @@ class QueuedMessage(NamedTuple):
     sent_at: float
 
     @property
-    def reply(self) -> "pykka.Future[object] | None":
+    def reply(self) -> pykka.Future[object] | None:
         """Return the future for the answer to an `ask`, or None after a `tell`."""
         reply: pykka.Future[object] | None = self.envelope.reply_to
         return reply

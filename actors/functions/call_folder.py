@@ -17,7 +17,7 @@ from cluster_reconciler.executors.provider import ProviderError
 UNUSED_S = 3600.0
 """The seconds to keep a folder that no run uses, as its run may be starting."""
 
-_locks: dict["CallFolder", int] = {}
+_locks: dict[CallFolder, int] = {}
 
 
 class CallFolder:

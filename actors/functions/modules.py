@@ -250,7 +250,7 @@ def _is_newer_than_bytecode(origin: str) -> bool:
             # The bytecode's header holds flags, and the source's mtime and size (PEP 552).
             flags, *compiled = struct.unpack("<4xIII", bytecode.read(16))
         facts = os.stat(origin)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     return not flags and compiled != [int(facts.st_mtime) & 0xFFFFFFFF, facts.st_size]
 
@@ -295,7 +295,7 @@ def _parse_module(name: str, origin: str, content: bytes) -> ModuleSource:
     try:
         tree = ast.parse(content)
         digest = sha256(ast.dump(tree).encode()).hexdigest()
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         # The file is a compiled module, or has an error that the node will report.  Its imports are
         # unknown, so assume that it imports its whole package.
         siblings = frozenset([f"{package}.{ANY}"] if package else [])

@@ -10,13 +10,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
 from cluster_reconciler.executors.providers.state_dir import private_opener
 
-T = TypeVar("T")
 PIECE_BYTES = 32 * 1024
 """The number of bytes to read from a log file at once.  A read that stops inside a line continues
 to the end of that line.
@@ -101,7 +99,7 @@ def append_to_rotated_log(
             os.unlink(f"{folder}/{file_series}.{file_part}")
 
 
-class RotatedLogReader(Generic[T]):
+class RotatedLogReader[T]:
     """Follows a folder of rotated JSON log files, returning each line once and skipping damaged
     lines.
 

@@ -13,7 +13,7 @@ class MetricsAddress(Struct, frozen=True):
     port: int
 
     @classmethod
-    def parse(cls, text: object) -> "MetricsAddress":
+    def parse(cls, text: object) -> MetricsAddress:
         """Parse `HOST:PORT`, `[IPV6]:PORT`, or a bare `PORT` on loopback.  Raises ValueError."""
         match = re.fullmatch(r"(?:(?:\[([^]]+)\]|([^:]+)):)?([0-9]{1,5})", str(text))
         try:

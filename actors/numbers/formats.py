@@ -240,7 +240,7 @@ class TensorBoardParser(MetricsFileParser):
                     return
                 if length < LINE_MAX:
                     self._add_event_scalars(decode(file.read(length)))
-            except (damage, struct.error, UnicodeError):
+            except damage, struct.error, UnicodeError:
                 self.fault = f"is damaged from byte {self.offset} on"
                 return
             self.offset, count = end, count + 1

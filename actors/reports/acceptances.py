@@ -21,7 +21,7 @@ class AcceptanceView(Struct, frozen=True):
     unlisted_files: int
 
     @classmethod
-    def of(cls, stored: Acceptance) -> "AcceptanceView":
+    def of(cls, stored: Acceptance) -> AcceptanceView:
         """Describe an acceptance from a job's record."""
         code, files, unlisted = stored.workdir or stored.code, stored.files, stored.unlisted_files
         return cls(stored.at, code, files.changed, files.removed, files.added, unlisted)

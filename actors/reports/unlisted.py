@@ -6,11 +6,8 @@ any of the listed ones.
 
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import TypeVar
 
 from cluster_reconciler.messages import LogicalNodeId
-
-T = TypeVar("T")
 
 ALIKE_MAX = 100
 """The most tasks of one kind and group that are all listed."""
@@ -22,7 +19,7 @@ Unlisted = Mapping[LogicalNodeId, Sequence[LogicalNodeId]]
 NONE_UNLISTED: Unlisted = MappingProxyType({})
 
 
-def tasks_to_hide(
+def tasks_to_hide[T](
     alike: list[T], examples: int, *, have_run: bool, is_tight: bool = False
 ) -> list[T]:
     """Choose which of many similar tasks the status only counts, instead of listing them.

@@ -341,7 +341,7 @@ def _copy_regular_files(source: str, target: str) -> None:
         entries = [*listing]
     try:
         os.mkdir(target, 0o700)
-    except (FileExistsError, FileNotFoundError):
+    except FileExistsError, FileNotFoundError:
         os.makedirs(target, 0o700, exist_ok=True)
     for entry in entries:
         path = f"{target}/{entry.name}"

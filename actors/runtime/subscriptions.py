@@ -126,7 +126,7 @@ class Subscriptions:
         """
         return _read_batched(self.open_reader(past=True))
 
-    def open_reader(self, *, past: bool) -> "UnreadEvents":
+    def open_reader(self, *, past: bool) -> UnreadEvents:
         """Subscribe to the cluster's events, and return `UnreadEvents`, which can be polled for
         them.
 
@@ -159,17 +159,17 @@ class Subscriptions:
             for reader in self._live_event_buffers():
                 reader.close()
 
-    def _live_event_buffers(self) -> "list[UnreadEvents]":
+    def _live_event_buffers(self) -> list[UnreadEvents]:
         """Return the event buffers of the subscribers that have not been garbage-collected."""
         return [reader for known in self._readers if (reader := known()) is not None]
 
 
-def _read_events(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
+def _read_events(reader: UnreadEvents) -> Iterator[ClusterEvent]:
     while events := reader.get():
         yield from events
 
 
-def _read_batched(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
+def _read_batched(reader: UnreadEvents) -> Iterator[ClusterEvent]:
     """Yield a subscriber's events one by one, but wait for them in batches to save CPU time."""
     while reader.wait_for_batch():
         yield from reader.take_all()

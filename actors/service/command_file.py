@@ -59,7 +59,7 @@ def shape_file_for_python(name: str, here: Path, content: str) -> Iterator[Path]
         _write_shape_file(file, content, base=here)
         try:
             yield file
-        except (RequestRefused, ShapeError):
+        except RequestRefused, ShapeError:
             _write_shape_file(file, before)
             raise
 

@@ -4,7 +4,6 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from cluster_reconciler.actors.control.client.selection import id_taken_message
 from cluster_reconciler.actors.control.errors import ControlError
@@ -17,12 +16,10 @@ from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import RunId
 
-Started = TypeVar("Started")
-
 OWN_ID = "give this cluster a `run_id` or a name of its own"
 
 
-def start_unless_id_taken(
+def start_unless_id_taken[Started](
     start: Callable[[], Started],
     run_id: RunId,
     providers: Sequence[Provider],

@@ -108,6 +108,6 @@ class InProcessRunSource:
 def _status_of(cluster: RunningCluster) -> ClusterStatus:
     try:
         return cluster.status(details=False)
-    except (ClusterClosed, DriverDied):
+    except ClusterClosed, DriverDied:
         # The driver has stopped, so its state can safely be read directly.
         return cluster.internals.view.final_status()

@@ -6,7 +6,7 @@ from abc import ABC
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from numbers import Integral, Real
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from msgspec import Struct
 from msgspec.structs import fields, replace
@@ -44,7 +44,6 @@ from cluster_reconciler.messages import ClusterShape, Lifecycle, RunId, RunNodeG
 from cluster_reconciler.messages.default_kind import DefaultRestart, as_default_job
 
 _FILE = "Group"
-_Finding = TypeVar("_Finding", Fault, Caution)
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.kinds.group_keys import KindKeys
@@ -171,7 +170,7 @@ def _plain_str(value: object) -> str:
     return str.__str__(value) if isinstance(value, str) else str(value)
 
 
-def _point_at_python_call(finding: _Finding, name: str) -> _Finding:
+def _point_at_python_call[Finding: (Fault, Caution)](finding: Finding, name: str) -> Finding:
     """Make a validation error or warning point at the Python call `Group(name, ...)`, instead of at
     a line in a shape file.
     """

@@ -356,7 +356,7 @@ def _install_release(run: RemoteRun, peer: socket.socket, inform: Callable[[str]
             peer.settimeout(5 * ANSWER_S)
             reader = SectionReader(iter(partial(peer.recv, 2**16), b""))
             error = trees.send_tree(tree, reader, peer.sendall)
-    except (ConnectionError, TimeoutError, BadStream):
+    except ConnectionError, TimeoutError, BadStream:
         raise Broken from None
     except ValueError:
         error = f"its Python says {line[:300]!r}"

@@ -44,7 +44,7 @@ class LinkStream:
     One thread may read, and any number may write.  Methods raise Broken once the stream is closed.
     """
 
-    def __init__(self, link: "ControllerLink", number: int) -> None:
+    def __init__(self, link: ControllerLink, number: int) -> None:
         self._link, self._number = link, number
         self._arrived = SimpleQueue[bytes | None]()
         self._send_window, self._unconfirmed, self._is_closed = WINDOW_BYTES, 0, False

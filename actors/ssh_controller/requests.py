@@ -4,7 +4,7 @@ Each stream starts with one request.  All paths are absolute paths on the laptop
 """
 
 import json
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -12,7 +12,6 @@ from msgspec import Struct
 from cluster_reconciler.actors.control import errors
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink, LinkStream
 
-T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
 """The prefix of the first line that this program prints on a controller host.  It separates the
 program's output from anything that login scripts print.
@@ -153,7 +152,7 @@ class AskLive(_Request, frozen=True):
 class Take(_Request, frozen=True):
     """Tells the controller that the upload of one folder of job outputs follows."""
 
-    result: "OutputFolder"
+    result: OutputFolder
 
 
 class TakeRecords(_Request, frozen=True):
@@ -282,7 +281,7 @@ def open_request(link: ControllerLink, request: Request) -> LinkStream:
     return stream
 
 
-def read_reply(stream: LinkStream, kind: type[T]) -> T:
+def read_reply[T](stream: LinkStream, kind: type[T]) -> T:
     """Read the next reply, and return its value as `kind`.
 
     Raises ControlError if the reply is an error, and Broken if the stream is closed.
@@ -295,7 +294,7 @@ def read_reply(stream: LinkStream, kind: type[T]) -> T:
     return msgspec.convert(reply.value, kind)
 
 
-def ask(link: ControllerLink, request: Request, kind: type[T]) -> T:
+def ask[T](link: ControllerLink, request: Request, kind: type[T]) -> T:
     """Send a request to the remote host at the other end of `link`, and return its reply as a
     `kind`.
 

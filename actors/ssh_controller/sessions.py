@@ -5,7 +5,6 @@ import asyncio
 import shlex
 import socket
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -17,8 +16,6 @@ from cluster_reconciler.actors.ssh_controller.link import (
     ControllerLink,
     run_on_daemon_thread,
 )
-
-T = TypeVar("T")
 
 
 class ControllerChannel:
@@ -41,7 +38,7 @@ class ControllerChannel:
         """Ask the controller whether the run has ended.  Raises Broken."""
         return requests.ask(self._link, requests.Ask(self._given), requests.SelectedRun).has_ended
 
-    def ask(self, request: protocol.Request, kind: type[T]) -> T:
+    def ask[T](self, request: protocol.Request, kind: type[T]) -> T:
         """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
         answer = self._send_request(request)
         assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"

@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 from types import MappingProxyType
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -30,8 +30,6 @@ from cluster_reconciler.actors.start.loop import Actions, follow_start_rules
 from cluster_reconciler.actors.start.table import PreviousRunCondition, StartMethod, StartStep
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
-
-T = TypeVar("T")
 
 
 class BackgroundStartCallbacks(Protocol):
@@ -118,7 +116,7 @@ class DetachedStart:
         """
         return self._retry_if_reconciler_ended(partial(self._start_and_get_status, wait=wait))
 
-    def _retry_if_reconciler_ended(self, start: Callable[[], T]) -> T:
+    def _retry_if_reconciler_ended[T](self, start: Callable[[], T]) -> T:
         try:
             return start()
         except NoAnswer:

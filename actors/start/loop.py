@@ -1,7 +1,6 @@
 """Carries out the table's decisions, for every way to start."""
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.resume.refusals import check_rerun_selection
@@ -9,13 +8,11 @@ from cluster_reconciler.actors.start.advice import refusal_error
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_start_rule
 
-Outcome = TypeVar("Outcome")
-
-Actions = Mapping[StartStep, Callable[[LastRun], Outcome | None]]
+type Actions[Outcome] = Mapping[StartStep, Callable[[LastRun], Outcome | None]]
 """The function for each step.  It returns the outcome of the start, or None to let it go on."""
 
 
-def follow_start_rules(
+def follow_start_rules[Outcome](
     request: StartRequest, find_folder: Callable[[], RunFolder], actions: Actions[Outcome]
 ) -> Outcome:
     """Decide what to do about the previous run, and carry it out.  Raises ControlError.

@@ -1,7 +1,5 @@
 """Rewrites the paths in a run's state after the project's folder has moved."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt
@@ -11,8 +9,6 @@ from cluster_reconciler.messages.former_providers import Entries, FormerProvider
 from cluster_reconciler.messages.group import ListedProvider
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.spec_changes import COPY, with_moved_files
-
-_Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)
 
 
 def with_moved_paths(stored: Stored, move: Move) -> Stored:
@@ -76,7 +72,9 @@ def _with_moved_entry_paths(entries: Entries, move: Move) -> Entries:
     return {name: _with_all_paths_moved(entry, move) for name, entry in entries.items()}
 
 
-def _with_local_paths_moved(spec: _Spec, move: Move) -> _Spec:
+def _with_local_paths_moved[Spec: (LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)](
+    spec: Spec, move: Move
+) -> Spec:
     """Return `spec` with its local paths, such as `outputs_to`, updated for the project's move.
 
     Mounts and a remote `workdir` stay, because they cannot change while the command runs.
@@ -94,7 +92,9 @@ def _with_local_paths_moved(spec: _Spec, move: Move) -> _Spec:
     return spec if is_remote else _with_moved_option_path(spec, "workdir", move)
 
 
-def _with_all_paths_moved(spec: _Spec, move: Move) -> _Spec:
+def _with_all_paths_moved[Spec: (LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)](
+    spec: Spec, move: Move
+) -> Spec:
     """Return `spec` with all paths updated for the project's move, including a job's mounts."""
     local = _with_local_paths_moved(spec, move)
     if not spec.boot.is_job:
@@ -104,7 +104,9 @@ def _with_all_paths_moved(spec: _Spec, move: Move) -> _Spec:
     return replace(spec, boot=replace(local.boot, mounts=mounts))
 
 
-def _with_moved_option_path(spec: _Spec, key: str, move: Move) -> _Spec:
+def _with_moved_option_path[Spec: (LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)](
+    spec: Spec, key: str, move: Move
+) -> Spec:
     """Return `spec` with the path in its provider option `key` updated for the project's move."""
     options = {k: move.path(v) if k == key else v for k, v in spec.shape.options.items()}
     return replace(spec, shape=replace(spec.shape, options=options))

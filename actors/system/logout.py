@@ -21,7 +21,7 @@ def logout_survival_advice() -> str:
         return ""
     try:
         units, user = CGROUP.read_text(), _current_user_name()
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return ""
     linger = "run `loginctl enable-linger`"
     if re.search(r"/session-\w+\.scope", units):
@@ -52,7 +52,7 @@ def _logout_kills_processes(user: str) -> bool:
         )
         # `busctl` prints each property with its type, such as `b true` or `as 2 "ann" "bob"`.
         (_, kills), (_, _, *only), (_, _, *spared) = map(shlex.split, done.stdout.splitlines())
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return False
     if user in (spared or ["root"]):
         return False

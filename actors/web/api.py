@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -18,7 +18,6 @@ NAMES_MAX = 200
 EVENTS_TAIL, TAIL_MAX = 200, 1000
 _ACCEPTED = {"ok": True}
 
-T = TypeVar("T")
 _Name = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
@@ -235,7 +234,7 @@ def _parse_query(request: web.Request) -> _QueryParameters:
         raise Refusal(400, f"the query is not valid: {error}") from None
 
 
-async def _parse_body(request: web.Request, kind: type[T]) -> T:
+async def _parse_body[T](request: web.Request, kind: type[T]) -> T:
     # Require JSON to block cross-site request forgery: another site's HTML form cannot send this
     # content type.
     if request.content_type != "application/json":

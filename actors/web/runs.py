@@ -8,7 +8,6 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -86,8 +85,6 @@ crashing does not look healthy between crashes.
 
 _INACTIVE_STATES = {"queued", "stopped", "unknown"}
 
-T = TypeVar("T")
-
 
 class ProblemNodeCounts(Struct, frozen=True):
     """Counts the nodes of a run that may need attention, for the dashboard's overview of runs.
@@ -128,7 +125,7 @@ class EncodedStatus(Struct, frozen=True):
     trouble: ProblemNodeCounts
 
     @classmethod
-    def of(cls, status: RunStatus) -> "EncodedStatus":
+    def of(cls, status: RunStatus) -> EncodedStatus:
         """Encode and compress a status.  This is slow, so call it outside the event loop."""
         return cls(status, *_json_and_gzip(status), count_problem_nodes(status))
 
@@ -380,7 +377,7 @@ class WatchedRun:
 
         return await self._for_curves.run(encode_curves)
 
-    async def send_command(self, call: Callable[[Run], T]) -> T:
+    async def send_command[T](self, call: Callable[[Run], T]) -> T:
         """Run `call` on a worker thread, passing it a client for this run, and return its result.
 
         The cached status is expired afterwards, because the call may have changed the run.  Raises

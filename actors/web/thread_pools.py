@@ -9,7 +9,6 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Generic, TypeVar
 
 from cluster_reconciler.actors.web.access import Refusal
 
@@ -17,10 +16,8 @@ CALLS_MAX = 32
 """The maximum number of running and waiting calls in one `SerialQueue` of the dashboard.
 """
 
-T = TypeVar("T")
 
-
-def run_in_daemon_thread(call: Callable[[], T]) -> asyncio.Future[T]:
+def run_in_daemon_thread[T](call: Callable[[], T]) -> asyncio.Future[T]:
     """Run the call in a daemon thread, which cannot delay an exit, and return its future."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
@@ -50,7 +47,7 @@ class SerialQueue:
         self._turn = asyncio.Lock()
         self._calls = 0
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run the call in a thread after all earlier ones.
 
         Raises Refusal if too many are waiting.
@@ -75,7 +72,7 @@ class SerialQueue:
             self._calls -= 1
 
 
-class CachedCall(Generic[T]):
+class CachedCall[T]:
     """Caches the result of a blocking function, so that concurrent requests share one call.
 
     The function returns a pair: its result, and the seconds for which to cache it.
@@ -119,7 +116,7 @@ class CachedCall(Generic[T]):
         self.due = monotonic() + (0 if self._changed_at > self._asked_at else pause)
 
 
-def _consume_error(future: asyncio.Future[T]) -> None:
+def _consume_error[T](future: asyncio.Future[T]) -> None:
     """Retrieve the future's exception, so that asyncio does not log it if nobody is waiting."""
     if not future.cancelled():
         future.exception()

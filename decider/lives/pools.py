@@ -75,7 +75,7 @@ class Pool(Struct, frozen=True, gc=False):
     @classmethod
     def of(
         cls, pool: NodeGroupId, groups: GroupCounts, observed: ClusterState, desired: ExpandedShape
-    ) -> "Pool":
+    ) -> Pool:
         """Work out which task gets which machine in this pool."""
         group = group_of_pool(pool)
         nodes = observed.nodes
@@ -128,7 +128,7 @@ class Pool(Struct, frozen=True, gc=False):
         others: Collection[LogicalNodeId],
         kept: Collection[LogicalNodeId],
         nodes: dict[LogicalNodeId, ManagedNode],
-    ) -> "Pool":
+    ) -> Pool:
         """Return the pool with one of the free nodes `others` reserved for each task that still
         lacks a machine.  This applies to jobs that list providers.
         """

@@ -12,7 +12,7 @@ Read `trial.py` first: it has the helpers that the laws in the `*_laws.py` files
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 from unittest import SkipTest
 
 from cluster_reconciler.executors.conformance import (
@@ -30,8 +30,6 @@ from cluster_reconciler.executors.conformance.trial import Trial
 from cluster_reconciler.executors.machines import Machines
 
 __all__ = ["LAWS", "LawBroken", "ProviderLaws", "Subject", "check"]
-
-T = TypeVar("T", bound=Trial)
 
 
 def collect_laws(*modules: ModuleType) -> dict[str, Callable[..., Any]]:
@@ -56,7 +54,9 @@ def require_known(names: Iterable[str], laws: Collection[str] = LAWS) -> None:
         )
 
 
-def run_law(name: str, law: Callable[[T], str | None], trial: T) -> BaseException | str | None:
+def run_law[T: Trial](
+    name: str, law: Callable[[T], str | None], trial: T
+) -> BaseException | str | None:
     """Run one conformance check, and return its result.
 
     Any exception, even KeyboardInterrupt, is returned instead of raised, so that the caller can

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar, cast
+from typing import cast
 
 from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.subject import require
@@ -20,8 +20,6 @@ from cluster_reconciler.executors.inside import (
     VisitFailed,
     Write,
 )
-
-T = TypeVar("T")
 
 AWKWARD_NAME = "-a 'b\" $(c) *\\n\nü"
 
@@ -119,7 +117,7 @@ def _open_session(trial: Trial, lease: Lease, request: Request) -> Visit:
     return Visit(trial.call("open_node", lease.identity, request))
 
 
-def _call_with_timeout(trial: Trial, work: Callable[[], T]) -> T:
+def _call_with_timeout[T](trial: Trial, work: Callable[[], T]) -> T:
     """Return `work()`, or fail the conformance check if it raises or exceeds the time limit."""
     return cast("T", TimedCall(trial.subject, "a visit", work).wait_for_result())
 

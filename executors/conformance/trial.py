@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import SkipTest
 
 from msgspec import Struct
@@ -41,8 +41,6 @@ from cluster_reconciler.messages import (
     SwarmJoinSpec,
 )
 
-T = TypeVar("T")
-
 SLEEP_COMMAND = "sleep 900"
 """A command that keeps a node running.  It ends by itself, in case a provider leaks it."""
 BOOT = BootSpec(start_swactor_command=SLEEP_COMMAND, stop_time=timedelta(milliseconds=500))
@@ -68,7 +66,7 @@ class Lease(Struct, frozen=True):
     facts: LeaseFacts
     boot: BootSpec = BOOT
 
-    def with_command(self, command: str, **fields: object) -> "Lease":
+    def with_command(self, command: str, **fields: object) -> Lease:
         """Return a copy of this machine's description that runs `command` at its next start."""
         return replace(self, boot=replace(self.boot, start_swactor_command=command, **fields))
 
@@ -167,7 +165,7 @@ class Trial:
         """Call the provider's `method`, and return its result.  Raise LawBroken if it fails."""
         return self.start_call(method, *arguments).wait_for_result()
 
-    def poll_until(
+    def poll_until[T](
         self, probe: Callable[[], T | None], otherwise: str, limit: float | None = None
     ) -> T:
         """Call `probe` until it returns a true value, and return that value.

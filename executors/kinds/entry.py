@@ -59,7 +59,7 @@ class ProviderEntry:  # noqa: PLW1641
         """
         return {**self.pinned, **self.settings}
 
-    def with_pinned_defaults(self, earlier: "ProviderEntry | None" = None) -> Self:
+    def with_pinned_defaults(self, earlier: ProviderEntry | None = None) -> Self:
         """Return a copy of this provider configuration with its defaults looked up and stored.
 
         Some defaults, such as the kube context, come from the user's environment, which may change
@@ -107,7 +107,7 @@ class ProviderEntry:  # noqa: PLW1641
         keys = kind_of(self.kind).settings
         return {name: self.settings.get(name) for name in keys if keys[name].is_live}
 
-    def with_live_edits(self, new: "ProviderEntry") -> Self:
+    def with_live_edits(self, new: ProviderEntry) -> Self:
         """Return this provider configuration with edits from `new` applied, as far as a running
         provider can accept them.
 

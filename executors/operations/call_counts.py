@@ -7,12 +7,9 @@ import threading
 from bisect import bisect_left
 from collections.abc import Callable
 from time import monotonic
-from typing import TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
-
-T = TypeVar("T")
 
 OPERATIONS = (
     "prepare_lease",
@@ -55,7 +52,7 @@ class CallCounts:
         self._calls = {operation: CallStatistics() for operation in OPERATIONS}
         self.was_called = False
 
-    def call_and_count(self, operation: str, call: Callable[[], T]) -> T:
+    def call_and_count[T](self, operation: str, call: Callable[[], T]) -> T:
         """Make the call and record its duration.  Any exception counts as an error."""
         calls, began, has_failed = self._calls[operation], self._clock(), True
         with self._lock:

@@ -38,7 +38,7 @@ class SubmissionRefused(Exception):
         self.reason = reason
 
     @classmethod
-    def of(cls, effect: PlannedEffect, why: str) -> "SubmissionRefused":
+    def of(cls, effect: PlannedEffect, why: str) -> SubmissionRefused:
         """Build the error that refuses the provider call `effect`.  Its message is "OPERATION of
         NODE: WHY".
         """

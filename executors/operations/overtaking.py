@@ -6,11 +6,8 @@ machine, start a download or repeat the destroy, so the code that does those thi
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from cluster_reconciler.executors.provider import ProviderError
-
-T = TypeVar("T")
 
 
 class _CurrentCall(threading.local):
@@ -24,7 +21,7 @@ class _CurrentCall(threading.local):
 _current = _CurrentCall()
 
 
-def run_overtakable(call: Callable[[], T], is_overtaken: Callable[[], bool]) -> T:
+def run_overtakable[T](call: Callable[[], T], is_overtaken: Callable[[], bool]) -> T:
     """Run `call`, in which `raise_if_overtaken` raises once `is_overtaken()` is true."""
     before, _current.is_overtaken = _current.is_overtaken, is_overtaken
     try:

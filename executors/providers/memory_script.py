@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -105,7 +105,7 @@ class CallScript:
     `Script`.
     """
 
-    def __init__(self, script: "Script", line: FaultRule) -> None:
+    def __init__(self, script: Script, line: FaultRule) -> None:
         self._script = script
         self._line = line
 
@@ -274,16 +274,13 @@ class ListScript(CallScript):
         self.answer((), times=times)
 
 
-S = TypeVar("S", bound=CallScript)
-
-
-class Calls(Generic[S]):
+class Calls[S: CallScript]:
     """Selects the calls of one provider method into which a test will inject faults.
 
     For example, `script.create("g-0")` selects the calls that create the machine of node g-0.
     """
 
-    def __init__(self, script: "Script", kind: CallKind, lines: type[S]) -> None:
+    def __init__(self, script: Script, kind: CallKind, lines: type[S]) -> None:
         self._script = script
         self._kind = kind
         self._lines = lines

@@ -63,7 +63,7 @@ class RunFileLock:
             _closed_at[self._path] = monotonic()
 
 
-_held: "weakref.WeakSet[RunFileLock]" = weakref.WeakSet()
+_held: weakref.WeakSet[RunFileLock] = weakref.WeakSet()
 _closed_at: dict[Path, float] = {}
 
 

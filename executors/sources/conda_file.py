@@ -65,7 +65,7 @@ def _parse_yaml_nodes(text: str) -> yaml.Node | None:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         cause = f"line {line} is not valid YAML: {error.problem}"
         raise InvalidCondaFile(cause, "correct the YAML syntax, and indent with spaces") from None
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         raise InvalidCondaFile(
             "the conda file is not valid YAML", "save the conda file as plain text in UTF-8"
         ) from None

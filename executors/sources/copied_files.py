@@ -284,7 +284,7 @@ class _GitTrackedFiles:
     The list matters only when a file matches an ignore rule, so git often need not run at all.
     """
 
-    def __init__(self, folder: str, outer: "_GitTrackedFiles | None") -> None:
+    def __init__(self, folder: str, outer: _GitTrackedFiles | None) -> None:
         self._folder, self._outer = folder, outer
 
     @cached_property
@@ -410,7 +410,7 @@ def _git_ls_files(folder: str, *options: str) -> list[str] | None:
         return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]
     try:
         done = run_git(folder, "ls-files", "-z", "--cached", *options, seconds=GIT_S)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return None
     except subprocess.TimeoutExpired:
         raise OSError(

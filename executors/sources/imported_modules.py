@@ -61,7 +61,7 @@ def _imports_of(folder: str, path: str, _version: tuple[int, ...]) -> list[str]:
     try:
         with warnings.catch_warnings(action="ignore"):
             nodes: list[ast.AST] = [_parse_up_to_last_import(file.read_bytes())]
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         # The file may be meant for a newer Python.  Assume that it imports the modules beside it.
         return [os.path.join(package, other.stem) for other in file.parent.glob("*.py")]
     modules = []

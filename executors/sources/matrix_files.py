@@ -243,7 +243,7 @@ _searches_for = lru_cache(maxsize=8)(_SearchCache)
 def _inode_and_ctime(files: MatrixFiles, path: str) -> tuple[int, int]:
     try:
         info = os.stat(os.path.join(files.folder, path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return _ABSENT
     return info.st_ino, info.st_ctime_ns
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from time import monotonic
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.log import logger
@@ -41,7 +41,6 @@ Round = Callable[[], float | None]
 """One round of a loop.  It returns the seconds until the next round, or None to end the thread."""
 Wait = Callable[[Callable[[float], bool], float], bool]
 """Waits for some seconds with a function like `Event.wait`.  A fake clock can shorten the wait."""
-Item = TypeVar("Item")
 
 
 def no_thread_text(name: str) -> str:
@@ -92,7 +91,7 @@ class BackgroundRunner:
     def limit_s(self, seconds: float) -> None:
         self._root._limit_s = seconds
 
-    def separate(self, warn: Warn | None = None) -> "BackgroundRunner":
+    def separate(self, warn: Warn | None = None) -> BackgroundRunner:
         """Return a runner with the same settings, for work that ends at another time."""
         runner = BackgroundRunner(warn or self.warn, wait=self._wait, watchdog=self._watchdog)
         runner._root = self._root
@@ -108,7 +107,7 @@ class BackgroundRunner:
         limit_s: float | None = None,
         overlaps: bool = False,
         advice: str = RESTART,
-    ) -> "Loop":
+    ) -> Loop:
         """Run `step` again and again on a thread of its own, with a backoff after an exception.
 
         Args:
@@ -124,7 +123,7 @@ class BackgroundRunner:
             loop.start(after)
         return loop
 
-    def timed(self, name: str, limit_s: float | None = None, advice: str = RESTART) -> "Deadline":
+    def timed(self, name: str, limit_s: float | None = None, advice: str = RESTART) -> Deadline:
         """Return a context manager that shows a warning while its block outlasts the deadline."""
         return Deadline(self, name, limit_s, advice)
 
@@ -393,7 +392,7 @@ class Loop:
         text = None
         try:
             thread.start()
-        except (RuntimeError, MemoryError):
+        except RuntimeError, MemoryError:
             text = no_thread_text(self._name)
         else:
             self._thread = thread
@@ -467,7 +466,7 @@ class Loop:
         self._done.notify_all()
 
 
-class WorkQueue(Generic[Item]):
+class WorkQueue[Item]:
     """Passes items to a handler on a supervised thread, in order and in batches.
 
     If the handler raises, it gets the same items again.  The queue is thread-safe, and unbounded.

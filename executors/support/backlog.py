@@ -2,14 +2,11 @@
 
 from collections.abc import Callable
 from threading import Condition, Thread, current_thread
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
 
 IDLE_S = 1.0
 
 
-class BackgroundQueue(Generic[Item]):
+class BackgroundQueue[Item]:
     """A bounded, thread-safe queue whose background thread passes the items to a handler, in order.
     Adding an item never blocks.
 

@@ -78,7 +78,7 @@ def _timedelta_from_seconds(value: object) -> timedelta | None:
         return None
     try:
         return timedelta(seconds=value)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         # The number is too large for a timedelta, or is NaN.
         return None
 

@@ -4,7 +4,7 @@ import re
 from typing import AnyStr, cast
 
 
-def lazy_pattern(pattern: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
+def lazy_pattern[AnyStr: (bytes, str)](pattern: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
     """Return what `re.compile` would, but compile it only when it is first used.
 
     The result is a stand-in with the pattern's methods.  Functions such as `re.sub` do not accept

@@ -49,7 +49,7 @@ def import_paths(code):
 def present_parts(path):
     try:
         return interface.parts(resolve_name(path))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return {}
 
 

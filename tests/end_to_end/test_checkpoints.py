@@ -47,7 +47,7 @@ def saved_step(project):
     folders = re.findall(r"copied its checkpoints to (\S+)", project.said())
     try:
         return int(Path(project.folder, folders[-1], "ckpt/step").read_text())
-    except (IndexError, FileNotFoundError):
+    except IndexError, FileNotFoundError:
         return 0
 
 

@@ -184,7 +184,7 @@ def _print_unready_nodes(status: RunStatus, options: Options, output: Output) ->
 
 
 def progress_printer(
-    options: Options, output: Output, files: "RunFiles | None" = None
+    options: Options, output: Output, files: RunFiles | None = None
 ) -> Callable[[RunEvent], None]:
     """Return a callback that prints notable events on stderr while a subcommand waits.
 

@@ -140,7 +140,7 @@ def _make_detached_start(
     loaded: LoadedShape,
     options: Options,
     output: Output,
-    caller: "_DetachedStartTerminal",
+    caller: _DetachedStartTerminal,
 ) -> DetachedStart:
     """Build the object that starts a background run with these command-line options."""
     mode = start_mode_from_options(options)

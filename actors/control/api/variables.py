@@ -22,7 +22,7 @@ class Variables(Struct, frozen=True):
         return f"Variables({len(self.digests)})"
 
     @classmethod
-    def from_environment(cls) -> "Variables":
+    def from_environment(cls) -> Variables:
         """Hash every environment variable of this process.
 
         All are included, because the client does not know which ones the shape file uses.

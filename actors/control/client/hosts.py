@@ -303,7 +303,7 @@ def live_status(run: Connection) -> RunStatus | None:
     """Return the run's status, or None if no reconciler runs."""
     try:
         return run.ask(protocol.Status(details=False), RunStatus)
-    except (NoAnswer, RequestRefused):
+    except NoAnswer, RequestRefused:
         if run.folder.pid() is not None:
             raise
         return None

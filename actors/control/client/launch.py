@@ -10,7 +10,6 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -27,10 +26,8 @@ _QUOTE_PREFIX, _YES = b"\0", b"y"
 to the process that launched it, and the reply that accepts the quote.
 """
 
-T = TypeVar("T")
 
-
-def run_subcommand_for_report(arguments: Sequence[str], kind: type[T]) -> T:
+def run_subcommand_for_report[T](arguments: Sequence[str], kind: type[T]) -> T:
     """Run a subcommand in a subprocess, and return its JSON report.  Raises ControlError."""
     command = [*PROGRAM, arguments[0], "--json", *arguments[1:]]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)

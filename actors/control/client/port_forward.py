@@ -107,7 +107,7 @@ class Forward:
             client.setblocking(True)
             self._clients.add(client)
             start_daemon_thread(self._serve_connection, client)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             # The client disconnected before it was accepted.
             pass
         except (OSError, RuntimeError) as error:

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 LAST_LINES = 10
 FOLLOW_INTERVAL_S = 0.1
 _MINOR_EVENT_KINDS = {"stage", "destroyed", "diverged", "result"}
-
-T = TypeVar("T")
 
 
 class RunSource(Protocol):
@@ -86,7 +84,7 @@ class RunReader:
         self.source = source
 
     @cached_property
-    def _metrics_reader(self) -> "JobMetricsReader":
+    def _metrics_reader(self) -> JobMetricsReader:
         from cluster_reconciler.actors.control.run_dir import summaries  # noqa: PLC0415  # slow
 
         return summaries.JobMetricsReader()
@@ -323,7 +321,7 @@ class RunReader:
             else iter(shown)
         )
 
-    def _poll_until_run_ends(
+    def _poll_until_run_ends[T](
         self, past: Iterable[T], read: Callable[[], Iterable[T]]
     ) -> Iterator[T | None]:
         """Yield the `past` items, and then new ones from `read()` until the run has ended.
@@ -338,7 +336,7 @@ class RunReader:
         yield from read()
 
 
-def _sleep_between_polls(items: Iterable[T | None], idle: Callable[[], None]) -> Iterator[T]:
+def _sleep_between_polls[T](items: Iterable[T | None], idle: Callable[[], None]) -> Iterator[T]:
     """Yield the items, but call `idle` and sleep in place of each None."""
     for item in items:
         if item is None:
@@ -408,5 +406,5 @@ def _node_and_group_names(event: RunEvent) -> set[str]:
     return set(nodes).union(*(_names_selecting_group(node.rpartition("-")[0]) for node in nodes))
 
 
-def _tail(items: Iterable[T], count: int | None) -> Iterable[T]:
+def _tail[T](items: Iterable[T], count: int | None) -> Iterable[T]:
     return items if count is None else deque(items, max(0, min(count, sys.maxsize)))

@@ -139,7 +139,7 @@ class RemoteRun(Struct, frozen=True):
                 replace(self, host_id=host_id, is_open=True, saved_at=time.time()).save()
             yield
 
-    def mark_finished_if(self, is_over: Callable[["RemoteRun"], bool]) -> None:
+    def mark_finished_if(self, is_over: Callable[[RemoteRun], bool]) -> None:
         """Reload this remote run's record from disk, and save it as finished if `is_over(record)`
         returns true.
 

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, Union
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -30,7 +30,7 @@ from cluster_reconciler.messages.codes import WaitKind
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
 
-RunFiles: TypeAlias = Union[RunFolder, "RecordedSource"]
+type RunFiles = RunFolder | RecordedSource
 """What a run has on disk: a folder in the state directory, or only the records of its jobs."""
 
 

@@ -43,7 +43,7 @@ class _TolerantHasher(StableHasher):
     def _hash_via_reduce(self, value: Any) -> None:
         try:
             super()._hash_via_reduce(value)
-        except (TypeError, PicklingError, RuntimeError):
+        except TypeError, PicklingError, RuntimeError:
             self._hash_bytes("unpicklable", type(value).__qualname__.encode())
 
 

@@ -72,7 +72,7 @@ def fingerprint_fresh_import(
             f"the check for changed module variables timed out after {TIMEOUT_S} s while "
             "importing the script's modules in a subprocess"
         ) from None
-    except (OSError, EOFError, ValueError):
+    except OSError, EOFError, ValueError:
         raise NoFreshImport(
             "the check for changed module variables failed: the subprocess that imports the "
             "script's modules returned no result"

@@ -151,7 +151,7 @@ def _may_mutate_objects(code: CodeType) -> bool:
 def _parse_or_empty(source: str | bytes) -> ast.Module:
     try:
         return ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return ast.parse("")
 
 

@@ -25,7 +25,7 @@ class ApplyPreview(Struct, frozen=True):
     disturbed: frozenset[str]
     """The nodes that the plan stops or starts again."""
 
-    def approval_covers(self, later: "ApplyPreview") -> bool:
+    def approval_covers(self, later: ApplyPreview) -> bool:
         """Return whether the user's approval of this plan also holds for the recomputed plan
         `later`.  Prices are not compared.
         """

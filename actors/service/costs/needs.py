@@ -124,7 +124,7 @@ class MachineNeed(Struct, frozen=True):
         """Return the total hourly price of the group's existing machines that will stay in use."""
         return sum(filter(None, self.kept))
 
-    def has_looser_limits_than(self, old: "MachineNeed | None") -> bool:
+    def has_looser_limits_than(self, old: MachineNeed | None) -> bool:
         """Return whether this provider of a group's list may rent machines sooner, or more
         machines, than before an edit (`old`).  A newly listed provider counts too.
         """
@@ -140,7 +140,7 @@ class MachineNeed(Struct, frozen=True):
             or (self.group.parallel or inf) > (old.group.parallel or inf)
         )
 
-    def rents_more_than(self, old: "MachineNeed | None") -> bool:
+    def rents_more_than(self, old: MachineNeed | None) -> bool:
         """Return whether the group needs additional or different machines after an edit."""
         if not self.waiting:
             return False

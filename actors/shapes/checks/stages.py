@@ -3,14 +3,11 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
-from typing import TypeVar
 
 from cluster_reconciler.messages import RunNodeGroupSpec
 
-K = TypeVar("K")
 
-
-def dependency_depths(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
+def dependency_depths[K](groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
     """Number the groups by their depth in the `after` dependencies.
 
     A group that waits for nothing gets 0, a group that waits only for such groups gets 1, and so

@@ -102,7 +102,9 @@ def compares_all_trials(name: object, rows: Rows, prune: Prune) -> bool:
         with suppress(*_DAMAGE):
             for group in record["files"][record["file"]]["shape"]["groups"]:
                 # More `samples` only append rows.
-                is_same = group["group_id"] == name and all(map(eq, group["matrix"], rows))
+                is_same = group["group_id"] == name and all(
+                    map(eq, group["matrix"], rows, strict=False)
+                )
                 if is_same and msgspec.convert(group["boot"]["lifecycle"]["prune"], Prune) == prune:
                     return True
     return False

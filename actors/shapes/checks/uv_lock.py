@@ -75,7 +75,7 @@ def outdated_packages(
             names &= {
                 *_unmet_requirements(project, lock, _assumed_lock_settings(project, settings))
             }
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         # We cannot interpret the files, but uv accepts more syntax than we do.  Leave it to uv to
         # report any real error.
         return None

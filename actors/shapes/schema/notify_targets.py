@@ -70,7 +70,7 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
         """Return whether the URL or command was replaced by a digest to keep it secret."""
         return (self.url or self.command).startswith(MASK)
 
-    def redacted_copy(self) -> "NotifyTarget":
+    def redacted_copy(self) -> NotifyTarget:
         """Return a copy that is safe to store or show: text with a URL is replaced by a digest."""
         return replace(self, url=_mask_if_url(self.url), command=_mask_if_url(self.command))
 

@@ -33,7 +33,7 @@ class ExecSettings(Struct, frozen=True):
     """
 
     @classmethod
-    def of(cls, spec: Spec | None) -> "ExecSettings":
+    def of(cls, spec: Spec | None) -> ExecSettings:
         """Return the environment variables and shell that `exec` should use on the node with this
         `spec`.
 

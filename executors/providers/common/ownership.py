@@ -68,7 +68,7 @@ class Ownership:
             run, attempt = RunId(int(tags[RUN])), NodeAttemptId(int(tags[ATTEMPT]))
             identity = AttemptIdentity(run, LogicalNodeId(tags[NODE]), attempt)
             return identity if tags[OWNER] == self.owner else None
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
     def file_of_run(self, run_id: RunId, name: str) -> Path:

@@ -318,7 +318,7 @@ def are_same_folders(ours: str, theirs: str) -> bool:
                 _has_same_content_and_mode(f"{ours}/{name}", f"{theirs}/{name}") for name in names
             )
         )
-    except (PermissionError, NotADirectoryError):
+    except PermissionError, NotADirectoryError:
         return False
 
 

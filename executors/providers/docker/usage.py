@@ -41,7 +41,7 @@ class ContainerUsageMeter:
         try:
             with self._engine.stream(request, ANSWER_S, reuse=True) as response:
                 stats = json.loads(response.read())
-        except (ProviderError, OSError, HTTPException, ValueError):
+        except ProviderError, OSError, HTTPException, ValueError:
             return None
         # Allow for missing statistics.  A stopped container has none, and neither does a rootless
         # engine without cgroups.

@@ -450,7 +450,7 @@ class Ec2Machines:
             price, extras = (
                 float(_instance_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS)
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None, None
         # Validate the prices, because anybody in the account can edit a tag.
         if not 0 <= extras <= price < math.inf:

@@ -129,7 +129,7 @@ def _merge_kubeconfigs(files: list[str]) -> tuple[str, dict[str, Any], dict[str,
             raise _user_error(
                 f"{file} cannot be read: {error.strerror}", "check KUBECONFIG"
             ) from None
-        except (yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError):
+        except yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError:
             raise _user_error(
                 f"{file} is not a valid kubeconfig",
                 "run `kubectl config view` to see what is wrong with the kubeconfig",
@@ -171,7 +171,7 @@ def _kuberc_overrides() -> tuple[list[str], list[str]]:
             ]
         except OSError:
             continue
-        except (yaml.YAMLError, TypeError, ValueError):
+        except yaml.YAMLError, TypeError, ValueError:
             # Leave it to kubectl to report the invalid kuberc.
             return [], []
     kept = [{k: v for k, v in document.items() if k not in _PREFERENCES} for document in parts]

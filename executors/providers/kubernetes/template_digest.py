@@ -30,7 +30,7 @@ def template_digest(text: str) -> str | None:
             container["name"]: _result_affecting_settings(container, volumes)
             for container in containers
         }
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return None
     parts = {name: own for name, own in parts.items() if own}
     return sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16] if parts else ""

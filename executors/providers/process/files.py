@@ -49,7 +49,7 @@ def is_folder(path: Path) -> bool:
     """Return whether the path is a real folder, and not a symbolic link to one."""
     try:
         return stat.S_ISDIR(os.lstat(path).st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 
@@ -72,7 +72,7 @@ def remove_tree(path: Path, *, is_large: bool = False) -> bool:
         shutil.rmtree(path)
     except FileNotFoundError:
         pass
-    except (OSError, RecursionError):
+    except OSError, RecursionError:
         if not path.is_symlink():
             _force_remove(path)
     return not os.path.lexists(path)

@@ -98,7 +98,7 @@ class ForkServer:
         self._process.wait()
 
 
-def await_fork(connection: socket.socket) -> "ForkedProcess":
+def await_fork(connection: socket.socket) -> ForkedProcess:
     """Wait for the first message from a newly forked supervisor process, and return a handle for
     that process.
 

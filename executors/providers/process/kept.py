@@ -11,7 +11,6 @@ import socket
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -36,8 +35,6 @@ START_FILE = "start.json"
 LISTEN_SECONDS = 10.0
 """The seconds to wait for a node's newly started supervisor (keeper) to open its socket."""
 
-T = TypeVar("T")
-
 
 class StartSettings(Struct, frozen=True):
     """The settings that a local node was started with, such as its address and `stop_time`.  They
@@ -50,7 +47,7 @@ class StartSettings(Struct, frozen=True):
     life: int | None = None
 
     @classmethod
-    def of(cls, spec: Spec, boot_digest: str, address: str) -> "StartSettings":
+    def of(cls, spec: Spec, boot_digest: str, address: str) -> StartSettings:
         """Extract from a node's spec what a later reconciler needs to take the node over.  The
         whole spec cannot be stored, because it has secrets.
         """
@@ -80,7 +77,7 @@ class KeeperStartRecord(Struct, frozen=True):
             return False
         try:
             fields = Path(f"/proc/{self.process.pid}/stat").read_bytes().rpartition(b")")[2].split()
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             return False
         return bool(fields) and fields[0] not in b"ZX" and int(fields[19]) == self.process.started
 
@@ -241,7 +238,7 @@ def _connect_keeper_socket(folder: Path) -> socket.socket | None:
         return None
 
 
-def _read_json_file(path: Path | str, kind: type[T]) -> T | None:
+def _read_json_file[T](path: Path | str, kind: type[T]) -> T | None:
     """Decode a JSON file as the type `kind`, or return None if it is unreadable or invalid.
 
     Raises OSError if this process has run out of descriptors or memory.
@@ -252,5 +249,5 @@ def _read_json_file(path: Path | str, kind: type[T]) -> T | None:
         if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
             raise
         return None
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None

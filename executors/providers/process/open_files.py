@@ -48,7 +48,7 @@ class OpenFileBudget:
         while 0 <= soft < RAISED_LIMIT and soft <= wanted:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            except (ValueError, OSError):
+            except ValueError, OSError:
                 # Try a lower limit, because the real maximum on macOS can be below `hard`.
                 wanted = wanted * 3 // 4
             else:

@@ -84,7 +84,7 @@ def is_this_machine(name: str, recorded: HardwareIdentity) -> bool:
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:
-        return any(map(str.__eq__, name.rsplit(" ", 1), own_name.rsplit(" ", 1)))
+        return any(map(str.__eq__, name.rsplit(" ", 1), own_name.rsplit(" ", 1), strict=False))
     return name in {"", own_name} and not (recorded.shares_folder and recorded.address and address)
 
 

@@ -9,9 +9,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent import futures
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class WaitingClock:
@@ -54,7 +51,7 @@ def wait_for_event(event: threading.Event, seconds: float) -> bool:
     return wait_with(event.wait, seconds)
 
 
-def wait_for_future(future: futures.Future[T], seconds: float) -> bool:
+def wait_for_future[T](future: futures.Future[T], seconds: float) -> bool:
     """Wait for at most `seconds`, and return whether the future is done."""
     return wait_with(lambda timeout: bool(futures.wait([future], timeout).done), seconds)
 

@@ -5,13 +5,10 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import TypeVar
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event
-
-T = TypeVar("T")
 
 MARGIN = 1.02
 """The factor by which API calls are spaced further apart than the rate limit requires, because
@@ -132,7 +129,7 @@ class BurstRateLimit:
         self._used_until = max(self._used_until, monotonic()) + calls * self._seconds
 
 
-def run_in_background(name: str, call: Callable[[], T]) -> Future[T]:
+def run_in_background[T](name: str, call: Callable[[], T]) -> Future[T]:
     """Run the call on a new daemon thread, and return a future for its result."""
     answer: Future[T] = Future()
 

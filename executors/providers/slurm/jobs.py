@@ -161,7 +161,7 @@ class Job(NamedTuple):
         # plug-in might have added text around them.
         try:
             tags, end = json.JSONDecoder().raw_decode(comment, comment.index("{"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             tags, end = {}, 0
         return cls._make((*fields, tags, comment[end:].partition(NOTE)[2]))
 

@@ -142,7 +142,7 @@ class Requirements(Struct, frozen=True):
     is_spot: bool
     max_price: float
     conditions: tuple[OfferRequirement, ...]
-    others: tuple["Requirements", ...] = ()
+    others: tuple[Requirements, ...] = ()
     """The extra Vast.ai searches to run when the group accepts several kinds of GPU, and one search
     cannot cover them all.
     """

@@ -113,7 +113,7 @@ def test_closing_a_cluster_during_concurrent_updates_leaves_no_machine():
             for generation in itertools.count(2):
                 try:
                     cluster.update_desired(nodes(generation % 5, generation))
-                except (ShapeRefused, ClusterClosed):  # The close may be over between two.
+                except ShapeRefused, ClusterClosed:  # The close may be over between two.
                     return
 
         updating = threading.Thread(target=update)

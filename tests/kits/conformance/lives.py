@@ -25,7 +25,7 @@ from tests.kits.conformance import cloud
 class Disk:
     files: dict = field(default_factory=dict)
     links: dict = field(default_factory=dict)
-    latest: "Life | None" = None
+    latest: Life | None = None
     fence: int = 0
     is_fetching: bool = False
 

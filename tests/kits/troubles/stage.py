@@ -153,7 +153,7 @@ class Stage:
 def _is_locked(file, lock):
     try:
         lock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return True
     return False
 

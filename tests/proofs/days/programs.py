@@ -79,7 +79,7 @@ class Program(Fork):
             self._ours.send((function, arguments))
             assert self._ours.poll(DEADLINE_S), f"no answer to {function.__name__} from {self}"
             error, answer = self._ours.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return None
         assert not error, f"{function.__name__} has raised {error} in {self}"
         return answer
@@ -89,7 +89,7 @@ class Program(Fork):
             threading.Thread(target=self._answer, args=[cluster], daemon=True).start()
             try:
                 cluster.wait_finished()
-            except (JobsFailed, ClusterClosed):
+            except JobsFailed, ClusterClosed:
                 return 5
         return 0
 

@@ -132,7 +132,7 @@ def _shown(before, after):
 def _unparsed(node):
     try:
         return ast.unparse(node)
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return ""
 
 

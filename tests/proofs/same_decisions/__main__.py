@@ -61,7 +61,7 @@ def first_difference(ours, theirs):
     reports = [gzip.decompress(path.read_bytes()).decode().split("\n") for path in (ours, theirs)]
     for our, their in zip_longest(*reports, fillvalue="nothing more"):
         if our != their:
-            at = sum(takewhile(bool, map(eq, our, their)))
+            at = sum(takewhile(bool, map(eq, our, their, strict=False)))
             shown = slice(max(0, at - CONTEXT), at + CONTEXT)
             place = our.partition(": ")[0]
             return f"life {ours.stem}, {place}:\n  now:    {our[shown]}\n  before: {their[shown]}"

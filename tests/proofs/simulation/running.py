@@ -174,7 +174,7 @@ class TraceDigest:
         for message, handled in self._handled:
             try:
                 said = _encode(message)
-            except (TypeError, ValueError):  # Nonsense; its text can be encoded.
+            except TypeError, ValueError:  # Nonsense; its text can be encoded.
                 said = repr(message).encode("utf-8", "backslashreplace")
             digest.update(_encode((type(message).__name__, build_trace_line(said, handled))))
         return digest.hexdigest()

@@ -157,7 +157,7 @@ class ExecCommandRunner:
         try:
             self._shell = ContainerShell(connection, exec_id, str, math.inf)
             self.ask(exec_scripts.install_cleanup_script(self._key))
-        except (ConnectionError, Ended):
+        except ConnectionError, Ended:
             raise ProviderError(
                 "cannot connect to the node, because the node's command is being stopped",
                 advice="try again",

@@ -29,7 +29,7 @@ POLL_S = 0.2
 @contextmanager
 def open_bulk_connection(
     link: Link, request: Message, cancelled: threading.Event
-) -> Iterator["BulkConnection"]:
+) -> Iterator[BulkConnection]:
     """Open and yield an extra connection to a machine, for one large transfer.
 
     A new copy of our remote helper program serves `request` on it.  The machine's state folder

@@ -106,7 +106,7 @@ def _relay_over_new_connection(
                 turn = client.read_input()
     except (AgentFailed, BadStream) as error:
         client.fail(str(error))
-    except (Ended, Fault, ProviderError, OSError):
+    except Ended, Fault, ProviderError, OSError:
         # If the new connection (`bulk`) never opened, `instead()` uses the existing one.  The user
         # can then still copy files from a host that refuses new logins.
         if bulk is None:

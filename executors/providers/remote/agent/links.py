@@ -5,7 +5,7 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster_reconciler.executors.machines import Address, SshAddress
 from cluster_reconciler.executors.outages import HostLogin
@@ -25,7 +25,6 @@ from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.executors.support.causes import CauseTracker
 from cluster_reconciler.messages import AttemptIdentity, Disposition
 
-T = TypeVar("T")
 UnreadSink = Callable[[AttemptIdentity, str, int, str], None]
 """A callback that gets an output line's attempt, stream, number and text.  It must not block."""
 
@@ -43,7 +42,7 @@ class _LastingThreadPool(ThreadPoolExecutor):
     Python shuts all pools down at that point, but a cluster may yet have to reach its machines.
     """
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:  # noqa: ANN401
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:  # noqa: ANN401
         if threading.main_thread().is_alive():
             return super().submit(fn, *args, **kwargs)
         result: Future[T] = Future()
@@ -100,7 +99,7 @@ class LinkPool:
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the connections' event loop thread, and return its result.  The first
         call starts that thread.
         """

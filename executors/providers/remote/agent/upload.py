@@ -12,7 +12,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
@@ -33,8 +32,6 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.sources.fingerprints import SETTLED_NS
 from cluster_reconciler.executors.support.synced import sync_files
-
-T = TypeVar("T")
 
 INLINE_BYTES_MAX, RELAYED_INLINE_BYTES_MAX = 8 * 10**6, 512 * 1024
 """The most bytes of files to upload over a machine's main connection, and over one that a scheduler
@@ -97,7 +94,7 @@ class Uploader:
         name: str,
         tags: Mapping[str, str],
         show: Callable[[Wait, bool], None],
-        shared: "SharedCodeUploads | None" = None,
+        shared: SharedCodeUploads | None = None,
     ) -> None:
         """Create an uploader.  `show` is called with the status to display, and with whether the
         upload has advanced since the last call.
@@ -209,7 +206,7 @@ class _UploadQueue:
         self.turn = asyncio.Lock()
         self.first: _Upload | None = None
 
-    async def run(self, upload: "_Upload") -> None:
+    async def run(self, upload: _Upload) -> None:
         """Run one upload, and let the uploads that wait behind it see its progress.
 
         They find it in `self.first`.  Uploads run one at a time, so the caller must hold the lock
@@ -238,7 +235,7 @@ class SharedCodeUploads:
         self._sent: dict[str, set[str]] = {}
         """The code versions already on the shared disk, by run."""
 
-    async def upload_if_first(self, run: str, version: str, upload: "_Upload") -> bool:
+    async def upload_if_first(self, run: str, version: str, upload: _Upload) -> bool:
         """Run `upload` and return True, if this process has not yet put this `version` of the run's
         code on the shared disk.  Otherwise do nothing and return False.
 
@@ -425,7 +422,7 @@ def _read_file_or_abort(
         raise _Unreadable(error) from error
 
 
-async def _run_in_thread(work: Callable[[threading.Event], T]) -> T:
+async def _run_in_thread[T](work: Callable[[threading.Event], T]) -> T:
     """Run `work` on a new thread and return its result.
 
     `work` gets an event that is set when the caller stops waiting.  An upload may take hours, so it

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from cluster_reconciler.executors.providers.remote.machines.shared_disk import S
 from cluster_reconciler.executors.providers.remote.pacing import run_in_background
 from cluster_reconciler.messages import AttemptIdentity, EndCause, LeaseFacts, LifeEnd
 from cluster_reconciler.messages.lives import ANY_LIFE
-
-T = TypeVar("T")
 
 STATUS_TIMEOUT_S = 15.0
 """The seconds for which `status` waits for the scheduler, and then again for the shared disk."""
@@ -153,7 +151,7 @@ class SchedulerResultReader:
         return LifeEnd(ANY_LIFE, EndCause.LOST, self._records.why_stopped(entry))
 
 
-def _result_or_timeout(answer: Future[T]) -> T:
+def _result_or_timeout[T](answer: Future[T]) -> T:
     """Wait for the answer to a query of the jobs' status, or raise ProviderError on a timeout."""
     if not wait_for_future(answer, STATUS_TIMEOUT_S):
         raise ProviderError(

@@ -386,7 +386,7 @@ class LoginHost:
         self._thread.start()
 
     @staticmethod
-    def acquire(login: LoginHostSettings) -> "LoginHost":
+    def acquire(login: LoginHostSettings) -> LoginHost:
         """Return the shared instance for this login.  Release it with `release`.
 
         Raises ProviderError if SSH is not installed.

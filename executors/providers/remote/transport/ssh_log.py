@@ -136,7 +136,7 @@ class _SshLog:
         match = re.search(pattern, self.text, re.MULTILINE)
         return match[match.lastindex or 0][:300] if match else ""
 
-    def without_debug(self) -> "_SshLog":
+    def without_debug(self) -> _SshLog:
         """Return the `ssh` log without its debug lines.
 
         Use this to examine the failure of a jump host.  The debug lines would mislead, since they
