@@ -257,7 +257,7 @@ def missing_takeover_members(provider: object) -> list[str]:
     is_meant = any(getattr(provider, name, None) for name in (*members, "finishes_jobs"))
     if not is_meant or Capabilities.of(provider).takeover is not None:
         return []
-    # Ignore `__getattr__`, as the check of a protocol does since Python 3.12.
+    # Ignore `__getattr__`, as the check of a protocol does.
     return [name for name in members if inspect.getattr_static(provider, name, None) is None]
 
 

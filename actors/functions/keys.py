@@ -261,7 +261,7 @@ class StableHasher:
             # Do not hash a dataclass's generated docstring.  It may contain the memory address of a
             # default value, which differs between processes.
             del own["__doc__"]
-        # From Python 3.14 on, annotations are evaluated when they are read, which can fail.
+        # Annotations are evaluated when they are read, which can fail.
         with suppress(NameError):
             own["__annotations__"] = inspect.get_annotations(kind)
         # Hash an enum's values too, because a member may pickle as its name alone.

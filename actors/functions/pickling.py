@@ -40,7 +40,7 @@ def _reduce_cached_function(cached: Any) -> Any:
 
 
 def _reduce_cached_property(cached: Any) -> Any:
-    """Send a `cached_property` without the lock that it has in Python 3.11."""
+    """Send a `cached_property` as its function and name.  The keys of calls depend on this form."""
     return functools.cached_property, (cached.func,), {"attrname": cached.attrname}
 
 

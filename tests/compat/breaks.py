@@ -15,6 +15,7 @@ class Break(NamedTuple):
 
 
 BREAKS = [
+    Break("Python 3.11 to 3.13 are not supported.", "docs/upgrading.md#python-314-or-later"),
     Break(
         "Jobs outlive their reconciler and its terminal, unless `unattended` has a time.",
         "docs/upgrading.md#jobs-finish-by-default",

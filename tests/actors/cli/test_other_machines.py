@@ -1,7 +1,6 @@
 """Everything but local nodes works without the calls that only Linux has; and what newer Pythons do."""
 
 import select
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -78,7 +77,7 @@ def test_a_terminal_that_cannot_be_polled_is_not_treated_as_closed(monkeypatch, 
 def test_the_no_color_flag_removes_colours_from_help(monkeypatch, capsys, verb):
     monkeypatch.setenv("PYTHON_COLORS", "1")
     main([*verb, "--help"])
-    assert ("\x1b" in capsys.readouterr().out) == (sys.version_info >= (3, 14))
+    assert "\x1b" in capsys.readouterr().out
 
     main([*verb, "--help", "--no-color"])
 

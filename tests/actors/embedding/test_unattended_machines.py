@@ -23,16 +23,6 @@ shape = ClusterShape(groups=[Group("w", command="serve", provider="memory")])
 cluster = Cluster.start(shape, providers=[provider], **OPTIONS)
 cluster.wait_converged(100)
 """
-NO_THREADS_AT_EXIT = """
-from cluster_reconciler.executors.support.log import logger
-
-def refuse(_thread):  # as Python 3.12 does
-    raise RuntimeError("can't create new thread at interpreter shutdown")
-
-atexit.register(lambda: logger.complete(100) and setattr(threading.Thread, "start", refuse))
-"""
-
-
 FORK = """
 if os.fork() == 0:
     sys.exit()
@@ -70,7 +60,6 @@ def run_program(folder, end, options="{}", state=None):
         ("atexit.register(cluster.close, drain=False)", False, False),
         ("cluster.drain()", False, True),
         (FORK, False, False),
-        (NO_THREADS_AT_EXIT, True, False),
         ("loguru.logger.add(lambda _: threading.Event().wait(), level='WARNING')", False, True),
     ],
 )
