@@ -135,6 +135,30 @@ def test_one_script_runs_on_each_kind_and_its_second_start_repeats_no_success(tu
     assert json.loads(tune()) == first
 
 
+LAZY = """
+lazy import os
+lazy from rates import rate
+from cluster_reconciler import ClusterExecutor
+
+def train():
+    return rate(), os.urandom(4).hex()
+
+with ClusterExecutor(name="tune", resume=True) as pool:
+    print(*pool.submit(train).result())
+"""
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs `lazy import`")
+def test_a_call_that_uses_lazy_imports_is_reused_until_such_a_module_is_edited(user):
+    Path("rates.py").write_text("def rate(): return 1")
+    first = output_of(LAZY)
+    assert first.startswith("1 ") and output_of(LAZY) == first
+
+    Path("rates.py").write_text("def rate(): return 20")
+
+    assert output_of(LAZY).startswith("20 ")
+
+
 def test_a_killed_script_gets_its_finished_calls_back_and_attaches_to_the_others(user):
     for kill in range(2):
         let_finish(kill)
