@@ -24,6 +24,7 @@ from pathlib import Path
 import cluster_reconciler
 from cluster_reconciler.executors.providers.common import keeper_program
 from tests.kits.forks import client
+from tests.kits.pidfd import pidfd_open
 
 NOT_PRELOADED = (
     # Importing these has an effect, or reads the variables of the process.
@@ -59,7 +60,7 @@ def serve(requests):
                 requests.close()
                 return json.loads(data), files
             answers, *others = files
-            children[os.pidfd_open(pid)] = pid, answers
+            children[pidfd_open(pid)] = pid, answers
             for file in others:
                 os.close(file)
 

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
     fork_server_program,
     keeper_program,
 )
+from tests.kits.pidfd import pidfd_open
 from tests.kits.waiting import DEADLINE_S
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -67,7 +68,7 @@ class Process:
     def wait(self):
         """Wait for the exit without polling, which would take a good part of a seed's time."""
         if self.code is None:
-            with open(os.pidfd_open(self.pid), "rb") as handle:
+            with open(pidfd_open(self.pid), "rb") as handle:
                 select.select([handle], [], [], DEADLINE_S)
         assert self.has_ended(), f"it does not end: {self}"
         return self.code
