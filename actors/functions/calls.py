@@ -223,6 +223,10 @@ class CallPacker:
         except Exception as error:
             culprit = _unpicklable_part(name, args, kwargs)
             remedy = "create such objects inside the function"
+            if isinstance(error, ImportError):
+                remedy = "replace the `lazy import` by an import inside the function"
+            elif isinstance(error, NameError):
+                remedy = "if an annotation has that name, put the annotation in quotes"
             raise NotPicklable(f"{culprit} cannot be pickled: {error}; {remedy}") from error
         hasher = StableHasher(pickler)
         digest = _hash_or_record_failure(hasher, call)

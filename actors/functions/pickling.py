@@ -6,7 +6,6 @@ import functools
 import gc
 import marshal
 import pickle
-import types
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
@@ -22,12 +21,12 @@ from cluster_reconciler.actors.functions.generators import (
     reduce_global_generator,
 )
 from cluster_reconciler.actors.functions.keys import globals_and_imports
+from cluster_reconciler.actors.functions.lazy_imports import resolve_lazy_imports_of
 
 LARGE = 2**20
 """The number of bytes from which a piece of a pickle is worth sharing between calls."""
 ITEMS_MAX = 50
 """The most items of an object in a call that are each tried as a shared part."""
-_LAZY_IMPORT = getattr(types, "LazyImportType", ())  # Python 3.14 has no lazy imports.
 
 
 def _reduce_cached_function(cached: Any) -> Any:
@@ -44,17 +43,6 @@ def _reduce_cached_function(cached: Any) -> Any:
 def _reduce_cached_property(cached: Any) -> Any:
     """Send a `cached_property` as its function and name.  The keys of calls depend on this form."""
     return functools.cached_property, (cached.func,), {"attrname": cached.attrname}
-
-
-def _import_lazy(function: FunctionType) -> bool:
-    """Carry out the pending `lazy import`s that the function uses, which cannot be pickled.  Return
-    whether there were any.
-    """
-    scope, (names, _) = function.__globals__, globals_and_imports(function.__code__)
-    pending = sorted(name for name in names if issubclass(type(scope.get(name)), _LAZY_IMPORT))
-    for name in pending:
-        scope[name] = scope[name].resolve()
-    return bool(pending)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -88,7 +76,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if is_random_generator(value):
             self.generators.append(value)
         reduced = super().reducer_override(value)
-        if type(value) is FunctionType and reduced is not NotImplemented and _import_lazy(value):
+        # Only the first answer tells that a function is sent with its code and globals.
+        if type(value) is FunctionType and reduced is not NotImplemented:
+            resolve_lazy_imports_of(value)
             reduced = super().reducer_override(value)
         if issubclass(type(value), ModuleType):
             self.modules.add(value.__name__)

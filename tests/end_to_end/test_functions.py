@@ -136,12 +136,14 @@ def test_one_script_runs_on_each_kind_and_its_second_start_repeats_no_success(tu
 
 
 LAZY = """
-lazy import os
-lazy from rates import rate
+lazy import os, xml.dom.minidom
+import sys, model, rates
 from cluster_reconciler import ClusterExecutor
 
+rates.RATE = int(sys.argv[1])
+
 def train():
-    return rate(), os.urandom(4).hex()
+    return model.fit(), xml.dom.minidom.Node.TEXT_NODE, os.urandom(4).hex()
 
 with ClusterExecutor(name="tune", resume=True) as pool:
     print(*pool.submit(train).result())
@@ -149,14 +151,16 @@ with ClusterExecutor(name="tune", resume=True) as pool:
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="needs `lazy import`")
-def test_a_call_that_uses_lazy_imports_is_reused_until_such_a_module_is_edited(user):
-    Path("rates.py").write_text("def rate(): return 1")
-    first = output_of(LAZY)
-    assert first.startswith("1 ") and output_of(LAZY) == first
+def test_a_call_that_uses_lazy_imports_is_reused_until_such_a_module_changes(user):
+    Path("model.py").write_text("lazy from rates import rate\ndef fit(): return rate()")
+    Path("rates.py").write_text("RATE = 1\ndef rate(): return RATE")
+    first = output_of(LAZY, 2)
+    assert first.startswith("2 3 ") and output_of(LAZY, 2) == first
 
-    Path("rates.py").write_text("def rate(): return 20")
+    assert output_of(LAZY, 5).startswith("5 ")
 
-    assert output_of(LAZY).startswith("20 ")
+    Path("rates.py").write_text("RATE = 1\ndef rate(): return 10 * RATE")
+    assert output_of(LAZY, 5).startswith("50 ")
 
 
 def test_a_killed_script_gets_its_finished_calls_back_and_attaches_to_the_others(user):

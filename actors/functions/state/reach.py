@@ -17,6 +17,7 @@ from typing import Any
 from msgspec import Struct
 
 from cluster_reconciler.actors.functions.keys import globals_and_imports
+from cluster_reconciler.actors.functions.lazy_imports import resolve_lazy_import
 from cluster_reconciler.actors.functions.modules import ModuleSource, modules_of_import
 from cluster_reconciler.actors.functions.pickling import PickleDigestCache
 from cluster_reconciler.executors.node.call import setting_text
@@ -205,6 +206,10 @@ class ReachabilityWalker:
                     self._visit_variable((*owner, name))
 
     def _visit_variable(self, place: Place) -> None:
+        # A module that cannot be imported here has no state that the script could have changed.
+        if len(place) == 2:
+            with suppress(Exception):
+                resolve_lazy_import(vars(sys.modules[place[0]]), place[1])
         value = self._scopes[place[:-1]].get(place[-1])
         is_special = place[-1].startswith("__") and place[-1].endswith("__")
         if is_special and type(value) is not FunctionType:

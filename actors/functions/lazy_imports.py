@@ -1,0 +1,44 @@
+"""Carries out the pending `lazy import`s of Python 3.15 that a call uses.
+
+A pending import cannot be pickled, and hides the module whose state the call may read.
+"""
+
+import sys
+import types
+from collections.abc import Collection
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from cluster_reconciler.actors.functions.keys import globals_and_imports
+
+_PENDING = getattr(types, "LazyImportType", ())
+
+
+def resolve_lazy_import(scope: dict[str, Any], name: str) -> None:
+    """Import the global `name` if it is pending.  Raises whatever the import raises."""
+    if issubclass(type(scope.get(name)), _PENDING):
+        scope[name] = scope[name].resolve()
+
+
+def resolve_lazy_imports_of(function: FunctionType) -> None:
+    """Import the pending modules and submodules that the function names."""
+    scope, (names, _) = function.__globals__, globals_and_imports(function.__code__)
+    for name in sorted(names):
+        resolve_lazy_import(scope, name)
+        if type(scope.get(name)) is ModuleType:
+            _import_pending_submodules(scope[name], _names_in(function.__code__))
+
+
+def _import_pending_submodules(package: ModuleType, names: Collection[str]) -> None:
+    """Finish each `lazy import a.b`, which imports `a.b` only when that attribute is read."""
+    inside = f"{package.__name__}."
+    pending = (path for path in [*getattr(sys, "lazy_modules", ())] if path.startswith(inside))
+    for name in sorted({path.removeprefix(inside).partition(".")[0] for path in pending}):
+        module = getattr(package, name, None) if name in names else None
+        if type(module) is ModuleType and module.__name__ == inside + name:
+            _import_pending_submodules(module, names)
+
+
+def _names_in(code: CodeType) -> set[str]:
+    inner = (_names_in(constant) for constant in code.co_consts if type(constant) is CodeType)
+    return set(code.co_names).union(*inner)
