@@ -1,6 +1,7 @@
 """Creates the built-in or plug-in provider that an entry of a shape file describes."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -111,7 +112,7 @@ def load_plug_in(path: str, request: ProviderRequest) -> Provider:
     parameters = None
     # A compiled plug-in may have no signature to inspect.
     with suppress(TypeError, ValueError):
-        parameters = inspect.signature(make).parameters
+        parameters = inspect.signature(make, annotation_format=Format.STRING).parameters
     is_whole = hasattr(make, "create_lease")
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
     alone = {

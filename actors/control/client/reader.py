@@ -84,7 +84,7 @@ class RunReader:
         self.source = source
 
     @cached_property
-    def _metrics_reader(self) -> JobMetricsReader:
+    def _metrics_reader(self) -> "JobMetricsReader":
         from cluster_reconciler.actors.control.run_dir import summaries  # noqa: PLC0415  # slow
 
         return summaries.JobMetricsReader()
