@@ -112,7 +112,8 @@ def tune(kind, user, tmp_path, request):
         if kind == "slurm":
             alice = stack.enter_context(alice_on(kind, tmp_path))
             alice.write("", "reconciler = 'job'")
-            (alice.folder / "tune.py").write_text(TUNE)
+            text = TUNE.replace("**keys)", "python=sys.executable, **keys)")
+            (alice.folder / "tune.py").write_text(text)
             yield lambda: alice.run(sys.executable, "tune.py", "cluster")
             until(lambda: not alice.machines())
             return

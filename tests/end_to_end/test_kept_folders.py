@@ -104,7 +104,7 @@ def test_a_kept_container_loses_only_the_inputs_that_the_job_has_left_alone(
 def test_a_shared_disk_keeps_the_files_of_a_hydra_job_without_its_inputs(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         alice.write("")
-        text = CALLS.replace("**keys)", "inputs={'data': 'data'}, **keys)")
+        text = CALLS.replace("**keys)", "inputs={'data': 'data'}, python=sys.executable, **keys)")
         write(alice.folder, {"calls.py": text, "data/set": "x"})
 
         alice.run(sys.executable, "calls.py", "cluster", "hydra-job")
