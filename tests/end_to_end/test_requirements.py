@@ -242,6 +242,7 @@ def test_the_stored_error_of_a_build_has_no_secrets(user, monkeypatch):
 
 
 def test_a_program_gives_the_key_to_a_group_and_to_an_executor(user):
+    (user.folder / "bin/python3").symlink_to(os.path.realpath(sys.executable))
     keys = {"command": REPORT, "restart": "never", "outputs": ["seen"]}
     up([Group("w", requirements="requirements.txt", **keys)], name="program").wait()
     # An inherited variable such as PIP_FIND_LINKS would rightly select another environment.

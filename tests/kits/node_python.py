@@ -8,7 +8,6 @@ import os
 import sys
 
 ON_THE_OLDEST = (
-    "end_to_end/controller/test_faults.py",
     "end_to_end/exec/",
     "end_to_end/test_activation.py",
     "end_to_end/test_checkpoint_faults.py",

@@ -108,7 +108,7 @@ def test_an_exception_arrives_with_its_traceback_and_the_log_has_no_argument(tmp
         (lambda: sys.exit(0), errors.CallExited, r"sys.exit\(0\)"),
         (lambda: [threading.Lock()], errors.NotPicklable, "returned value.*lock"),
         (lambda: {}[threading.Lock()], errors.RemoteError, "KeyError"),
-        (lambda: pytest.__version__, errors.MissingModule, "'pytest' on the node"),
+        (lambda: pytest.__version__, errors.MissingModule, "'pytest'.* on the node"),
         (lambda: os.stat("absent"), FileNotFoundError, "'absent'"),
     ],
 )

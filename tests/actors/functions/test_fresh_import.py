@@ -52,7 +52,7 @@ def pack(tmp_path, monkeypatch):
         "NEW.symlink_to(HERE / 'data'); os.link(NEW / 'a', f'{NEW}.a'); SEEN = NEW.resolve()",
         "NEW.touch(); NEW.write_text('own'); SEEN = NEW.rename(f'{NEW}.b').read_text()",
         "os.close(os.open(bytes(NEW), os.O_CREAT)); SEEN = NEW.exists()",
-        "for db in NEW, f'file:{NEW}.db?mode=rwc': sqlite3.connect(db, uri=True).execute('vacuum')",
+        "for db in NEW, f'file:{NEW}.db?mode=rwc': sqlite3.connect(db, uri=True).execute('vacuum').connection.close()",
         "os.rename(tempfile.mkdtemp(), NEW); (NEW / 'a').touch(); shutil.rmtree(NEW); NEW.mkdir()",
         "from os import listdir; SEEN = {'list': listdir, 'connect': sqlite3.connect}",
     ],

@@ -145,7 +145,7 @@ def test_a_new_file_in_a_listed_folder_counts_if_it_is_like_those_that_were_read
         "file.write_text(file.read_text() + '!')",
         "file.read_text(), (HERE / 'part').write_text('new'), os.replace(HERE / 'part', file)",
         "os.system(f'echo more >> {file}')",
-        "file.unlink(), sqlite3.connect(file).execute('create table t(a)').close()",
+        "file.unlink(), sqlite3.connect(file).execute('create table t(a)').connection.close()",
         "os.makedirs(file.parent, exist_ok=True), os.listdir(file.parent), file.unlink()",
     ],
 )
@@ -516,7 +516,10 @@ def fetched(project, name):
         ),
         ("(RUNS / str(n)).mkdir(), [*RUNS.rglob('*.pt')], (RUNS / f'{n}/a.pt').touch()", "mine"),
         ("[(RUNS / f'{other}.pt').exists() for other in range(4)], file.touch()", "3.pt"),
-        ("os.listdir(RUNS), sqlite3.connect(file), os.symlink(file, f'{file}.best')", "3.pt"),
+        (
+            "os.listdir(RUNS), sqlite3.connect(file).close(), os.symlink(file, f'{file}.best')",
+            "3.pt",
+        ),
     ],
 )
 def test_what_other_calls_have_made_is_no_change_and_a_file_of_the_user_is(project, body, added):

@@ -311,10 +311,10 @@ def test_an_editable_finder_wins_over_a_borrowed_package_but_not_over_pythonpath
     for name in "torch", "lab":
         with zipfile.ZipFile(wheel(debian.folder, name, "0.5")) as archive:
             archive.extractall(debian.site)
-    options = "packages=['lab', 'csv'], install_requires=['torch'], "
+    options = "packages=['lab', 'wave'], install_requires=['torch'], "
     options += "entry_points={'console_scripts': ['lab = lab.cli:main']}"
-    debian.write({"setup.py": SETUP.format(options), "csv/__init__.py": "1 / 0"})
-    debian.write({"lab/__init__.py": "", "lab/cli.py": "import csv\ndef main(): print('new')"})
+    debian.write({"setup.py": SETUP.format(options), "wave/__init__.py": "1 / 0"})
+    debian.write({"lab/__init__.py": "", "lab/cli.py": "import wave\ndef main(): print('new')"})
 
     task = debian.build()
 
