@@ -5,11 +5,12 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from cluster_reconciler import Cluster, NotReady, ProcessProvider, connect
+from cluster_reconciler import Cluster, NotReady, connect
 from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.executors.capabilities import PROTOCOLS
 from tests.kits.control.customer import JOB, shop
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -55,7 +56,8 @@ def test_a_background_start_that_times_out_says_what_leaving_would_do(user, shop
 
 
 def test_a_foreground_run_warns_of_a_provider_that_cannot_let_jobs_finish(user, monkeypatch):
-    monkeypatch.delattr(ProcessProvider, "finish_jobs")
+    # Deleting the provider's method would not do, because `isinstance` remembers each class.
+    monkeypatch.setitem(PROTOCOLS, "finishing", type("ImplementedByNone", (), {}))
     (user.folder / "cluster.toml").write_text(f'unattended = "finish"\n[groups.job]\n{QUICK}')
 
     assert 'ignores unattended = "finish"' in user("up")
