@@ -22,6 +22,7 @@ import sys
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from operator import call
 from pathlib import Path
 
@@ -82,7 +83,8 @@ def rows(builds, top, options):
     """Measure and print the rows, and yield whether each is within the limit."""
 
     def compare(name, sides):
-        with ProcessPoolExecutor(len(sides)) as pool:
+        # A fork server would remain, and count as a process that a command has left.
+        with ProcessPoolExecutor(len(sides), get_context("fork")) as pool:
             rounds = [[*pool.map(call, sides)] for _ in range(options.rounds)]
         ours, theirs = sorted(rounds, key=lambda pair: pair[0] / pair[1])[len(rounds) // 2]
         return report(name, ours, theirs, "s", RATIO_MAX)

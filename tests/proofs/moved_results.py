@@ -10,6 +10,7 @@ import tempfile
 import traceback
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from tests.kits.moved_results import Broken, follow, wander
@@ -65,7 +66,7 @@ def main():
     if options.do:
         cases = {options.do: partial(follow, options.do)}
     failed = []
-    with ProcessPoolExecutor(options.workers) as pool:
+    with ProcessPoolExecutor(options.workers, get_context("fork")) as pool:
         reports = pool.map(partial(report_of, shortens=options.shorten), cases.values())
         for case, report in zip(cases, reports, strict=True):
             if report:

@@ -14,6 +14,7 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 
 from loguru import logger
 from msgspec import Struct, field
@@ -112,7 +113,9 @@ def main(words=None):
     scenarios = [asked.scenario] if asked.scenario else PAIRED if asked.pairs else list(SCENARIOS)
     pieces = [one.name for name in scenarios for one in singles(name)] if asked.pairs else scenarios
     work, begun, told = _pairs if asked.pairs else _singles, time.monotonic(), Tally()
-    spread = map if asked.workers == 1 else ProcessPoolExecutor(asked.workers).map
+    spread = (
+        map if asked.workers == 1 else ProcessPoolExecutor(asked.workers, get_context("fork")).map
+    )
     for part in spread(work, pieces[asked.part[0] - 1 :: asked.part[1]]):
         told.add(part)
     print_tally(told)
