@@ -42,7 +42,12 @@ from cluster_reconciler.actors.functions import call_files
 from cluster_reconciler.actors.functions.errors import NotPicklable
 from cluster_reconciler.actors.functions.generators import RandomGeneratorTracker
 from cluster_reconciler.actors.functions.hydra_whitelist import with_hydra_whitelist
-from cluster_reconciler.actors.functions.keys import PATHS_MAX, StableHasher, globals_and_imports
+from cluster_reconciler.actors.functions.keys import (
+    PATHS_MAX,
+    StableHasher,
+    globals_and_imports,
+    looked_up_names,
+)
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import module_variables_as_text
 from cluster_reconciler.actors.functions.modules import (
@@ -70,7 +75,6 @@ from cluster_reconciler.actors.functions.state.fingerprints import (
 from cluster_reconciler.actors.functions.state.reach import (
     ReachabilityWalker,
     Walks,
-    looked_up_names,
 )
 from cluster_reconciler.actors.functions.state.shared_objects import (
     SharedObjects,
@@ -224,7 +228,7 @@ class CallPacker:
             culprit = _unpicklable_part(name, args, kwargs)
             remedy = "create such objects inside the function"
             if isinstance(error, ImportError):
-                remedy = "replace the `lazy import` by an import inside the function"
+                remedy = "install that module here, or import it inside the function"
             elif isinstance(error, NameError):
                 remedy = "if an annotation has that name, put the annotation in quotes"
             raise NotPicklable(f"{culprit} cannot be pickled: {error}; {remedy}") from error

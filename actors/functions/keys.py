@@ -35,6 +35,7 @@ from cluster_reconciler.actors.functions.modules import (
 
 PATHS_MAX = 1_000
 """The most paths in a call that are looked up on the disk."""
+BY_COMPUTED_NAME = frozenset({"getattr", "vars", "dir", "globals", "__dict__"})
 _IGNORED_CLASS_ATTRIBUTES = frozenset(
     {
         "__dict__",
@@ -76,6 +77,21 @@ def globals_and_imports(
             names.update(globals_and_imports(inner)[0])
             imports.extend(globals_and_imports(inner)[1])
     return frozenset(names), tuple(imports)
+
+
+@lru_cache(maxsize=4096)
+def looked_up_names(code: CodeType) -> frozenset[str]:
+    """Return the names that the code may look up in another object."""
+    words = set(BY_COMPUTED_NAME.intersection(code.co_names))
+    for step in dis.get_instructions(code):
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM"):
+            words.add(step.argval)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            words |= looked_up_names(constant)
+        elif isinstance(constant, str) and len(constant) < 200:
+            words.update(constant.replace(":", ".").split("."))
+    return frozenset(words)
 
 
 def _uses_sys_path(code: CodeType) -> bool:

@@ -6,10 +6,10 @@ A pending import cannot be pickled, and hides the module whose state the call ma
 import sys
 import types
 from collections.abc import Collection
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
-from cluster_reconciler.actors.functions.keys import globals_and_imports
+from cluster_reconciler.actors.functions.keys import globals_and_imports, looked_up_names
 
 _PENDING = getattr(types, "LazyImportType", ())
 
@@ -26,7 +26,7 @@ def resolve_lazy_imports_of(function: FunctionType) -> None:
     for name in sorted(names):
         resolve_lazy_import(scope, name)
         if type(scope.get(name)) is ModuleType:
-            _import_pending_submodules(scope[name], _names_in(function.__code__))
+            _import_pending_submodules(scope[name], looked_up_names(function.__code__))
 
 
 def _import_pending_submodules(package: ModuleType, names: Collection[str]) -> None:
@@ -37,8 +37,3 @@ def _import_pending_submodules(package: ModuleType, names: Collection[str]) -> N
         module = getattr(package, name, None) if name in names else None
         if type(module) is ModuleType and module.__name__ == inside + name:
             _import_pending_submodules(module, names)
-
-
-def _names_in(code: CodeType) -> set[str]:
-    inner = (_names_in(constant) for constant in code.co_consts if type(constant) is CodeType)
-    return set(code.co_names).union(*inner)

@@ -76,7 +76,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if is_random_generator(value):
             self.generators.append(value)
         reduced = super().reducer_override(value)
-        # Only the first answer tells that a function is sent with its code and globals.
+        # A function that is sent with its globals is reduced again once its imports are resolved.
         if type(value) is FunctionType and reduced is not NotImplemented:
             resolve_lazy_imports_of(value)
             reduced = super().reducer_override(value)

@@ -11,8 +11,7 @@ from types import CodeType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.functions.keys import globals_and_imports
-from cluster_reconciler.actors.functions.state.reach import looked_up_names
+from cluster_reconciler.actors.functions.keys import globals_and_imports, looked_up_names
 
 COMPUTED = "*"
 """Stands in a path for a name or key that the source does not show."""

@@ -2,7 +2,6 @@
 
 # ruff: noqa: ANN401
 
-import dis
 import functools
 import gc
 import logging
@@ -11,12 +10,16 @@ import sys
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
-from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
+from types import FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.functions.keys import globals_and_imports
+from cluster_reconciler.actors.functions.keys import (
+    BY_COMPUTED_NAME,
+    globals_and_imports,
+    looked_up_names,
+)
 from cluster_reconciler.actors.functions.lazy_imports import resolve_lazy_import
 from cluster_reconciler.actors.functions.modules import ModuleSource, modules_of_import
 from cluster_reconciler.actors.functions.pickling import PickleDigestCache
@@ -25,7 +28,6 @@ from cluster_reconciler.executors.node.call import setting_text
 Place = tuple[str, ...]
 """A module's name, and the attributes that lead from it to a variable."""
 
-_BY_COMPUTED_NAME = frozenset({"getattr", "vars", "dir", "globals", "__dict__"})
 _WRAPPERS = {property: "fget", functools.cached_property: "func"}
 _WITHOUT_STATE = FrameType | logging.Logger | MemberDescriptorType
 _CODE = FunctionType | ModuleType | type
@@ -111,7 +113,7 @@ class ReachabilityWalker:
 
     def _variables_code_may_read(self) -> set[Place]:
         """Return the module and class variables whose names the visited code may look up."""
-        open_scopes = self._as_objects if self._words & _BY_COMPUTED_NAME else set()
+        open_scopes = self._as_objects if self._words & BY_COMPUTED_NAME else set()
         return {
             (*owner, name)
             for owner, scope in self._scopes.items()
@@ -338,18 +340,3 @@ def _is_defined_at(place: Place, value: Any) -> bool:
     else:
         home, name = map(attributes_of(value).get, ("__module__", "__qualname__"))
     return (home, name) == (place[0], ".".join(place[1:]))
-
-
-@functools.lru_cache(maxsize=4096)
-def looked_up_names(code: CodeType) -> frozenset[str]:
-    """Return the names that the code may look up in another object."""
-    words = set(_BY_COMPUTED_NAME.intersection(code.co_names))
-    for step in dis.get_instructions(code):
-        if step.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM"):
-            words.add(step.argval)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            words |= looked_up_names(constant)
-        elif isinstance(constant, str) and len(constant) < 200:
-            words.update(constant.replace(":", ".").split("."))
-    return frozenset(words)

@@ -359,3 +359,22 @@ def test_a_large_call_keeps_its_objects_shared_and_can_spawn_workers(tmp_path, m
     data = [[os.urandom(999)] for _ in range(1100)]
 
     assert Ran(tmp_path, script.f, data, data[0]).read() == (True, 9)
+
+
+@pytest.mark.parametrize(
+    ("script", "remedy"),
+    [
+        ("def f(x: Absent): pass", "put the annotation in quotes"),
+        pytest.param(
+            "lazy import absent\ndef f(): return absent.x",
+            "'absent'; install that module here, or import it inside the function",
+            marks=pytest.mark.skipif(sys.version_info < (3, 15), reason="needs `lazy import`"),
+        ),
+    ],
+    ids=["annotation", "lazy import"],
+)
+def test_a_name_that_the_script_has_deferred_and_cannot_resolve_gets_a_remedy(script, remedy):
+    exec(script, scope := {"__name__": "__main__"})
+
+    with pytest.raises(errors.NotPicklable, match=remedy):
+        CallPacker().pack(scope["f"], (), {})
