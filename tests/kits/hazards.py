@@ -1,0 +1,11 @@
+"""Finds the hazards of a shape file, for the tests of the checks."""
+
+from cluster_reconciler.actors.shapes.faults import Hazard
+from cluster_reconciler.actors.shapes.shape_file import load
+
+
+def hazards_of(file, **options):
+    """Return the name and the text of each hazard that would stop a new run of a valid file."""
+    loading = load(str(file), predicts_start=True, **options)
+    assert not loading.faults, loading.faults
+    return [(each.name, each.text) for each in loading.cautions if isinstance(each, Hazard)]
