@@ -1,13 +1,12 @@
-"""Lifts the short time limit on the searches of `copy` and `input_links` during validation."""
+"""Lifts the short time limit on the search of `copy` during validation."""
 
 import pytest
 
-from cluster_reconciler.actors.shapes.checks import input_links, jobs
+from cluster_reconciler.actors.shapes.checks import jobs
 from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)
 def complete_folder_searches(monkeypatch):
     """Keep a busy machine from losing notices, in each module that imports this fixture."""
-    for module in input_links, jobs:
-        monkeypatch.setattr(module, "SEARCH_S", DEADLINE_S)
+    monkeypatch.setattr(jobs, "SEARCH_S", DEADLINE_S)

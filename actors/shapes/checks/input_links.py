@@ -5,14 +5,17 @@ import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
-from cluster_reconciler.actors.shapes.checks.jobs import SEARCH_S, key_path_of
-from cluster_reconciler.actors.shapes.checks.searching import search_briefly
+from cluster_reconciler.actors.shapes.checks.jobs import key_path_of
+from cluster_reconciler.actors.shapes.checks.omitted_paths import dangles_on_node, may_get_on_node
+from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
-from cluster_reconciler.actors.shapes.faults import Notice, UploadNotice
+from cluster_reconciler.actors.shapes.faults import Hazard, Notice, UploadNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import is_controller
@@ -20,9 +23,8 @@ from cluster_reconciler.executors.sources import named_inputs
 from cluster_reconciler.executors.sources.input_links import FollowedLink, InputLinks, KeptLink
 from cluster_reconciler.executors.sources.omission_texts import LINKS_LEAD_OUT
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
-_Answers = dict[str, FollowedLink | KeptLink]
 _NAME_IT = (
     "to send a target that the nodes lack, name the link itself in inputs, in place of this folder"
 )
@@ -34,23 +36,51 @@ _REMEDIES = {
 }
 
 
-def report_input_links(document: Document, checked: CheckedFile, shape: ClusterShape) -> None:
-    """Add notices about the links in the inputs that the groups upload.
+class _Use(NamedTuple):
+    """One group's use of a folder as its input `name`, with the findings about the links in it."""
 
-    Each folder is walked once, and the search gives up after `SEARCH_S` seconds.
+    name: str
+    key_path: Path
+    group: RunNodeGroupSpec
+    rents: bool
+    reader: str
+    """Who gets this computer's file even if `setup` makes a link's target.  That is the whole node
+    behind a controller, which gets files instead of links.  It is "" without `setup`.
     """
-    users: dict[str, list[tuple[str, InputLinks, _Answers, Path, str]]] = {}
+    links: InputLinks
+    answers: dict[str, FollowedLink | KeptLink]
+    lost: set[str]
+    """The links that lead to data here, and nowhere on the node."""
+
+    def judge(self, path: str, full: str) -> None:
+        """Record what the node gets for the link `full`, which is at `path` in the input."""
+        answer = self.links.judge(f"{self.name}/{path}", full)
+        is_lost = answer in {KeptLink.ABSOLUTE, KeptLink.FOLDER} and not is_controller()
+        is_lost = is_lost and dangles_on_node(full, self.group, rents=self.rents)
+        if is_lost and not may_get_on_node(self.group, path):
+            self.lost.add(path)
+        self.answers[path] = answer
+
+
+def report_input_links(document: Document, checked: CheckedFile, shape: ClusterShape) -> None:
+    """Report the links in the inputs that the groups upload.
+
+    Each folder is walked once, and the search gives up after `HAZARD_SEARCH_S` seconds.
+    """
+    users: dict[str, list[_Use]] = {}
     paths = {group.group_id: path for path, group in checked.groups.items()}
     is_mirrored = checked.file.controller and not is_controller()
     for group in shape.on_each_provider():
         entry = checked.providers.get(group.provider)
-        if is_mirrored or not kind_of(entry.kind if entry else group.provider).is_local:
+        kind = kind_of(entry.kind if entry else group.provider)
+        if is_mirrored or not kind.is_local:
             links = named_inputs.input_links_of(group, shape)
             key_path = key_path_of(document, paths[group.group_id], "inputs")
             has_setup = group.boot.lifecycle and group.boot.lifecycle.setup
             reader = ("the node" if is_mirrored else "`setup` itself") if has_setup else ""
             for name, source in links.inputs.items():
-                users.setdefault(source, []).append((name, links, {}, (*key_path, name), reader))
+                use = _Use(name, (*key_path, name), group, kind.rents, reader, links, {}, set())
+                users.setdefault(source, []).append(use)
     stop, searched = threading.Event(), set[str]()
 
     def judge_links() -> None:
@@ -59,30 +89,28 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
             # Ignore unreadable files here, because the upload reports them.
             with suppress(OSError, ProviderError):
                 for path, full in named_inputs.links_in(source, stop):
-                    for name, links, answers, _, _ in each:
-                        answers[path] = links.judge(f"{name}/{path}", full)
+                    for use in each:
+                        use.judge(path, full)
                 searched.add(source)
 
-    search_briefly("search of inputs", judge_links, SEARCH_S)
+    search_briefly("search of inputs", judge_links, HAZARD_SEARCH_S)
     whole = searched.copy()
     stop.set()
     for source, each in users.items():
         notices: dict[tuple[str, type[Notice]], Path] = {}
-        for name, _, answers, key_path, reader in each:
-            for notice in _describe_links(answers.copy(), name, reader, is_whole=source in whole):
-                notices.setdefault(notice, key_path)
-        for (text, kind), key_path in notices.items():
-            document.add_caution(key_path, text, kind)
+        for use in each:
+            for notice in _describe_links(use, is_whole=source in whole):
+                notices.setdefault(notice, use.key_path)
+        for (text, severity), key_path in notices.items():
+            if severity is Hazard:
+                document.add_hazard(key_path, HazardName.MISSING_FILES, text)
+            else:
+                document.add_caution(key_path, text, severity)
 
 
-def _describe_links(
-    answers: _Answers, name: str, reader: str, *, is_whole: bool
-) -> Iterator[tuple[str, type[Notice]]]:
-    """Yield the text and the kind of each notice about the links in the input `name`.
-
-    `reader` says who gets this computer's file even if `setup` makes a link's target.  That is the
-    whole node behind a controller, which gets files instead of links.  It is "" without `setup`.
-    """
+def _describe_links(use: _Use, *, is_whole: bool) -> Iterator[tuple[str, type[Notice]]]:
+    """Yield the text and the kind of each finding about the links in an input."""
+    answers, name, reader = use.answers.copy(), use.name, use.reader
     followed = {path: link for path, link in answers.items() if isinstance(link, FollowedLink)}
     if sizes := {link.target: link.info.st_size for link in followed.values()}:
         folder = printable(os.path.commonpath({*map(os.path.dirname, sizes)}))
@@ -93,10 +121,11 @@ def _describe_links(
             files += f" through the link, unless `setup` begins with `{line} &&`"
         text = "links lead out of this folder, so their targets are uploaded too"
         yield f"{text}: {'' if is_whole else 'at least '}{files}", UploadNotice
-    dangling: dict[str, list[str]] = {}
+    dangling: dict[tuple[str, type[Notice]], list[str]] = {}
     for path, link in answers.items():
         if isinstance(link, KeptLink) and link is not KeptLink.INTACT:
             remedy = _REMEDIES.get(link, "repair or remove each such link")
-            dangling.setdefault(remedy, []).append(f"{quoted(path)} ({link.value})")
-    for remedy, named in dangling.items():
-        yield f"{LINKS_LEAD_OUT}: {join_first_few(named, 3)}; {remedy}", Notice
+            kind = Hazard if path in use.lost else Notice
+            dangling.setdefault((remedy, kind), []).append(f"{quoted(path)} ({link.value})")
+    for (remedy, kind), named in dangling.items():
+        yield f"{LINKS_LEAD_OUT}: {join_first_few(named, 3)}; {remedy}", kind

@@ -1,7 +1,10 @@
-"""Searches the user's files for the checks that only give notices."""
+"""Searches the user's files for the checks, without waiting for a disk that hangs."""
 
 import threading
 from collections.abc import Callable
+
+HAZARD_SEARCH_S = 5.0
+"""The limit on a search for hazards.  An ordinary project stays far below it on a busy computer."""
 
 
 def search_briefly(name: str, search: Callable[[], None], seconds: float | None) -> None:

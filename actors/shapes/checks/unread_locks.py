@@ -7,7 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_reconciler.executors.own_packages.declared import read_text_or_empty
+from cluster_reconciler.actors.shapes.checks.requirements import read_validated_requirements
+from cluster_reconciler.executors.own_packages.declared import read_text_or_empty, toml_table
 from cluster_reconciler.executors.own_packages.entries import has_uv_lock
 from cluster_reconciler.executors.sources import requirements
 from cluster_reconciler.executors.sources.requirements import LOCK, PROJECT
@@ -81,6 +82,21 @@ def notices_on_ignored_lock_file(project: Path, file: str, script: str = "") -> 
     if lock.export:
         remedy = f"run `{lock.export}`{lock.condition}, and {remedy}"
     yield f"{lock.name} is not read, so nodes may get other versions of its packages; {remedy}"
+
+
+def has_usable_uv_lock(project: Path) -> bool:
+    """Return whether nodes would get the project's locked dependencies if `requirements` named it.
+
+    Other lock files need an export, and their projects still get versions that they allow.
+    """
+    file = project / PROJECT
+    if has_uv_lock(str(file)) and toml_table(read_text_or_empty(file), "project").get(
+        "dependencies"
+    ):
+        with suppress(requirements.UnusableRequirements):
+            read_validated_requirements(str(file))
+            return True
+    return False
 
 
 def _pins_package_versions(file: str) -> bool:

@@ -62,7 +62,7 @@ def in_a_project(tmp_path, monkeypatch):
 def no_scan_of_copied_folders(monkeypatch):
     """A recorded digest includes the path /tmp, and a scan of that would outlast the test."""
     monkeypatch.setattr(jobs, "_find_copy_folder_surprises", lambda *_: ({}, [], []))
-    monkeypatch.setattr(omitted_paths, "check_omitted_paths", lambda *_: None)
+    monkeypatch.setattr(omitted_paths, "check_omitted_paths", lambda *_, **__: None)
 
 
 def written(text, name="cluster.toml"):
