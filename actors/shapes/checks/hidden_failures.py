@@ -1,4 +1,4 @@
-"""Notices a failure that a job's shell hides, although it exits at the first one that it sees.
+"""Finds a failure that a job's shell hides, although it exits at the first one that it sees.
 
 This is a heuristic, not a shell parser.  It reports nothing when a command is ambiguous.
 """
@@ -9,8 +9,8 @@ import shlex
 from itertools import chain
 
 from cluster_reconciler.actors.shapes.checks.matrix_command import LINE_MAX
-from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.support.shell_code import BEGIN, blank_text, unwrap_sh_c_script
@@ -28,13 +28,15 @@ ignores their exit code.
 """
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s*exit))))"
+_HANDLES_BACKGROUND = r"\|\|(?!\s*exit)|\$\?|kill(?:all)?\s+(?:-\w+\s+)*[%a-z]"
 _UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
 def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
-    """Warn if the group's `setup` or job command could exit with 0 although a part of it failed."""
+    """Report a `setup` or job command that could exit with 0 although a part of it failed."""
     lines = {(*path, "setup"): group.lifecycle_setting("setup")}
-    if group.command_line and group.lifecycle_setting("restart") != "always":
+    is_job = group.lifecycle_setting("restart") != "always"
+    if group.command_line and is_job:
         key = ("command",) if "command" in group.short else ("boot", "start_swactor_command")
         line = f"{group.command_line} {shlex.join(group.short.get('args', group.boot.args))}"
         lines[*path, *key] = line
@@ -45,12 +47,15 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
         if not is_judged or document.has_fault_about_key("shell", path):
             continue
         script = unwrap_sh_c_script(line) or (line, "bash -eo pipefail" if is_strict else shell)
-        if text := _hidden_failure_warning(*script):
-            document.add_caution(key_path, text, LoggedNotice)
+        if found := _find_hidden_failure(*script):
+            text, is_certain = found
+            document.add_hazard_if(is_certain and is_job, key_path, HazardName.HIDDEN_FAILURE, text)
 
 
-def _hidden_failure_warning(line: str, shell: str) -> str | None:
-    """Return a warning if `shell`, with its options, could hide a failure in the command."""
+def _find_hidden_failure(line: str, shell: str) -> tuple[str, bool] | None:
+    """Describe how `shell`, with its options, could hide a failure in the command, and say whether
+    that is surely a mistake.
+    """
     program, _, options = shell.strip().partition(" ")
     code = blank_text(line)
     if os.path.basename(program) not in _SHELLS or re.search(r"\bset\s+\+e", code):
@@ -63,8 +68,8 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
     background = [programs[:-1] for programs in lists if programs[1:]]
-    if (warning := _background_warning(line, code, background)) or is_unclear:
-        return warning
+    if (found := _find_background_failure(line, code, background)) or is_unclear:
+        return found
     parts = (programs[-1].strip() for programs in lists)
     statements = [part for part in parts if part not in {"", "}", "fi", "exit"}]
     stops = re.search(r"\bset\s(?:[^\n;&|]*\s)?(?:-[a-zA-Z]*e|errexit)", f"set {options}\n{code}")
@@ -73,39 +78,43 @@ def _hidden_failure_warning(line: str, shell: str) -> str | None:
     checked = "\n".join(part for part in statements if not re.search(r"\|\| ?(true|:)$", part))
     piped = re.findall(_BEFORE_PIPE, checked)
     has_pipefail = re.search(r"(?i)pipefail|pipestatus", options + line)
-    if (not has_pipefail and any(map(_failure_matters, piped))) or (
-        not stops and any(_failure_matters(programs[-1]) for programs in earlier)
+    if (not has_pipefail and any(map(failure_matters, piped))) or (
+        not stops and any(failure_matters(programs[-1]) for programs in earlier)
     ):
         cause = f"`{program}` ignores a failure before `|`, `;` or the end of a line"
-        return f"{cause}; use `bash -eo pipefail` in its place"
-    if any(_failure_matters(first) for programs in earlier for first in programs[:-1]):
+        return f"{cause}; use `bash -eo pipefail` in its place", False
+    if any(failure_matters(first) for programs in earlier for first in programs[:-1]):
         cause = "after a failure before `&&`, the shell goes on with the next line"
-        return f"{cause}; write `;` or a new line in place of `&&`"
+        return f"{cause}; write `;` or a new line in place of `&&`", False
     return None
 
 
-def _background_warning(line: str, code: str, background: list[list[str]]) -> str | None:
-    """Return a warning if `wait` could hide a failure of a pipeline in the background.
+def _find_background_failure(
+    line: str, code: str, background: list[list[str]]
+) -> tuple[str, bool] | None:
+    """Like `_find_hidden_failure`, for a pipeline in the background whose failure `wait` hides.
 
     Each list in `background` has pipelines that start one directly after the other.
     """
     # A `wait` directly after `kill` only lets the killed programs exit.
-    code = re.sub(r"\bkill\s[^;&\n]*+[;\n]\s*+wait\b", "kill", code)
+    code = re.sub(r"\bp?kill(?:all)?\s[^;&\n]*+[;\n]\s*+wait\b", "kill", code)
     has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
-    if has_bare_wait and any(map(_failure_matters, chain(*background))):
+    if has_bare_wait and any(map(failure_matters, chain(*background))):
         cause = "a bare `wait` ignores the failures of programs in the background"
-        return f"{cause}; wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
+        remedy = "wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
+        # The script may note failures itself, as in `(a || touch failed) &`, or end a helper.
+        return f"{cause}; {remedy}", not re.search(_HANDLES_BACKGROUND, line)
     # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.
     awaited = (last.rpartition(")")[2] for *_, last in background if "&&" not in last)
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.
     piped = re.findall(_BEFORE_PIPE, "\n".join(awaited))
-    if "$!" in line and re.search(rf"{BEGIN}wait\s", code) and any(map(_failure_matters, piped)):
+    if "$!" in line and re.search(rf"{BEGIN}wait\s", code) and any(map(failure_matters, piped)):
         cause = "`wait` can miss a failure before `|` in the background"
-        return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`"
+        return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`", False
     return None
 
 
-def _failure_matters(pipeline: str) -> bool:
+def failure_matters(pipeline: str) -> bool:
     """Return whether the user would want to know if the last command of a shell pipeline failed.
 
     That is not so for housekeeping, such as `echo`, setting a variable or activating an

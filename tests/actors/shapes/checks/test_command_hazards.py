@@ -1,0 +1,350 @@
+"""A command, variable or setting that would give a wrong result is a hazard; a correct one is not."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.shapes.faults import Hazard
+from cluster_reconciler.actors.shapes.shape_file import load
+from tests.kits.hazards import hazards_of
+
+PROVIDERS = {
+    "lab": {"kind": "ssh", "hosts": ["a"]},
+    "docker": {"image": "a"},
+}
+LR = {"lr": [1, 2]}
+GANG = {"count": 2, "together": True}
+MADE_UP_KEY = "hf_" + "madeUp0" * 5
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EPOCHS", "7351")
+
+
+def write(command, **keys):
+    group = {"restart": "never", "command": command, **keys}
+    Path("cluster.json").write_text(json.dumps({"providers": PROVIDERS, "groups": {"w": group}}))
+    return "cluster.json"
+
+
+def hazards(command, **keys):
+    return hazards_of(write(command, **keys))
+
+
+def names(command, **keys):
+    return [name for name, _ in hazards(command, **keys)]
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        ("train --epochs $EPOCHS", {}),
+        ('train "--epochs=${EPOCHS}"', {}),
+        ("train $((EPOCHS * 2))", {}),
+        ("EPOCHS=$EPOCHS train", {}),
+        ("EPOCHS=$EPOCHS/2 train", {}),
+        ("sh -c 'train $EPOCHS'", {}),
+        ("sh", {"args": ["-c", "train $EPOCHS"]}),
+        ("train", {"setup": "prepare $EPOCHS"}),
+        ("train $EPOCHS", {"inherit_env": False, "shell": "bash"}),
+        ("train $EPOCHS", {"provider": ["lab", "process"]}),
+    ],
+)
+def test_a_variable_that_only_the_users_shell_has_is_refused_with_the_line_for_env(command, keys):
+    [(name, text)] = hazards(command, **keys)
+
+    assert name == "wrong-value" and text.endswith('env.EPOCHS = "plain-env:EPOCHS"')
+    assert "7351" not in text
+    assert hazards(command, **keys, env={"EPOCHS": "plain-env:EPOCHS"}) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        ("train ${EPOCHS:-3} ${EPOCHS:+--long} ${EPOCHS:?}", {}),
+        ('if [ -n "$EPOCHS" ]; then train $EPOCHS; fi', {}),
+        ("EPOCHS=src:$EPOCHS train", {}),
+        ('export EPOCHS="${EPOCHS}:src"; train $EPOCHS', {}),
+        ('env EPOCHS="$EPOCHS -g" train', {}),
+        ("EPOCHS=3; train $EPOCHS", {}),
+        ("for EPOCHS in 1 2; do train $EPOCHS; done", {}),
+        (". ./settings; train $EPOCHS", {}),
+        ("export $(cat settings); train $EPOCHS", {}),
+        ("train $EPOCHS", {"setup": "export EPOCHS=3"}),
+        ("train $EPOCHS", {"shell": "bash -l"}),
+        ("bash -lc 'train $EPOCHS'", {}),
+        ("train '$EPOCHS' \\$EPOCHS # $EPOCHS", {}),
+        ("train", {"args": ["$EPOCHS"]}),
+        ("train $EPOCHS", {"inherit_env": True}),
+        ("train $EPOCHS", {"env_file": "settings"}),
+        ("train $EPOCHS", {"matrix": {"EPOCHS": [1, 2]}}),
+        ("train $EPOCHS", {"provider": "lab"}),
+        ("train $HOME $PATH $PWD $HOSTNAME $NOWHERE_SET", {}),
+        ("train $RANK", GANG),
+    ],
+)
+def test_a_variable_that_the_node_has_or_does_not_need_is_accepted(command, keys, monkeypatch):
+    Path("settings").write_text("EPOCHS=3\n")
+    for name in "PWD", "HOSTNAME", "RANK":
+        monkeypatch.setenv(name, "1")
+
+    assert hazards(command, **keys) == []
+
+
+def test_the_line_for_a_missing_secret_passes_it_on_as_a_secret(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", MADE_UP_KEY)
+
+    [(_, text)] = hazards("fetch $HF_TOKEN")
+
+    assert text.endswith('"env:HF_TOKEN"')
+
+
+@pytest.mark.parametrize(("variables", "count"), [({"STEPS"}, 1), (set(), 0)])
+def test_a_file_loaded_for_another_shell_is_judged_by_that_shells_variables(variables, count):
+    loading = load(write("train $EPOCHS $STEPS"), shell_variables=frozenset(variables))
+
+    found = [each.text for each in loading.cautions if isinstance(each, Hazard)]
+    assert [text.startswith("$STEPS ") for text in found] == [True] * count
+
+
+@pytest.mark.parametrize("value", ["0.0371", "3e-4", "7351", "-1"])
+def test_a_short_number_given_as_a_secret_is_refused_without_showing_it(value, monkeypatch):
+    monkeypatch.setenv("LR", value)
+
+    [(name, text)] = hazards("train", env={"MAX_TOKENS": "env:LR"})
+
+    assert name == "wrong-value" and text.endswith('"plain-env:LR"') and value not in text
+    assert hazards("train", env={"LR": "plain-env:LR"}) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("DB_PASSWORD", "1234"), ("CARD_PIN", "1234"), ("ACCOUNT", "123456789012"), ("A", "word")],
+)
+def test_a_secret_that_is_named_as_one_or_is_no_short_number_is_accepted(name, value, monkeypatch):
+    monkeypatch.setenv(name, value)
+
+    assert hazards("train", env={name: f"env:{name}"}) == []
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right"),
+    [
+        (("train", {"args": ["$lr"]}), ("sh", {"args": ["-c", "./train_$lr.sh"]})),
+        (("train $lr", {"args": ["runs/$lr"]}), ("train lr=$lr", {"args": ["dir=runs/${lr}"]})),
+        (("train $LR", {}), ("for LR in 1 2; do train $LR; done", {})),
+        (("train ${LR:-1}", {}), ("LR=$lr; train $LR", {})),
+        (("train '$lr'", {}), ('train "$lr"', {})),
+        (("train $lr $rate", {}), ("train $lr $rate", {"shell": "bash -l"})),
+        (("train $lr_best", {}), ('train $lr; if [ -n "$more" ]; then test $more; fi', {})),
+        (("train $lr $SLURM_ARRAY_TASK_ID", {}), ("train $lr --tag a$SLURM_ARRAY_JOB_ID", {})),
+    ],
+)
+def test_a_command_that_would_miss_a_value_is_refused_and_a_similar_one_is_not(wrong, right):
+    assert names(wrong[0], matrix=LR, **wrong[1]) == ["wrong-value"]
+    assert names(right[0], matrix=LR, **right[1]) == []
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right"),
+    [
+        ({"env": {"DATA": "~/data"}}, {"env": {"HF_HOME": "~/hf", "DATA": "literal:~/data"}}),
+        ({"args": ["--data", "~/data"]}, {"args": ["-c", "~/train.sh"]}),
+        ({"env": {"DATA": "$HOME/data"}}, {"before_stop": "~/save.sh"}),
+        ({"env": {"OUT": "$SCRATCH/out"}}, {"env": {"LDFLAGS": "-rpath $ORIGIN"}}),
+        ({"env": {"OUT": "runs/${NAME}"}}, {"env": {"OUT": "runs/${model.name}"}}),
+        ({"env": {"DATA_URI": "file:rows.csv"}}, {"env": {"DB_URL": "file:address"}}),
+    ],
+)
+def test_a_value_that_would_not_arrive_as_meant_is_refused_and_a_similar_one_is_not(wrong, right):
+    Path("rows.csv").write_text("a,b\n1,2\n")
+    Path("address").write_text("host=db dbname=app\n")
+
+    assert names("sh", **wrong) == ["wrong-value"]
+    assert names("sh", **right) == []
+
+
+def test_a_variable_in_env_is_accepted_if_the_command_expands_it_again():
+    env = {"STEP": "train $SCRATCH"}
+
+    assert (names("$STEP", env=env), names('eval "$STEP"', env=env)) == (["wrong-value"], [])
+
+
+OPTIONS = "import os, util\nparser.add_argument('--batch-size')\nif 'RANK' in os.environ: pass\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "matrix"),
+    [
+        ("python train.py", LR),
+        ("mkdir -p out && python -m train --lr $lr 2>&1 | tee log", {**LR, "decay": [0, 1]}),
+        ("sh job.sh", LR),
+        ("python train.py", {"BATCH_SIZE": [1, 2]}),
+        ("python train.py $lr", [{"lr": 1, "decay": 0}, {"lr": 2, "decay": 1}]),
+        ("python train.py", {"model": ["small", "large"], "seed": [1, 2]}),
+    ],
+)
+def test_a_setting_that_no_script_of_the_command_reads_is_refused(command, matrix):
+    Path("train.py").write_text(f"{OPTIONS}os.environ.get('HOME')")
+    Path("util.py").write_text("import json")
+    Path("job.sh").write_text("#!/bin/sh\nset -e\n# Train.\npython train.py \\\n  --lr 0.1\n")
+
+    [(name, text)] = hazards(command, matrix=matrix, copy=".")
+
+    assert name == "ignored-setting" and "add arguments" in text and "$seed" not in text
+
+
+@pytest.mark.parametrize(
+    ("command", "matrix", "util"),
+    [
+        ("python train.py", {"seed": [1, 2], "repeat": [1, 2], "run_id": [1, 2]}, ""),
+        ("python train.py", LR, "rate = os.environ['lr']"),
+        ("sh job.sh", LR, "rate = os.getenv('lr')"),
+        ("python train.py", LR, "settings = dict(os.environ)"),
+        ("python train.py", LR, "def setting(name): return os.environ.get(name)"),
+        ("python train.py", LR, "class Settings(BaseSettings): lr: float"),
+        ("python train.py", LR, "import hydra"),
+        ("python train.py", LR, "exec(open('configure.py').read())"),
+        ("python train.py", {"VLLM_USE_V1": [0, 1]}, ""),
+        ("python train.py $lr", [{"lr": 1, "name": "slow"}, {"lr": 2, "name": "fast"}], ""),
+        ('sh "$SCRIPT"', LR, ""),
+        ("python /on/the/node.py", LR, ""),
+        ("installed", LR, ""),
+        ("python train.py && installed", LR, ""),
+    ],
+)
+def test_a_setting_that_may_be_read_or_only_counts_repeats_is_accepted(command, matrix, util):
+    Path("train.py").write_text(OPTIONS)
+    Path("util.py").write_text(util)
+    Path("job.sh").write_text("python train.py\n")
+
+    assert hazards(command, matrix=matrix, copy=".") == []
+
+
+JOINED = "--num_machines $WORLD_SIZE --machine_rank $RANK --main_process_ip $MASTER_ADDR"
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right"),
+    [
+        (("torchrun --standalone x.py", {}), ("torchrun x.py", {})),
+        (
+            ("train; torchrun --standalone x.py", {}),
+            ("train; if [ $RANK = 0 ]; then torchrun --standalone x.py; fi", {}),
+        ),
+        (("accelerate launch x.py", {}), (f"accelerate launch --multi_gpu {JOINED} x.py", {})),
+        (
+            (f"accelerate launch {JOINED} x.py", {"gpu": 1}),
+            (f"accelerate launch {JOINED} x.py", {"gpu": 4}),
+        ),
+        (
+            ("srun python x.py", {"provider": "slurm", "copy": "."}),
+            ("srun python joins.py", {"provider": "slurm", "copy": "."}),
+        ),
+    ],
+)
+def test_a_gang_whose_members_would_train_alone_is_refused_and_a_similar_one_is_not(wrong, right):
+    Path("x.py").write_text("Trainer().fit(model)")
+    Path("joins.py").write_text("torch.distributed.init_process_group()")
+
+    assert names(wrong[0], **GANG, **wrong[1]) == ["ignored-setting"]
+    assert names(right[0], **GANG, **right[1]) == []
+
+
+def test_chdir_for_sbatch_is_refused_unless_the_command_gets_its_folder_otherwise():
+    keys = {"provider": "slurm", "sbatch": "--chdir=/work"}
+
+    assert names("train", **keys) == ["ignored-setting"]
+    assert names("train", **keys, workdir="/work") == names("cd /work && train", **keys) == []
+
+
+def test_a_budget_below_a_plug_ins_header_is_refused_and_one_at_the_top_is_not():
+    table, budget = "[providers.mine]\nkind = 'mine:Provider'\n", "budget = { total = 5 }\n"
+    Path("wrong.toml").write_text(f"{table}{budget}[groups.w]\nprovider = 'mine'")
+    Path("right.toml").write_text(f"{budget}{table}[groups.w]\nprovider = 'mine'")
+
+    assert [name for name, _ in hazards_of("wrong.toml")] == ["ignored-setting"]
+    assert hazards_of("right.toml") == []
+
+
+@pytest.mark.parametrize(
+    ("provider", "wrong", "harmless"),
+    [
+        ("process", ("0", 1), ("0,1,2,3,4,5,6,7", 8)),
+        ("slurm", ("3", 1), ("0,1", 2)),
+        ("docker", ("1", 1), ("0,1,2,3", 2)),
+    ],
+)
+def test_a_command_that_picks_gpus_is_refused_unless_its_choice_is_harmless(
+    provider, wrong, harmless
+):
+    def picking(devices, gpu):
+        return names(f"CUDA_VISIBLE_DEVICES={devices} train", count=4, gpu=gpu, provider=provider)
+
+    assert (picking(*wrong), picking(*harmless)) == (["shared-resource"], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("x", MADE_UP_KEY),
+        ("api_key", "made-up"),
+        ("db", "postgres://me:made-up@db/app"),
+        ("token", "0made1Up2key3For4This5Test"),
+        ("url", "https://example.org/0made1Up2key3For4This5Tests"),
+    ],
+)
+def test_a_secret_among_the_values_of_a_matrix_is_refused_without_showing_it(
+    name, value, monkeypatch
+):
+    monkeypatch.setenv("MINE", "0made1Up2key3For4This5Tests")
+
+    [(hazard, text)] = hazards(f"train ${name}", matrix={name: [value]}, env={"A": "env:MINE"})
+
+    assert hazard == "exposed-secret" and value not in text
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("max_tokens", 4096),
+        ("tokenizer", "gpt2"),
+        ("tokens", "10B"),
+        ("start_token", "<s>"),
+        ("s3_key", "data/train.csv"),
+        ("model", "hf-internal-testing/tiny-random-bert"),
+        ("md5", "9e107d9d372bb6826bd81d3542a419d6"),
+        ("data", "mnist-small"),
+    ],
+)
+def test_a_matrix_value_that_only_resembles_a_secret_is_accepted(name, value, monkeypatch):
+    monkeypatch.setenv("PROJECT", "mnist")
+
+    assert hazards(f"train ${name}", matrix={name: [value]}, env={"A": "env:PROJECT"}) == []
+
+
+@pytest.mark.parametrize(
+    "command", ["a & b & wait", "for n in 1 2; do train $n & done; wait; merge"]
+)
+def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
+    assert names(command) == ["hidden-failure"]
+    assert names(command, restart="always") == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "a & p=$!; b & wait $!; wait $p",
+        "(a || touch failed) & (b || touch failed) & wait; test ! -e failed",
+        "serve & train; pkill serve; wait",
+        "serve & train; kill %1; report; wait",
+        "set +e; a & b & wait",
+        "a && b\nc",
+        "sh -c 'a | tee log'",
+    ],
+)
+def test_a_job_that_may_handle_its_own_failures_is_accepted(command):
+    assert hazards(command) == []
