@@ -1,12 +1,10 @@
 """Finds the jobs whose tasks must take turns, because they write one output in one `workdir`."""
 
 import re
-from collections.abc import Iterable, Sequence
 
 from cluster_reconciler.messages.group import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import is_literal_path, normalize_input_name
 from cluster_reconciler.messages.matrix import substitute_variables, variables_in
-from cluster_reconciler.messages.shape import ShapeError
 
 OWN_FOLDERS = "use copy instead of workdir"
 _NODE_VARIABLES = {"CLUSTER_RECONCILER_NODE", "CLUSTER_RECONCILER_INDEX"}
@@ -52,17 +50,3 @@ def parallel_conflict(
         "tasks never write the same file, write the path as a glob"
     )
     return cause, remedy
-
-
-def refuse_new_overwrites(
-    groups: Iterable[RunNodeGroupSpec], earlier: Sequence[RunNodeGroupSpec]
-) -> None:
-    """Raise ShapeError if a group's `parallel` lets its tasks overwrite each other's outputs.
-
-    A group that already had this conflict among the run's `earlier` groups may go on.
-    """
-    for group in groups:
-        if why := parallel_conflict(group):
-            kept = (was.group_id for was in earlier if parallel_conflict(was))
-            if group.group_id not in kept:
-                raise ShapeError(f"group {group.group_id!r}: {'; '.join(why)}")

@@ -38,6 +38,7 @@ def plan(options: Options, output: Output) -> int:
         )
         return INVALID
     old, new = _load_old_and_new(options)
+    new = new.with_hazards_as_faults()
     report = plan_shape_file_changes(old, new)
     if options.trace is not None and report.valid:
         from cluster_reconciler.actors.cli.trace.pending_restarts import with_pending_restarts
@@ -84,7 +85,7 @@ def _load_old_and_new(options: Options) -> tuple[shape_file.Loading | None, shap
         return old, shape_file.load(options.new, provider=options.provider)
     from cluster_reconciler.actors.service.chosen_provider import load_shape_with_provider
 
-    return None, load_shape_with_provider(options.new, options.provider, predicts_start=True)
+    return None, load_shape_with_provider(options.new, options.provider)
 
 
 def _warn_if_run_is_up(loaded: shape_file.LoadedShape, output: Output) -> None:

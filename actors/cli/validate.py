@@ -44,7 +44,7 @@ def validate(options: Options, output: Output) -> int:
     read = partial(load, provider=options.provider, samples_grids=True)
     old = read(options.against) if options.against else None
     against = _validate_file(old) if old else None
-    loadings = {file: read(file, predicts_start=old is None) for file in options.files}
+    loadings = {file: read(file).with_hazards_as_faults() for file in options.files}
     files = tuple(
         _validate_file(loadings[file], old, strict=options.strict) for file in options.files
     )

@@ -50,7 +50,6 @@ def load_shape_with_provider(
     *,
     run: str | None = None,
     starts: bool = False,
-    predicts_start: bool = False,
     checks_staleness: bool = False,
     opener: Opener | None = None,
 ) -> Loading:
@@ -63,7 +62,6 @@ def load_shape_with_provider(
     loading = load(
         file,
         starts=starts,
-        predicts_start=predicts_start,
         checks_staleness=checks_staleness,
         provider=provider or kept,
         opener=opener,

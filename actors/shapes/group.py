@@ -25,10 +25,12 @@ from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import (
     Caution,
     Fault,
+    Hazard,
     LoggedNotice,
     ShapeFileError,
     format_key_path,
 )
+from cluster_reconciler.actors.shapes.hazards import remember_hazards
 from cluster_reconciler.actors.shapes.schema.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.schema.group_spec import spec_of
 from cluster_reconciler.actors.shapes.schema.job_default import implied_job
@@ -65,6 +67,7 @@ else:
 
         The call returns a plain `RunNodeGroupSpec`.  Relative paths begin at the current folder.
         Faults raise `ShapeFileError`, and probable mistakes give a `UserWarning` or are logged.
+        A hazard refuses the start of a new run with this group.
         """
 
         def __new__(cls, name: str, **keys: object) -> RunNodeGroupSpec:
@@ -81,6 +84,8 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     """
     if not isinstance(name, str):
         raise TypeError(f"the first argument of Group (its name) must be a string, found {name!r}")
+    if "allow" in keys:
+        raise TypeError("`allow` applies to the whole run; pass it to `Cluster.start` or `up`")
     document = Document(_FILE, folder_name="the current folder")
     document.tree = to_plain_data({"groups": {name: keys}}, (), document.positions)
     each = CheckedPerProvider(document, _check_group_document)
@@ -94,7 +99,9 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     [path] = each.first.groups
     spec = each.build_group_spec(path, _spec_on_provider)
     warn_of_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
-    for finding in (_point_at_python_call(caution, name) for caution in document.cautions):
+    findings = [_point_at_python_call(caution, name) for caution in document.cautions]
+    remember_hazards(spec, [each for each in findings if isinstance(each, Hazard)])
+    for finding in (each for each in findings if not isinstance(each, Hazard)):
         text = f"{finding.file}: {finding.path}: {finding.text}"
         if isinstance(finding, LoggedNotice):
             logger.warning("{}", text)

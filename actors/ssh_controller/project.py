@@ -79,6 +79,8 @@ class ProjectFiles(Struct, frozen=True):
     """For each group, the judge of the links in its inputs."""
     notices: tuple[str, ...] = ()
     """What to tell the user before the upload."""
+    hazards: tuple[str, ...] = ()
+    """The errors that refuse a new run of the shape file, or a change of its run."""
 
     def listings_to_upload(self, scratch: str) -> Iterator[tuple[str, Tree]]:
         """Yield (path, file listing) for each file or folder to upload, parents before subfolders.
@@ -337,6 +339,7 @@ def project_to_upload(loaded: LoadedShape, files: tuple[str, ...], run: RemoteRu
             named_inputs.input_links_of(group, loaded.shape)
             for group in loaded.shape.on_each_provider()
         ),
+        hazards=tuple(map(str, loaded.hazard_faults())),
     )
 
 

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefuse
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_generated_shape_file
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.service.run_identity import is_of_another_project
+from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.start.last_run import LastRun
 from cluster_reconciler.actors.start.table import PreviousRunCondition, StartMethod, StartRefusal
 from cluster_reconciler.actors.system.text import counted
@@ -18,8 +19,12 @@ from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def refusal_error(refusal: StartRefusal, last: LastRun) -> RequestRefused:
+def refusal_error(refusal: StartRefusal, last: LastRun) -> RequestRefused | ShapeFileError:
     """Return the exception that explains why a run may not start, and what the user can do."""
+    if refusal is StartRefusal.HAZARD:
+        error = ShapeFileError(last.loaded.hazard_faults())
+        is_launched_by_cli = last.request.way in {StartMethod.DETACHED, StartMethod.FOLLOWING}
+        return RequestRefused(str(error)) if is_launched_by_cli else error
     is_in_program = last.request.way in {StartMethod.SERVED_FILE, StartMethod.UNSERVED_FILE}
     kind = RequestRefused
     if refusal is StartRefusal.SAME_BUDGET:

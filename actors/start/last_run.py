@@ -303,6 +303,21 @@ def _has_other_shape(last: LastRun) -> bool:
     )
 
 
+def _is_only_continued(last: LastRun) -> bool:
+    """Return whether the start would take the last run over, and give it no new work."""
+    if last.request.mode is Mode.STALE or last.request.rerun:
+        return False
+    if last.record is None:
+        # Without `run.json`, an edit cannot be detected.
+        return PreviousRunCondition.OVER not in last
+    if PreviousRunCondition.DRAINING in last or PreviousRunCondition.UNRELATED in last:
+        return False
+    # In a moved project every path differs, although nobody has edited the file.
+    return PreviousRunCondition.MOVED in last or run_identity.is_stored_unedited(
+        last.record, last.loaded
+    )
+
+
 _LOOKUPS: Mapping[PreviousRunCondition, Callable[[LastRun], object]] = {
     PreviousRunCondition.FOREIGN: lambda last: last.takeover_refusal,
     PreviousRunCondition.UNRELATED: _is_last_run_unrelated,
@@ -351,6 +366,8 @@ _LOOKUPS: Mapping[PreviousRunCondition, Callable[[LastRun], object]] = {
         last.record and run_identity.has_other_provider_option(last.loaded, last.folder)
     ),
     PreviousRunCondition.OTHER_SHAPE: _has_other_shape,
+    PreviousRunCondition.HAZARDOUS: lambda last: last.loaded.hazards,
+    PreviousRunCondition.CONTINUED: _is_only_continued,
     PreviousRunCondition.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
     PreviousRunCondition.RERUNS: lambda last: last.request.rerun,
     PreviousRunCondition.ONCE: lambda last: last.request.is_once,

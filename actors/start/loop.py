@@ -6,7 +6,12 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.resume.refusals import check_rerun_selection
 from cluster_reconciler.actors.start.advice import refusal_error
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
-from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_start_rule
+from cluster_reconciler.actors.start.table import (
+    StartMethod,
+    StartRefusal,
+    StartStep,
+    next_start_rule,
+)
 
 type Actions[Outcome] = Mapping[StartStep, Callable[[LastRun], Outcome | None]]
 """The function for each step.  It returns the outcome of the start, or None to let it go on."""
@@ -33,5 +38,9 @@ def follow_start_rules[Outcome](
         if isinstance(row.step, StartRefusal):
             raise refusal_error(row.step, last)
         if (outcome := actions[row.step](last)) is not None:
+            # A program's hazards belong to its groups, which `ProgramHazards` reports.
+            is_program = request.way in {StartMethod.UNSERVED_FILE, StartMethod.PROGRAM}
+            for hazard in () if is_program else request.loaded.shown_hazards():
+                request.inform(str(hazard))
             return outcome
         judgement = last.judgement

@@ -75,6 +75,8 @@ class PreviousRunCondition(Enum):
     SAME_BUDGET = "a new run would spend the budget that it has used up"
     OTHER_PROVIDER = "it has another `--provider`"
     OTHER_SHAPE = "it has another shape, and the start was not told to apply its own"
+    HAZARDOUS = "this start's shape file has a hazard that it does not allow"
+    CONTINUED = "this start would only take it over, with no edit of the file and no job repeated"
     NEEDS_CLUSTER = "this start has an option, such as `--keep`, that needs a cluster"
     RERUNS = "this start names jobs that are to run again"
     ONCE = "this start is `up --once`, or `run` in the foreground"
@@ -122,6 +124,7 @@ class StartRefusal(Enum):
     SAME_BUDGET = "same budget"
     UNFINISHED = "unfinished"
     NOT_SERVED = "not served"
+    HAZARD = "hazard"
 
 
 class StartRule(Struct, frozen=True):
@@ -220,6 +223,12 @@ ROWS = (
         StartRefusal.FOREIGN,
         "its machines and results are somebody else's",
         all_of=(PreviousRunCondition.FOREIGN,),
+    ),
+    StartRule(
+        LAUNCHERS | {StartMethod.FOREGROUND},
+        StartRefusal.HAZARD,
+        "the jobs would run again, and the idle machines should wait for the corrected file",
+        all_of=(PreviousRunCondition.HAZARDOUS, PreviousRunCondition.IDLE),
     ),
     StartRule(
         LAUNCHERS,
@@ -322,6 +331,17 @@ ROWS = (
         StartStep.FINISH_DOWN,
         "the user wants a new run; what cannot be removed is taken over",
         any_of=_SHUTDOWN_FACTS,
+    ),
+    StartRule(
+        SEARCHING_WAYS,
+        StartRefusal.HAZARD,
+        "a new run or an edit would give a wrong result; a stored run must still get a reconciler",
+        all_of=(PreviousRunCondition.HAZARDOUS,),
+        none_of=(
+            PreviousRunCondition.CONTINUED,
+            PreviousRunCondition.ENDING,
+            PreviousRunCondition.UP,
+        ),
     ),
     StartRule(
         SEARCHING_WAYS,

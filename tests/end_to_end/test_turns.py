@@ -59,8 +59,7 @@ def test_parallel_is_refused_for_a_new_run(user):
     (user.folder / "cluster.toml").write_text(f"{FILE}command = 'a $lr'\nparallel = 2")
     assert [user(verb, 2).count(REFUSAL) for verb in ("validate", "plan", "up")] == [1, 1, 1]
 
-    with pytest.warns(UserWarning, match=REFUSAL):
-        group = Group("t", parallel=2, **KEYS)
+    group = Group("t", parallel=2, **KEYS)
     with pytest.raises(ShapeRefused, match=REFUSAL):
         Cluster.start(ClusterShape(groups=[group]), providers=[ProcessProvider()])
 

@@ -6,6 +6,6 @@ from cluster_reconciler.actors.shapes.shape_file import load
 
 def hazards_of(file, **options):
     """Return the name and the text of each hazard that would stop a new run of a valid file."""
-    loading = load(str(file), predicts_start=True, **options)
+    loading = load(str(file), **options)
     assert not loading.faults, loading.faults
     return [(each.name, each.text) for each in loading.cautions if isinstance(each, Hazard)]

@@ -145,6 +145,7 @@ def _send_files_and_secrets(
         from cluster_reconciler.actors.ssh_controller import mirror
 
         if options.verb == "apply":
+            _refuse_hazards(project)
             output.alert(*project.notices)
         mirror.lock_mirror(link, project, output.inform_escaped)
         mirror.upload_project(link, project)
@@ -375,6 +376,14 @@ def _upload_and_run_on_controller(
     output.alert(*project.notices)
     with _open_controller_link(run, output) as link, ExitStack() as start_lock:
         mirror.lock_mirror(link, project, output.inform_escaped)
+        # Only this computer sees the files that are not uploaded.  A run that is up must remain
+        # within reach, so its hazards are left to the controller.
+        if (
+            starts
+            and project.hazards
+            and not query_run_outputs(link, replace(run, outputs=())).is_up
+        ):
+            _refuse_hazards(project)
         is_named = starts and getattr(options, "run", None)
         if (
             run.file
@@ -416,6 +425,12 @@ def _upload_and_run_on_controller(
         ):
             return code
         return _download_outputs(link, [run], options, output, code)
+
+
+def _refuse_hazards(project: "ProjectFiles") -> None:
+    """Raise RequestRefused if the project's shape file has hazards."""
+    if project.hazards:
+        raise RequestRefused("\n".join(project.hazards))
 
 
 def _refuse_unless_started_here(run: RemoteRun) -> None:

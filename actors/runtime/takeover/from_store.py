@@ -185,9 +185,8 @@ def take_over_from_store(
             *_incomplete_provider_warnings(providers),
         )
         store.notes = (stored.notes if stored else {}) | store.notes
-        is_new = stored is None and not first.attempts
-        resumed = ResumedRun(store, first, file.aside, warnings, left, code, is_new)
-        is_new = stored.draining if stored else is_new
+        resumed = ResumedRun(store, first, file.aside, warnings, left, code)
+        is_new = stored.draining if stored else not first.attempts
         return TakeoverResult(
             first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact, is_new
         )

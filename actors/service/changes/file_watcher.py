@@ -155,7 +155,7 @@ class FileWatcher:
                 # Skip this version if the files changed while they were being loaded.
                 if self._read_watched_files() == seen:
                     self._content = seen
-                    yield loading
+                    yield loading.with_hazards_as_faults()
 
     def _apply(self, loading: Loading, applied: Callable[[], None]) -> None:
         """Apply the edited shape file, or report why it is rejected.  Errors from the cluster

@@ -4,6 +4,7 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.changes.desired_shape import ShapeFileApplier
+from cluster_reconciler.actors.service.run_identity import is_stored_unedited
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.system.text import printable, short_name_list
 
@@ -38,6 +39,9 @@ def refuse_disruptive_takeover(
 
     A takeover applies the file without showing a plan, so such edits are left to `apply`.
     """
+    new = loading.loaded
+    if new and new.hazards and not is_stored_unedited(folder.record(), new):
+        raise RequestRefused("\n".join(map(str, new.hazard_faults())))
     report = desired.plan_file_changes(loading, keeps_scales=True)
     if report.faults:
         raise RequestRefused("\n".join(map(str, report.faults)))

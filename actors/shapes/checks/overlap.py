@@ -1,7 +1,6 @@
 """Reports tasks that would get in each other's way, in one folder or on this machine."""
 
 import os
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -9,6 +8,7 @@ from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path, to_option_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.messages.lifecycle import has_wildcard
@@ -23,9 +23,7 @@ HARMLESS_TASKS = 8
 """So many local tasks at once get no notice, however few cores there are."""
 
 
-def check_shared_workdir(
-    document: Document, checked: CheckedFile, path: Path, is_new_run: Callable[[], bool]
-) -> None:
+def check_shared_workdir(document: Document, checked: CheckedFile, path: Path) -> None:
     """Report how the tasks of a job in one `workdir` could still mix up their files.
 
     A gang is exempt, because usually only one member writes the results.
@@ -48,10 +46,7 @@ def check_shared_workdir(
         cause = "all nodes run in one folder, so one node would show the metrics of another"
         document.report_conflict((*path, "summary"), cause, own_folders)
     elif why := parallel_conflict(group, own_folders):
-        if is_new_run():
-            document.report_conflict((*path, "parallel"), *why)
-        else:
-            document.add_caution((*path, "parallel"), "; ".join(why))
+        document.add_hazard((*path, "parallel"), HazardName.SHARED_RESOURCE, "; ".join(why))
     elif any(is_written_by_several(saved, group, group.command_line) for saved in job.checkpoints):
         cause = "all tasks run in one folder, so one may continue from the checkpoints of another"
         document.add_notice((*path, "checkpoints"), f"{cause}; {own_folders}")

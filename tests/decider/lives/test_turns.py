@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.messages import DesiredNodeShape, ShapeError
-from cluster_reconciler.messages.turns import refuse_new_overwrites, shared_output
+from cluster_reconciler.messages import DesiredNodeShape
+from cluster_reconciler.messages.turns import parallel_conflict, shared_output
 from tests.kits.decider.lives_kit import World, job, refuses, service
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -86,10 +86,8 @@ def test_running_tasks_go_on_when_turns_begin_and_the_next_waits_for_all():
     assert sorted(world.running) == ["g-2"]
 
 
-def test_parallel_is_refused_unless_the_run_has_it_already():
-    wrong = [sweep("model.pt", parallel=2)]
-
-    refuse_new_overwrites(wrong, wrong)
-    refuse_new_overwrites([sweep("model.pt", parallel=1)], [])
-    with pytest.raises(ShapeError, match=r"overwrite each other's 'model\.pt'"):
-        refuse_new_overwrites(wrong, [sweep("model.pt")])
+def test_only_parallel_above_one_conflicts_with_turns():
+    assert parallel_conflict(sweep("model.pt", parallel=1)) is None
+    assert (
+        "overwrite each other's 'model.pt'" in parallel_conflict(sweep("model.pt", parallel=2))[0]
+    )
