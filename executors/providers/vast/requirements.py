@@ -29,6 +29,8 @@ DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
 job's time limit.  FINISH_DURATION_S is the least if the user has asked for "finish", because
 results may then wait on the machine for days.
 """
+MARGIN_S = 3600.0
+"""The least time by which a rental must outlast a job's time limit, to start and to fetch."""
 EXAMPLE_IMAGE = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 PORTS_MAX = 63
 """The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
@@ -88,6 +90,7 @@ class VastOptions(ProviderOptions, frozen=True):
     rent_max_traffic_price: str = ""
     rent_location: tuple[str, ...] = ()
     rent_exclude_hosts: tuple[str, ...] = ()
+    rent_unverified: bool = False
     pinned_cuda: str = ""
     pinned_torch_cuda: str = ""
     pinned_time_limit: str = ""
@@ -350,10 +353,11 @@ def _default_minimums(
 
     These defaults are not saved in a node's configuration, so changing them here does not cause
     running machines to be replaced.
-
-    They do not require a host that Vast.ai has verified.  Users could not opt out of that, because
-    `require_verified = false` cannot be told from an omitted setting.
     """
+    if not (shape.require_verified or options.rent_unverified):
+        yield OfferRequirement(
+            '"verified host"', "verified", "eq", True, "require_verified = false"
+        )
     for key, field, least, is_lifted in (
         ("min_reliability", "reliability", RELIABILITY, shape.min_reliability is not None),
         ("min_down_mbps", "inet_down", 100, shape.min_down_mbps is not None),
@@ -405,8 +409,11 @@ def _hardware_and_price_requirements(
 def _duration_requirement(options: VastOptions, *, is_finish_asked: bool) -> OfferRequirement:
     """Return the search condition on the time until an offer's end date."""
     given = _parse_positive_setting("min_duration", options.min_duration)
-    for_job = (parse_positive(options.pinned_time_limit) or 0) + DURATION_S
-    seconds = given or max(for_job, FINISH_DURATION_S if is_finish_asked else 0)
+    limit = parse_positive(options.pinned_time_limit) or 0
+    if given and limit and given < limit + MARGIN_S:
+        key = f"time_limit (the rental must last {(limit + MARGIN_S) / 3600:g}h)"
+        return OfferRequirement(key, "duration", "gte", limit + MARGIN_S)
+    seconds = given or max(limit + DURATION_S, FINISH_DURATION_S if is_finish_asked else 0)
     how = "a lower min_duration" if not given and seconds > DURATION_S else ""
     return OfferRequirement(
         f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds, how

@@ -531,13 +531,6 @@ def test_a_provider_that_is_told_to_finish_jobs_skips_vast_offers_that_expire_wi
     assert cheapest.id == str(1000 + days)
 
 
-@pytest.mark.parametrize(("keys", "warns"), [("", False), ('min_duration = "30h"', True)])
-def test_only_a_min_duration_below_the_time_limit_gets_a_warning(keys, warns):
-    loading = read(file(f'command = "true"\nrestart = "never"\ntime_limit = "48h"\n{keys}'))
-
-    assert loading.loaded and ("raise min_duration" in str(loading.cautions)) is warns
-
-
 def test_a_vast_groups_settings_are_parsed_into_its_machine_requirements():
     keys = 'disk = 50\nports = [80, "81"]\nmin_duration = "48h"\nmin_reliability = 0.9\nspot = true'
 

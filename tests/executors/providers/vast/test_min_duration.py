@@ -18,6 +18,7 @@ FINISH = 'unattended = "finish"'
         ("", "", (), 26),
         ("", 'time_limit = "48h"', (), 73),
         ("", 'time_limit = "48h"\nmin_duration = "50h"', (), 71),
+        ("", 'time_limit = "48h"\nmin_duration = "25h"', (), 71),
         (FINISH, "", (), 169),
         ("", "", ("--unattended", "finish"), 169),
         (FINISH, 'time_limit = "168h"', (), 240),

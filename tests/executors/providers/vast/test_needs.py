@@ -47,7 +47,7 @@ def fake(tmp_path, monkeypatch):
             offer(0, gpu_name="RTX 3060", gpu_ram=12288, geolocation=", US"),
             offer(1, gpu_name="L40S", gpu_ram=46068, geolocation=None),
             offer(2, gpu_name="L40S", gpu_ram=46068, num_gpus=2, geolocation="Quebec, CA"),
-            offer(3, cpu_ram=32000, verification="unverified"),
+            offer(3, cpu_ram=32000),
         ]
         yield made
     assert not made.faults
@@ -70,12 +70,48 @@ def machines_of(fake, rate_factor=1e9):
         ({"location": "north-america"}, "500 502"),
         ({"exclude_hosts": [500, "502"]}, "501 503"),
         ({"gpu": "4090", "memory": "32g"}, "503"),
-        ({"require_verified": False}, "500 501 502 503"),
-        ({"require_verified": True}, "500 501 502"),
     ],
 )
 def test_vast_offers_are_filtered_by_each_machine_requirement_of_the_group(fake, keys, hosts):
     assert [one.host for one in machines_of(fake).offers(group(**keys).shape)] == hosts.split()
+
+
+@pytest.mark.parametrize(
+    ("of_provider", "of_group", "hosts"),
+    [
+        ("", "", "501"),
+        ("", "require_verified = true", "501"),
+        ("", "require_verified = false", "500 501"),
+        ("require_verified = false", "", "500 501"),
+        ("require_verified = false", "require_verified = true", "501"),
+        ("require_verified = false", "shape.require_verified = true", "501"),
+        ("require_verified = true", "require_verified = false", "500 501"),
+    ],
+)
+def test_an_unverified_host_is_rented_only_if_the_file_says_so(fake, of_provider, of_group, hosts):
+    fake.offers = [offer(0, verification="unverified"), offer(1)]
+    provider = f"[providers.vast]\nimage = 'a'\n{of_provider}\n"
+
+    loading = read(f"{provider}[groups.w]\nprovider = 'vast'\ncommand = 'a'\n{of_group}")
+
+    [wanted] = loading.loaded.shape.groups
+    assert [one.host for one in machines_of(fake).offers(wanted.shape)] == hosts.split()
+    assert "verified" not in str(loading.cautions)
+
+
+def test_with_only_unverified_hosts_the_error_says_how_to_accept_them(fake):
+    fake.offers = [offer(0, verification="unverified")]
+
+    with pytest.raises(ProviderError, match="give the group require_verified = false"):
+        machines_of(fake).offers(group().shape)
+    assert machines_of(fake).offers(group(require_verified=False).shape)
+
+
+def test_accepting_unverified_hosts_keeps_the_machine_and_its_command():
+    old, new = first_node(group()), first_node(group(require_verified=False))
+
+    assert classify_spec_change(old, new) is SpecChange.IN_PLACE
+    assert digest_of(old) == digest_of(new)
 
 
 @pytest.mark.parametrize(
@@ -253,7 +289,9 @@ def test_the_error_and_offers_say_that_pytorch_needs_a_newer_gpu_than_its_cuda(f
 def test_offers_show_what_the_image_needs_and_a_low_min_reliability_admits_deverified_hosts(fake):
     fake.offers = GENERATIONS
 
-    first, *_ = machines_of(fake).offers(DesiredNodeShape(CUDA_13, min_reliability=0.9))
+    shape = DesiredNodeShape(CUDA_13, min_reliability=0.9, options={"rent_unverified": "true"})
+
+    first, *_ = machines_of(fake).offers(shape)
 
     assert first.host == "500"
     assert first.details["image needs"] == "a driver for CUDA 13.0, Turing or later"
