@@ -1,4 +1,5 @@
-"""examples/ray.toml with the real Ray: a job is right although a worker is killed.
+"""examples/ray.toml with the real Ray: a client needs the token, and a job is right although a
+worker is killed.
 
     python -m tests.proofs.ray_example [--venv FOLDER]
 
@@ -24,6 +25,7 @@ from tests.proofs.command_line import parser_of
 RAY = "ray==2.61.0"
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "ray.toml"
 TASKS = 20
+CONNECT = "import ray; ray.init('127.0.0.2:6379'); print('connected')"
 JOB = f"""
 import os, signal, time
 from pathlib import Path
@@ -70,6 +72,14 @@ def others():
     return [one.info for one in found if one.pid != 1 and one.info["status"] != "zombie"]
 
 
+def run_client(code, folder, **variables):
+    env = {**os.environ, "RAY_AUTH_MODE": "token", **variables}
+    return subprocess.run(
+        ["python", "-c", code], cwd=folder, env=env, capture_output=True, text=True, timeout=180,
+        check=False,
+    )  # fmt: skip
+
+
 def trial(folder, programs):
     # Given the example, with Ray's logs in the trial's folder
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
@@ -79,18 +89,24 @@ def trial(folder, programs):
         "${RAY_TMPDIR:-/tmp}/ray-$CLUSTER_RECONCILER_RUN", f"{folder}/r"
     )
     # By default Ray takes 20 s to call a node dead.
-    sooner = "RAY_health_check_initial_delay_ms = 0, RAY_health_check_period_ms = 300"
-    (folder / "ray.toml").write_text(text.replace("env = { ", f"env = {{ {sooner}, "))
+    sooner = "env.RAY_health_check_initial_delay_ms = 0\nenv.RAY_health_check_period_ms = 300\n"
+    mode = "env.RAY_AUTH_MODE"
+    (folder / "ray.toml").write_text(text.replace(mode, sooner + mode))
     began = time.monotonic()
     say = lambda what: print(f"{time.monotonic() - began:4.1f} s: {what}", flush=True)
     running = Command(folder, "up", "ray.toml")
     running.wait_for("3 nodes are running")
     say("a head and two workers run")
 
+    # When a client has no token, or a wrong one, then it is refused
+    for variables in {"RAY_AUTH_MODE": "disabled"}, {"RAY_AUTH_TOKEN": "made-up"}:
+        stranger = run_client(CONNECT, folder, HOME=str(folder / "stranger"), **variables)
+        assert stranger.returncode and "connected" not in stranger.stdout, stranger
+        assert "AuthenticationError" in stranger.stderr, stranger
+    say("a client without the token is refused")
+
     # When a worker is killed in a job
-    job = subprocess.run(
-        ["python", "-c", JOB], cwd=folder, capture_output=True, text=True, timeout=180, check=False
-    )
+    job = run_client(JOB, folder)
 
     # Then the result is right, and that worker is back
     assert f"sum {sum(n * n for n in range(TASKS))}\n" in job.stdout, job
