@@ -41,6 +41,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.made_from import recorded_settings_of
+from cluster_reconciler.executors.node.secret_values import env_file_secrets, unlisted_secrets
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.secret_words import (
     literal_secrets,
@@ -692,6 +693,16 @@ def _secrets_of(node: ManagedNode) -> tuple[frozenset[str], bool]:
     return frozenset(literal_secrets(boot)), False
 
 
+def _unlisted_secrets_of(node: ManagedNode) -> frozenset[str]:
+    """Return the secrets that the job may have inherited from this process, as on Slurm, or read
+    from a `.env` in its folder.
+    """
+    spec = node.record.desired
+    found = unlisted_secrets(item for item in os.environ.items() if item[0] not in spec.boot.env)
+    folder = spec.shape.options.get("workdir") or spec.shape.options.get("copy")
+    return found | env_file_secrets(os.path.expanduser(folder)) if folder else found
+
+
 def _settings_at_start(node: ManagedNode, life: Life) -> Settings:
     """Return the job's settings to record at its start.  `outputs` is added at its success."""
     spec = node.record.desired
@@ -793,6 +804,8 @@ def _with_hashes_and_metrics(
             outputs_to, start.run_id, job.node, job.attempt, start.began_at
         )
     secrets, has_all = _secrets_of(node) if folder or live else (frozenset[str](), True)
+    if folder or live:
+        secrets |= _unlisted_secrets_of(node)
     mask = partial(references.mask, secrets=secrets | inherited)
     job = with_outputs_and_metrics(job, folder, summary, in_workdir=in_workdir, mask=mask)
     if live and live.at and not job.numbers:

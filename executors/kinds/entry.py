@@ -6,7 +6,10 @@ import msgspec
 
 from cluster_reconciler.executors.kinds import LATER_BUILT_IN, PLUG_IN, kind_of
 from cluster_reconciler.executors.kinds.kind import Values
-from cluster_reconciler.executors.redaction.secret_references import is_reference
+from cluster_reconciler.executors.redaction.secret_references import (
+    is_reference,
+    referenced_variable,
+)
 from cluster_reconciler.executors.redaction.secret_words import mask_secrets_except_login_keys
 
 
@@ -52,6 +55,17 @@ class ProviderEntry:  # noqa: PLW1641
         """
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         return type(self)(self.kind, settings, self.arguments, self.pinned)
+
+    def key_variables(self) -> set[str]:
+        """Return the environment variables that may hold the keys with which this provider rents.
+
+        A plug-in may rent too, so the `env:NAME` references among its arguments count.
+        """
+        kind = kind_of(self.kind)
+        given = [value for name, value in self.settings.items() if name in kind.settings]
+        texts = [] if kind.is_free else map(str, (*given, *self.arguments.values()))
+        named = (referenced_variable(text) for text in texts if is_reference(text))
+        return {*kind.key_variables, *filter(None, named)}
 
     def effective_settings(self) -> Values:
         """Return the provider's effective settings: those in the file, plus the defaults that were

@@ -44,6 +44,7 @@ def make_provider(
     names_table: bool = True,
     is_finish_implied: bool = False,
     inherits_env: bool = False,
+    cloud_variables: tuple[str, ...] = (),
 ) -> Provider:
     """Create a provider from `entry`, the `[providers.NAME]` table of the configuration `file`.
 
@@ -68,7 +69,7 @@ def make_provider(
                 unread[key] = str(error)
         arguments = _resolve_secrets(entry.arguments, "", file, secrets)
         of_the_file = file, run_name, unattended, owner, finishes_jobs
-        defaults = is_finish_implied, inherits_env
+        defaults = is_finish_implied, inherits_env, cloud_variables
         request = ProviderRequest(
             name, entry.kind, settings, arguments, secrets, *of_the_file, unread, *defaults
         )

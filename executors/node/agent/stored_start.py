@@ -59,6 +59,7 @@ from cluster_reconciler.executors.node.machine import (
     is_locked,
     wait_until_visible,
 )
+from cluster_reconciler.executors.node.secret_values import unlisted_secrets
 from cluster_reconciler.executors.node.setup_links import restore_links
 from cluster_reconciler.executors.node.task_directories import forget_setup_file_list
 from cluster_reconciler.executors.node.trees.shared_code import copy_deferred_code
@@ -118,10 +119,13 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
 def add_machine_settings(spec: Spec, directories: NodeDirectories) -> None:
     """Complete a keeper's `spec` with the settings that depend on this machine.
 
-    These are the inherited environment variables, and the Python and the folder with which Python
-    environments are built.
+    These are the inherited environment variables, the secrets among them, and the Python and the
+    folder with which Python environments are built.
     """
-    spec["env"] = {**inherited_variables(), **spec["env"]}
+    inherited = inherited_variables()
+    unlisted = (item for item in inherited.items() if item[0] not in spec["env"])
+    spec["secrets"] = sorted({*spec["secrets"], *unlisted_secrets(unlisted)})
+    spec["env"] = {**inherited, **spec["env"]}
     if "environment" in spec:
         spec["environment"]["state_dir"] = os.path.dirname(directories.root)
         spec["environment"]["python"] = _base_python()

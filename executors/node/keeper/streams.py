@@ -15,7 +15,7 @@ from cluster_reconciler.executors.node.loop import NEVER, Loop
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable
+    from typing import Callable, Iterable
 
 LINE_BYTES_MAX = 64 * 1024
 READ_BYTES = 16 * 1024
@@ -65,7 +65,12 @@ class SecretMask:
     UTF-8."""
 
     def __init__(self, secrets: list[str]) -> None:
-        self._secrets = sorted(map(os.fsencode, secrets), key=len, reverse=True)
+        self._secrets: list[bytes] = []
+        self.add(secrets)
+
+    def add(self, secrets: Iterable[str]) -> None:
+        """Hide these secrets too, from now on."""
+        self._secrets = sorted({*self._secrets, *map(os.fsencode, secrets)}, key=len, reverse=True)
 
     def __call__(self, data: bytes) -> bytes:
         """Return the data with each secret replaced by `***`."""

@@ -11,6 +11,7 @@ from time import monotonic
 
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line
 from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.node.secret_values import parts_to_hide
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     NoNotices,
@@ -41,7 +42,6 @@ from cluster_reconciler.executors.providers.process.session import (
 )
 from cluster_reconciler.executors.providers.process.spawning import KeeperLauncher
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.executors.redaction.secret_words import secrets_among
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 from cluster_reconciler.messages.addresses import group_of

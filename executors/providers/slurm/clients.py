@@ -129,11 +129,17 @@ class SlurmCommands:
     """
 
     def __init__(
-        self, login: SshAddress | None, python: str, ssh_config: str | None, only: str = ""
+        self,
+        login: SshAddress | None,
+        python: str,
+        ssh_config: str | None,
+        only: str = "",
+        withheld: Sequence[str] = (),
     ) -> None:
         """Prepare to run Slurm's commands.
 
         With the regex `only`, they get just the matching environment variables and Slurm's own.
+        They never get the variables in `withheld`.
         """
         self.login = login
         self.host_name = login.host if login else THIS_MACHINE
@@ -142,6 +148,7 @@ class SlurmCommands:
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET
         if only:
             self._unset = f"(?!(?:{_KEPT}|{only})$).*"
+        self._unset = "|".join((self._unset, *map(re.escape, withheld)))
         self._programs = ProgramRunner(
             login, python=python, ssh_config=ssh_config, unset=self._unset
         )
