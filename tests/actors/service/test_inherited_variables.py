@@ -27,7 +27,9 @@ def loaded(**keys):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(("option", "value"), [("", "/big/disk"), ("--no-inherit-env", "")])
+@pytest.mark.parametrize(
+    ("option", "value"), [("", "/big/disk"), ("--no-inherit-env --allow wrong-value", "")]
+)
 def test_run_inherits_the_environment_unless_told_otherwise(user, option, value):
     said = user(f"run {option} -- sh -c 'echo [$HF_HOME]'")
 
@@ -36,10 +38,30 @@ def test_run_inherits_the_environment_unless_told_otherwise(user, option, value)
 
 @pytest.mark.process
 def test_a_shape_file_inherits_nothing_even_with_the_name_of_a_generated_one(user):
-    group = {"command": "echo [$HF_HOME]", "restart": "never"}
+    group = {"command": "echo [${HF_HOME:-}]", "restart": "never"}
     Path("job.json").write_text(json.dumps({"groups": {"job": group}}))
 
     assert "job-0 | []" in user("up --logs job.json")
+
+
+@pytest.mark.process
+def test_apply_refuses_a_variable_by_the_applying_shell_and_not_by_the_reconcilers(
+    user, monkeypatch
+):
+    def write(name):
+        Path("cluster.toml").write_text(f'[groups.w]\ncommand = "echo ${name}; exec sleep 600"')
+
+    # given a reconciler that has HF_HOME, and a later shell that has EPOCHS in its place
+    write("HOME")
+    user("up -d")
+    monkeypatch.delenv("HF_HOME")
+    monkeypatch.setenv("EPOCHS", "3")
+
+    # when the command is edited to use each, then only the shell's variable is refused
+    write("EPOCHS")
+    assert 'env.EPOCHS = "plain-env:EPOCHS"' in user("apply --yes", code=2)
+    write("HF_HOME")
+    user("apply --yes")
 
 
 @pytest.mark.process

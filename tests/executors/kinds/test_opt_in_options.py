@@ -179,15 +179,15 @@ def test_a_slurm_job_honors_workdir_as_a_group_setting_but_ignores_it_in_the_opt
     [spec] = nodes(f"[groups.w]\ncommand = 'a'\nprovider = 'slurm'\n{key}").values()
 
     assert RemoteOptions.of(spec.shape.options).workdir == folder
-    assert main(["validate", "cluster.toml"]) == 0
+    assert main(["validate", "cluster.toml"]) == (2 if "--chdir" in key else 0)
     assert (
         "is not a folder on this machine" if folder else "write workdir"
     ) in capsys.readouterr().out
 
 
 def test_strict_validation_accepts_the_sbatch_chdir_option_with_a_notice(capsys):
-    # given a Slurm group with --chdir
-    nodes("[groups.w]\ncommand = 'a'\nprovider = 'slurm'\nsbatch = '--chdir=/x'")
+    # given a Slurm group with --chdir, whose command changes to that folder itself
+    nodes("[groups.w]\ncommand = 'cd /x; a'\nprovider = 'slurm'\nsbatch = '--chdir=/x'")
 
     # when the file is checked strictly, then it passes with a notice
     assert main(["validate", "--strict", "cluster.toml"]) == 0

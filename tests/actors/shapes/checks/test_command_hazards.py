@@ -167,6 +167,20 @@ def test_a_value_that_would_not_arrive_as_meant_is_refused_and_a_similar_one_is_
     assert names("sh", **right) == []
 
 
+@pytest.mark.parametrize(
+    ("value", "remedy"),
+    [
+        ("$CLUSTER_RECONCILER_INDEX", "begin the command with `export A_URL="),
+        ("${HOME}", 'write "plain-env:HOME"'),
+        ("file:cluster.json", 'put "literal:" before it'),
+    ],
+)
+def test_a_refused_value_of_env_gets_the_correction_that_suits_it(value, remedy):
+    [(_, text)] = hazards("train", env={"A_URL": value})
+
+    assert remedy in text
+
+
 def test_a_variable_in_env_is_accepted_if_the_command_expands_it_again():
     env = {"STEP": "train $SCRATCH"}
 
