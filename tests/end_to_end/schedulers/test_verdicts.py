@@ -24,6 +24,7 @@ proof = pytest.mark.proof
 SLURM = {"hosts": 2}
 
 GREEDY = "dd if=/dev/zero of=/dev/null bs=300M count=1"
+HIDES = 'allow = ["hidden-failure"]'
 ONCE = 'restart = "never"\nmemory = "100m"'
 NEXT_STEP = """[groups.report]
 provider = "cluster"
@@ -57,7 +58,7 @@ def read_only_home(alice):
 
 @pytest.mark.parametrize("keys", ["", *proofs("count = 2\ntogether = true")])
 def test_a_job_that_exits_0_after_a_workers_oom_kill_fails_before_the_next_step(alice, keys):
-    write(alice, f'{ONCE}\n{keys}\ncommand = "{GREEDY} & wait"\n{NEXT_STEP}', top="")
+    write(alice, f'{ONCE}\n{keys}\ncommand = "{GREEDY} & wait"\n{NEXT_STEP}', top=HIDES)
 
     alice("up", code=5)
 
@@ -99,7 +100,7 @@ def test_status_and_a_later_reconciler_agree_with_slurm_whatever_the_disk_says(t
 @proof
 def test_an_oom_kill_still_counts_after_a_slurm_without_accounting_has_forgotten_the_job(tmp_path):
     with alice_on("slurm", tmp_path, settings="MinJobAge=2") as alice:
-        write(alice, f'{HELD}\n{ONCE}\ncommand = "{GREEDY} & wait"')
+        write(alice, f'{HELD}\n{ONCE}\ncommand = "{GREEDY} & wait"', top=HIDES)
         alice.cluster.admin("scontrol", "release", *submit_and_leave(alice))
 
         until(lambda: not alice.cluster.jobs("all"), "Slurm has forgotten it")

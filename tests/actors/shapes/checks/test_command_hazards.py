@@ -171,7 +171,7 @@ def test_a_value_that_would_not_arrive_as_meant_is_refused_and_a_similar_one_is_
     ("value", "remedy"),
     [
         ("$CLUSTER_RECONCILER_INDEX", "begin the command with `export A_URL="),
-        ("${HOME}", 'write "plain-env:HOME"'),
+        ("${DATA}", 'write "plain-env:DATA"'),
         ("file:cluster.json", 'put "literal:" before it'),
     ],
 )

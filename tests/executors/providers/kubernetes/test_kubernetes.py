@@ -171,7 +171,8 @@ def test_a_pod_that_runs_out_of_memory_is_reported_with_that_cause(project):
 
 def test_a_job_that_exits_0_after_a_workers_oom_kill_has_failed(project):
     command = "dd if=/dev/zero of=/dev/null bs=300M count=1 & wait"
-    project.write(w=f"restart = 'never'\nmemory = '80m'\ncommand = '{command}'")
+    top = "allow = ['hidden-failure']"
+    project.write(top, w=f"restart = 'never'\nmemory = '80m'\ncommand = '{command}'")
 
     project.up()
 

@@ -242,7 +242,7 @@ def test_a_gang_exceeding_per_job_limits_falls_back_to_a_slurm_job_per_member(
 def test_each_node_gets_its_own_slurm_job_if_its_command_line_starts_several_tasks_with_srun(
     project, submitted, srun, key
 ):
-    project.write(gang(f"{srun} echo task > result", more=key))
+    project.write(gang(f"{srun} echo task > result", more=key), top="allow = ['ignored-setting']")
     project.run("up")
     assert (results(project), submitted()) == (["task\ntask"] * 2, [1, 1])
 
