@@ -91,6 +91,8 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
     """The variables that override those of `env_file`."""
+    secret_files: tuple[str, ...] = ()
+    """The real paths that the shape file names with `file:`.  Records do not store them."""
     inputs: dict[str, str] = {}
     outputs_to: str = ""
     matrix_files: MatrixFiles | None = None
@@ -359,7 +361,7 @@ class Fingerprinter:
             code=self._code_fingerprint(sources, snapshot),
             workdir=self._workdir_fingerprint(sources),
             command=sources.command,
-            env_file=_env_file_digest(sources),
+            env_file=env_file_digest(sources),
             inputs={name: scan.fingerprint if scan else None for name, scan in scans.items()},
         )
 
@@ -535,8 +537,8 @@ class Fingerprinter:
             old = last
         if old == new:
             return FolderDiff()
-        before = self._load_file_hashes(results, old)
-        after = self._load_file_hashes(results, new)
+        before = self.load_file_hashes(results, old)
+        after = self.load_file_hashes(results, new)
         if after is None:
             return None
         if before is not None:
@@ -571,9 +573,7 @@ class Fingerprinter:
         Return "" if none were, or just the input's path if its earlier file list is unknown.
         """
         source = use.source
-        listing = self._load_file_hashes(
-            [use.results] if use.results else [], use.fingerprint or ""
-        )
+        listing = self.load_file_hashes([use.results] if use.results else [], use.fingerprint or "")
         if listing is None or scan.listing is None:
             return source
         difference = listings.compare_file_hashes(listing, scan.listing)
@@ -647,7 +647,7 @@ class Fingerprinter:
         if is_new:
             self._report(text)
 
-    def _load_file_hashes(self, results: Sequence[str], name: str) -> Listing | None:
+    def load_file_hashes(self, results: Sequence[str], name: str) -> Listing | None:
         """Return the per-file hashes behind the folder hash `name`, from memory or `results`."""
         listing = self._listings.get(name)
         return listings.read(results, name) if listing is None else listing
@@ -682,7 +682,7 @@ def _hashes_by_path(tree: Tree, folder: str) -> Listing:
     return listing
 
 
-def _env_file_digest(sources: Sources) -> str | None:
+def env_file_digest(sources: Sources) -> str | None:
     """Return a digest of the variables of `env_file` that reach the job and are not secret."""
     try:
         variables = resolve_env({}, sources.env_file)

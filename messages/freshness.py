@@ -100,6 +100,10 @@ class WantedTasks(Struct, frozen=True, gc=False):
     """The group's tag on each provider whose images are to be compared."""
     lifecycle: Lifecycle | None = None
     """The group's present settings, which say what outputs it requires."""
+    same_variables: frozenset[tuple[str | None, str | None]] = frozenset()
+    """The `code` and `env_file` of tries that had the present variables, though partly in their
+    copy: the user has since moved a file from there to `env_file`.
+    """
 
     @property
     def is_matrix(self) -> bool:
@@ -213,6 +217,7 @@ def assess_task_freshness(
             after=wanted[name].after,
             code_gaps=group.code_gaps,
             tags=group.tags,
+            same_variables=group.same_variables,
         )
         own = jobs.verdicts(group, now)
         verdicts |= own
@@ -415,6 +420,7 @@ class _CurrentSources(NamedTuple):
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
     code_gaps: CodeGaps = CodeGaps()
     tags: Mapping[str, ImageTag] = {}
+    same_variables: frozenset[tuple[str | None, str | None]] = frozenset()
 
     def with_task_files(self, own: TaskFiles) -> _CurrentSources:
         """Return a copy for one task, whose inputs include the files that it gets from its
@@ -574,7 +580,8 @@ class _CurrentSources(NamedTuple):
             )
         elif (tag := self.tags.get(old.provider)) and tag.is_current.get(old.software) is False:
             yield ImageChanged(tag.name)
-        if _are_known_and_differ(old.env_file, now.env_file):
+        was_moved = (old.code, old.env_file) in self.same_variables
+        if _are_known_and_differ(old.env_file, now.env_file) and not was_moved:
             yield EnvFileChanged()
         if old.settings and now.settings and old.settings != now.settings:
             yield from _changed_settings(old.settings, now.settings)

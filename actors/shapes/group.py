@@ -14,9 +14,10 @@ from msgspec.structs import fields, replace
 from cluster_reconciler.actors.shapes.checks.each_provider import CheckedPerProvider
 from cluster_reconciler.actors.shapes.checks.inputs import check_inputs, check_requirements
 from cluster_reconciler.actors.shapes.checks.jobs import (
+    check_copied_files,
     check_jobs,
     check_output_folders,
-    warn_of_copy_surprises,
+    check_secrets_on_rented_machines,
     warn_of_uncopied_paths,
 )
 from cluster_reconciler.actors.shapes.checks.provider_lists import check_provider_lists
@@ -91,7 +92,7 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     each = CheckedPerProvider(document, _check_group_document)
     document = each.document
     check_provider_lists(each, is_whole=False)
-    warn_of_copy_surprises(document, each.first, starts=False, is_whole=False)
+    check_copied_files(document, each.first, starts=False, is_whole=False)
     if document.faults:
         cautions = [_point_at_python_call(finding, name) for finding in document.cautions]
         faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)
@@ -99,6 +100,7 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     [path] = each.first.groups
     spec = each.build_group_spec(path, _spec_on_provider)
     warn_of_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
+    check_secrets_on_rented_machines(document, each.first, ClusterShape(RunId(0), 1, (spec,)))
     findings = [_point_at_python_call(caution, name) for caution in document.cautions]
     remember_hazards(spec, [each for each in findings if isinstance(each, Hazard)])
     for finding in (each for each in findings if not isinstance(each, Hazard)):

@@ -101,7 +101,7 @@ class ProjectFiles(Struct, frozen=True):
             folders = {""}
             is_code = top not in self.data and os.path.isdir(top)
             paths = (
-                self._source_files(top)
+                copied_files.paths_to_copy(top, self._not_source(top))
                 if is_code
                 else [p for p, _ in named_inputs.walk_folder(top)]
             )
@@ -120,6 +120,11 @@ class ProjectFiles(Struct, frozen=True):
             if is_code and name in folders:
                 no_code = [*self.accounts, *secrets, *self.data, *self.run.outputs]
                 _add_git_metadata(lister, top, paths, no_code, scratch)
+                ignored = copied_files.newly_ignored_paths(top, self._not_source(top))
+                content = os.fsencode("".join(f"{path}\0" for path in sorted(ignored)))
+                _add_generated_file(
+                    lister, f"{name}/{copied_files.MIRRORED_IGNORED}", content, scratch
+                )
                 if own := {
                     at: version_from_git(top, at) for copy, at in self.packages if copy == top
                 }:
@@ -137,9 +142,8 @@ class ProjectFiles(Struct, frozen=True):
         )
         return next((link for link in answers if isinstance(link, FollowedLink)), None)
 
-    def _source_files(self, top: str) -> list[str]:
-        """List the source files to upload from the folder `top`, leaving out data, outputs and
-        secrets.
+    def _not_source(self, top: str) -> list[str]:
+        """Return globs for the data, outputs and secrets in the source folder `top`.
 
         Those, and nested source folders, are transferred separately.  Symbolic links on their paths
         are left out too, so that the remote host never writes through a link.
@@ -154,7 +158,7 @@ class ProjectFiles(Struct, frozen=True):
             path for part in below + inner for path in (*named_inputs.parent_folders(part), part)
         )
         links = [path for path in above if os.path.islink(f"{top}/{path}")]
-        return copied_files.paths_to_copy(top, [*map(escape, below + links)])
+        return [*map(escape, below + links)]
 
 
 def _add_git_metadata(

@@ -8,7 +8,8 @@ Paths that match `left_out` are excluded.  That list is stored in records, so it
 - a pattern of `copy_exclude`, as `mark_copy_exclude` has marked it.
 
 Of the remaining files, all that git tracks are copied.  Untracked files are copied unless they are
-generated, belong to a program's state file, or a `.gitignore` matches them.
+generated, belong to a program's state file, or git ignores them.  Outside a repository, each
+`.gitignore` still applies.
 
 The functions are thread-safe.  They raise ProviderError on failure, and soon after `stop` is set.
 """
@@ -19,13 +20,12 @@ import re
 import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, cached_property
+from enum import Enum, auto
+from functools import cached_property
 from glob import escape as glob_escape
 from operator import attrgetter
 from pathlib import Path
 from threading import Event
-
-from msgspec import Struct
 
 from cluster_reconciler.executors.node.globs import glob_covers, is_generated_folder, path_parts
 from cluster_reconciler.executors.node.reasons import full_disk_advice
@@ -42,6 +42,8 @@ MIRRORED_PATCH = ".git/mirrored-patch"
 """The file in a mirrored folder that holds its uncommitted changes."""
 MIRRORED_UNTRACKED = ".git/mirrored-untracked"
 """The file in a mirrored folder that says which of its files Git does not track."""
+MIRRORED_IGNORED = ".git/mirrored-ignored"
+"""The file in a mirrored folder that lists its `newly_ignored_paths`."""
 _STORE_MARKS = ".lock", ".code", ".logs"
 """The endings of the names that `_state_file_names` looks at."""
 _EXCLUSION = ":(exclude)"
@@ -50,39 +52,59 @@ _NAME = attrgetter("name")
 Folder = str | os.PathLike[str]
 
 
+class Selection(Enum):
+    """The rules that select the files.  The former ones explain the hashes of earlier releases."""
+
+    WITHOUT_GIT = auto()
+    """Only the ignore files in the repository count, even for tracked files."""
+    WITH_TRACKED = auto()
+    """Tracked files are copied too, as they were up to 0.11.0."""
+    LIKE_GIT = auto()
+    """The user's Git settings count too, and a nested repository has its own rules."""
+
+
 def paths_to_copy(
     folder: Folder,
     left_out: Sequence[str] = (),
     *,
-    asks_git: bool = True,
+    selection: Selection = Selection.LIKE_GIT,
     stop: Event | None = None,
 ) -> list[str]:
     """Return the sorted relative paths in `folder` that are copied to nodes, each folder before its
     content.
     """
-    return [path for path, _ in entries_to_copy(folder, left_out, asks_git=asks_git, stop=stop)]
+    return [path for path, _ in entries_to_copy(folder, left_out, selection=selection, stop=stop)]
 
 
 def entries_to_copy(
     folder: Folder,
     left_out: Sequence[str] = (),
     *,
-    asks_git: bool = True,
+    selection: Selection = Selection.LIKE_GIT,
     stop: Event | None = None,
+    on_unlisted: Callable[[str, str], object] = lambda _path, _refusal: None,
 ) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield each of `paths_to_copy` with its entry, which knows its type without a system call."""
+    """Yield each of `paths_to_copy` with its entry, which knows its type without a system call.
+
+    `on_unlisted` gets each ignored path that may be tracked, and git's reason for not telling.
+    """
     folder = os.path.abspath(folder)
     is_left_out = copy_exclusion_matcher(folder, left_out)
+    asks_git, is_like_git = selection is not Selection.WITHOUT_GIT, selection is Selection.LIKE_GIT
 
     def walk_selected(
-        here: str, above: str, rules: list[gitignore.Rule] | None, tracked: _GitTrackedFiles
+        here: str,
+        above: str,
+        rules: list[gitignore.Rule] | None,
+        tracked: _GitTrackedFiles,
+        flags: int,
     ) -> Iterator[tuple[str, os.DirEntry[str]]]:
         """Walk the folder `here`, and yield the paths to copy, each with the prefix `above`.
 
         Paths that git tracks are always copied.  Other paths are filtered by `rules`, the inherited
-        ignore rules.  If `rules` is None, only tracked paths are copied.
+        ignore rules, which have the regex `flags`.  If `rules` is None, only tracked paths are
+        copied.
         """
-        rules = None if rules is None else rules + gitignore.read_rules(here)
         entries, marks = [], set()
         # Filter before sorting, since most of a large folder may be left out.
         for entry in _unsorted_entries_in(here):
@@ -92,12 +114,17 @@ def entries_to_copy(
             if entry.name != ".git" and not is_left_out(above + entry.name):
                 entries.append(entry)
         if asks_git and ".git" in marks:
-            tracked = _GitTrackedFiles(here, tracked)
             # On a controller, the file `MIRRORED` lists the files that the user's computer
             # selected, and `tracked` reads that list.  `rules = None` restricts the copy to those
             # files.
-            if os.path.exists(f"{here}/{MIRRORED}"):
+            if is_mirrored(here):
                 rules = None
+            elif above and is_like_git:
+                own, flags = _rules_of_repository(here)
+                # Keep the rules from outside any repository, which were written for this copy.
+                rules = own if tracked.folder else [*own, *(rules or ())]
+            tracked = _GitTrackedFiles(here, tracked)
+        rules = None if rules is None else rules + gitignore.read_rules(here, flags=flags)
         of_stores = _state_file_names(marks)
         for entry in sorted(entries, key=_NAME):
             raise_if_stopped(stop)
@@ -111,22 +138,50 @@ def entries_to_copy(
                 if is_dir:
                     inherited = None if is_ignored else rules
                     try:
-                        yield from walk_selected(entry.path, f"{path}/", inherited, tracked)
+                        yield from walk_selected(entry.path, f"{path}/", inherited, tracked, flags)
                     except PermissionError:
                         _require_readable(entry.path, path)
                         raise
+            elif tracked.refusal and not _is_generated(entry):
+                on_unlisted(path, tracked.refusal)
 
     with explain_copy_errors():
         around = _GitTrackedFiles(
             folder if asks_git and _has_parent_repository(folder) else "", None
         )
-        entries = walk_selected(folder, "", gitignore.inherited_rules(folder), around)
+        rules, flags = (
+            _rules_of_repository(folder) if is_like_git else (gitignore.inherited_rules(folder), 0)
+        )
+        entries = walk_selected(folder, "", rules, around, flags)
         if first := next(entries, None):
             yield first
             yield from entries
-        elif any(walk_selected(folder, "", [], around)):
+        elif any(walk_selected(folder, "", [], around, flags)):
             advice = "to copy them, give it a .gitignore with the line `!*`"
             raise ProviderError(f"git ignores all files of {folder}; {advice}")
+
+
+def newly_ignored_paths(folder: str, left_out: Sequence[str] = ()) -> set[str]:
+    """Return the paths that git ignores, but that releases up to 0.11.0 copied.
+
+    Most are in the user's global ignore list.  Leaving them out is no edit of the code.
+    """
+    if is_mirrored(folder):
+        return mirrored_ignored_paths(folder)
+    former = paths_to_copy(folder, left_out, selection=Selection.WITH_TRACKED)
+    return {*former}.difference(paths_to_copy(folder, left_out))
+
+
+def mirrored_ignored_paths(folder: str) -> set[str]:
+    """Return the `newly_ignored_paths` that the user's computer has found, if it sent `folder`."""
+    with suppress(OSError):
+        return {*os.fsdecode(Path(folder, MIRRORED_IGNORED).read_bytes()).split("\0")[:-1]}
+    return set()
+
+
+def is_mirrored(folder: str) -> bool:
+    """Return whether this is a controller's copy of a folder on the user's computer."""
+    return os.path.exists(f"{folder}/{MIRRORED}")
 
 
 def _require_readable(subfolder: str, path: str) -> None:
@@ -285,89 +340,54 @@ class _GitTrackedFiles:
     """
 
     def __init__(self, folder: str, outer: _GitTrackedFiles | None) -> None:
-        self._folder, self._outer = folder, outer
+        self.folder, self._outer = folder, outer
+        self.refusal = ""
+        """Git's error message, if it has refused to list `paths`.  Nothing is tracked then."""
 
     @cached_property
     def paths(self) -> set[str]:
         """Return the absolute paths of the files that git tracks, and of their parent folders."""
         tracked = set(self._outer.paths if self._outer else ())
-        # If Git refuses the repository, treat nothing as tracked.  `GitDifferences.refusals`
-        # reports the error.
-        with suppress(_GitRefused):
-            files = _git_ls_files(self._folder) if self._folder else None
-            for file in files or ():
-                path = file
-                while path and (full_path := os.path.join(self._folder, path)) not in tracked:
-                    tracked.add(full_path)
-                    path = path.rpartition("/")[0]
+        try:
+            files = _git_ls_files(self.folder) if self.folder else None
+        except _GitRefused as refused:
+            files, self.refusal = None, str(refused)
+        for file in files or ():
+            path = file
+            while path and (full_path := os.path.join(self.folder, path)) not in tracked:
+                tracked.add(full_path)
+                path = path.rpartition("/")[0]
         return tracked
 
 
-class GitDifferences(Struct, frozen=True):
-    """The files that are copied to nodes although git ignores them, and the reverse."""
+def _rules_of_repository(folder: str) -> tuple[list[gitignore.Rule], int]:
+    """Return all rules that git applies to `folder` before its `.gitignore`, and their regex flags.
 
-    ignored: list[str]
-    """The files that are copied although git ignores them."""
-    missing: list[str]
-    refusals: list[str]
-    """The error messages of git for repositories that it refuses to read."""
-
-
-def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> GitDifferences:
-    """Return the files of `folder` that git ignores but we copy to nodes, and the reverse.
-
-    `left_out` says which paths are excluded on purpose.  Those are not reported.  With nested
-    repositories, the innermost decides whether a file is ignored.  The result is empty if git is
-    not installed.
+    These are the user's global list, `info/exclude` and the ignore files of the parent folders.
     """
-    folder = os.path.abspath(folder)
-    differences, is_left_out = GitDifferences([], [], []), copy_exclusion_matcher(folder, left_out)
-    entries = dict(entries_to_copy(folder, left_out))
-    ours = {path for path, entry in entries.items() if not entry.is_dir(follow_symlinks=False)}
-    folders = {"", *(f"{path}/" for path in entries.keys() - ours)}
-    tops = [top for top in folders if os.path.lexists(f"{folder}/{top}.git")]
-    tops += [""] if "" not in tops and _has_parent_repository(folder) else []
+    top = gitignore.repository_top(folder)
+    if not top or is_mirrored(folder):
+        return [], 0
+    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    default = f"--default={home}/git/ignore"
+    files = [_ask_git(top, "config", "--path", default, "core.excludesFile")]
+    if os.path.isfile(f"{top}/.git"):
+        # A worktree or submodule keeps its metadata elsewhere.
+        files.append(_ask_git(top, "rev-parse", "--git-path", "info/exclude"))
+    ignores_case = _ask_git(top, "config", "--bool", "core.ignoreCase") == "true"
+    flags = re.IGNORECASE if ignores_case else 0
+    rules = [rule for file in files for rule in gitignore.read_rules(top, file, flags)]
+    return rules + gitignore.inherited_rules(folder, flags), flags
 
-    def is_omitted_on_purpose(path: str) -> bool:
-        """Return whether the path or a parent is excluded for a reason other than Git's rules."""
-        parts = (path, *map(str, Path(path).parents[:-1]))
-        return any(
-            is_left_out(part) or is_generated_or_state_file(f"{folder}/{part}") for part in parts
-        )
 
-    of_stores_in = cache(lambda above: _state_file_names(set(os.listdir(above))))
+def _ask_git(folder: str, *words: str) -> str:
+    """Return the line that git prints, or "" if git is not installed or refuses.
 
-    def is_generated_or_state_file(path: str) -> bool:
-        """Return whether the path is `.git`, `__pycache__`, a virtual environment, or part of a
-        run's saved state.
-        """
-        above, name = os.path.split(path)
-        return is_generated_folder(path) or name in of_stores_in(above)
-
-    unjudged = set(ours)
-    for top in sorted(tops, reverse=True):
-        judged = {path for path in unjudged if path.startswith(top)}
-        unjudged -= judged
-        try:
-            listed = _git_ls_files(f"{folder}/{top}", "--others", "--exclude-standard")
-        except OSError as refused:
-            differences.refusals.append(str(refused))
-            continue
-        if listed is None or not (listed or os.path.lexists(f"{folder}/{top}.git")):
-            # Skip the comparison if Git is unavailable.  Also skip it if Git ignores the whole
-            # `copy` folder, since the user has explicitly asked for that folder to be copied.
-            continue
-        theirs = {top + path for path in listed}
-        differences.ignored.extend(judged - theirs)
-        absent = (path for path in theirs - ours if f"{path.rstrip('/')}/" not in folders)
-        differences.missing.extend(
-            path
-            for path in absent
-            if os.path.lexists(f"{folder}/{path}") and not is_omitted_on_purpose(path)
-        )
-    return GitDifferences(
-        sorted(differences.ignored), sorted(differences.missing), differences.refusals
-    )
+    Raises OSError if git times out or is killed.
+    """
+    with suppress(_GitRefused):
+        return (_git_output(folder, *words) or "").removesuffix("\n")
+    return ""
 
 
 def _has_parent_repository(folder: str) -> bool:
@@ -400,16 +420,25 @@ def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedPro
     )
 
 
-def _git_ls_files(folder: str, *options: str) -> list[str] | None:
-    """Run `git ls-files --cached` with `options` in `folder`, and return the paths that it lists.
+def _git_ls_files(folder: str) -> list[str] | None:
+    """Return the paths that git tracks in `folder`, or None if git is not installed.
 
     A project mirrored from another computer has no repository, so its paths are read from the file
-    `MIRRORED`.  Return None if git is not installed.  Raises OSError if git fails or times out.
+    `MIRRORED`.  Raises OSError if git fails or times out.
     """
     with suppress(FileNotFoundError, NotADirectoryError):
         return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]
+    listed = _git_output(folder, "ls-files", "-z", "--cached")
+    return None if listed is None else listed.split("\0")[:-1]
+
+
+def _git_output(folder: str, *words: str) -> str | None:
+    """Run git in `folder`, and return its output, or None if git is not installed.
+
+    Raises OSError if git fails or times out.
+    """
     try:
-        done = run_git(folder, "ls-files", "-z", "--cached", *options, seconds=GIT_S)
+        done = run_git(folder, *words, seconds=GIT_S)
     except FileNotFoundError, PermissionError:
         return None
     except subprocess.TimeoutExpired:
@@ -422,7 +451,7 @@ def _git_ls_files(folder: str, *options: str) -> list[str] | None:
         raise _GitRefused(
             os.fsdecode(done.stderr).strip().partition("\n")[0].removeprefix("fatal: ")
         )
-    return os.fsdecode(done.stdout).split("\0")[:-1]
+    return os.fsdecode(done.stdout)
 
 
 def raise_if_stopped(stop: Event | None) -> None:

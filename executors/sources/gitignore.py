@@ -53,33 +53,41 @@ def pattern_matcher(folder: str, patterns: Iterable[str]) -> Callable[[str], boo
     return matches
 
 
-def inherited_rules(folder: str) -> list[Rule]:
+def repository_top(folder: str) -> str:
+    """Return the top of the innermost repository that has the folder, or "" if none has."""
+    chain = Path(folder), *Path(folder).parents
+    return next((str(top) for top in chain if os.path.exists(top / ".git")), "")
+
+
+def inherited_rules(folder: str, flags: int = 0) -> list[Rule]:
     """Return the ignore rules that the folder inherits from its repository, or raise OSError."""
-    chain = [Path(folder), *Path(folder).parents]
-    for height, top in enumerate(chain):
-        if os.path.exists(top / ".git"):
-            above = [rule for parent in chain[height:0:-1] for rule in read_rules(str(parent))]
-            return read_rules(str(top), ".git/info/exclude") + above
-    return []
+    if not (top := repository_top(folder)):
+        return []
+    parents = (str(above) for above in Path(folder).parents[::-1] if above.is_relative_to(top))
+    rules = [rule for parent in parents for rule in read_rules(parent, flags=flags)]
+    return read_rules(top, ".git/info/exclude", flags) + rules
 
 
-def read_rules(folder: str, name: str = ".gitignore") -> list[Rule]:
-    """Parse the folder's ignore file, which may be missing.  Raise OSError if it is unreadable."""
+def read_rules(folder: str, name: str = ".gitignore", flags: int = 0) -> list[Rule]:
+    """Parse an ignore file for the folder.  Raise OSError if it exists, but is unreadable.
+
+    `name` is the file's path from that folder, and `flags` are those of `re.compile`.
+    """
     file = Path(folder, name)
     text = file.read_text("utf-8-sig", "surrogateescape") if file.is_file() else ""
     lines = map(_strip_trailing_spaces, text.split("\n"))
-    return [_parse_rule(folder, line) for line in lines if line and not line.startswith("#")]
+    return [_parse_rule(folder, line, flags) for line in lines if line and not line.startswith("#")]
 
 
 def _strip_trailing_spaces(line: str) -> str:
     return re.sub(r"(?<!\\) +$", "", line)
 
 
-def _parse_rule(folder: str, line: str) -> Rule:
+def _parse_rule(folder: str, line: str, flags: int = 0) -> Rule:
     glob = line.removeprefix("!").removesuffix("/")
     glob = glob.removeprefix("/") if "/" in glob else f"**/{glob}"
     path = re.escape(os.path.join(folder, "")) + _to_regex(_PART.findall(glob), _GLOBSTARS, _STAR)
-    return Rule(re.compile(path, re.DOTALL), line.endswith("/"), not line.startswith("!"))
+    return Rule(re.compile(path, re.DOTALL | flags), line.endswith("/"), not line.startswith("!"))
 
 
 def _to_regex(parts: list[str], *levels: dict[str, str]) -> str:

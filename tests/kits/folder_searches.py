@@ -1,4 +1,4 @@
-"""Lifts the short time limit on the search of `copy` during validation."""
+"""Lifts the time limit on the search of `copy` during validation."""
 
 import pytest
 
@@ -9,4 +9,4 @@ from tests.kits.waiting import DEADLINE_S
 @pytest.fixture(autouse=True)
 def complete_folder_searches(monkeypatch):
     """Keep a busy machine from losing notices, in each module that imports this fixture."""
-    monkeypatch.setattr(jobs, "SEARCH_S", DEADLINE_S)
+    monkeypatch.setattr(jobs, "HAZARD_SEARCH_S", DEADLINE_S)

@@ -32,18 +32,18 @@ def test_a_setting_in_the_wrong_case_gets_a_notice(user, command, is_named):
     assert ("write $lr" in user("validate --strict")) == is_named
 
 
-def test_a_url_for_the_outputs_gets_a_notice(user):
+def test_a_url_for_the_outputs_is_refused(user):
     write(user, 'outputs = ["x"]\noutputs_to = "s3://b/x"')
 
-    assert "a local folder `s3:`" in user("validate --strict")
+    assert "a local folder `s3:`" in user("validate", 2)
+    assert "a local folder `s3:`" in user("run --outputs x --outputs-to s3://b touch x", 2)
 
 
 @pytest.mark.process
-def test_run_warns_of_commas_in_brackets_and_of_a_url_but_still_runs(user):
-    said = user("run --matrix h=[6,4] --copy . --outputs x --outputs-to s3://b touch x")
+def test_run_warns_of_commas_in_brackets_but_still_runs(user):
+    said = user("run --matrix h=[6,4] --copy . --outputs x touch x")
 
     assert "the first is '[6'" in said
-    assert "a local folder `s3:`" in said
 
 
 def test_a_shape_file_in_yaml_is_named_when_the_default_file_is_missing(user):

@@ -247,13 +247,13 @@ def test_uncommenting_the_outputs_settings_in_a_generated_job_file_makes_the_run
         ('copy = "."\noutputs = ["model.pt"]', False),
     ],
 )
-def test_validate_command_gives_a_notice_when_two_groups_would_write_one_output_file_concurrently(
+def test_validate_command_refuses_two_groups_that_would_write_one_output_file_concurrently(
     user, second, is_told
 ):
     first = NEVER + 'workdir = "."\noutputs = ["model.pt"]\n'
     write_jobs(user, "true", f'{first}[groups.other]\ncommand = "true"\n{NEVER}{second}')
 
-    assert ("the group task runs in the same folder" in user("validate --strict")) == is_told
+    assert ("the group task runs in the same folder" in user("validate", 2 * is_told)) == is_told
 
 
 @pytest.mark.process

@@ -221,19 +221,20 @@ def track_scores(*names):
 
 
 @pytest.mark.process
-def test_init_and_up_say_that_the_copy_lacks_a_tracked_table_to_which_the_command_appends(
+def test_a_command_that_appends_to_a_tracked_output_is_refused_until_it_copies_the_table_back(
     user, project
 ):
     track_scores("scores.csv")
-    notice = 'files that match the outputs are left out of the copy: "scores.csv"'
-
-    assert notice in user("init --job --host a --outputs scores.csv -- 'echo c,3 >>scores.csv'")
     keys = 'command = "echo c,3 >>scores.csv"\ncopy = "."\noutputs = ["scores.csv"]'
     Path("cluster.toml").write_text(JOB + keys)
-    assert notice in user("up")
+    assert 'the command reads or extends "scores.csv"' in user("up", 2)
+
+    Path("scores.csv").rename("old.csv")
+    Path("cluster.toml").write_text(JOB + keys.replace("echo", "cp old.csv scores.csv && echo"))
+    user("up")
 
     [fetched] = Path("outputs").glob("*/scores.csv")
-    assert fetched.read_text() == "c,3\n"
+    assert fetched.read_text() == "a,1\nb,2\nc,3\n"
 
 
 @pytest.mark.process
@@ -241,8 +242,8 @@ def test_init_and_up_say_that_the_copy_lacks_a_tracked_table_to_which_the_comman
     ("command", "output", "is_shown"),
     [
         ("python add.py --table=./scores.csv", "scores.csv", True),
-        ("python -c \"open('scores.csv', 'a')\"", "scores.csv", True),
-        ("go | tee -a 'my scores.csv'", "my scores.csv", True),
+        ("go --out scores.csv", "scores.csv", False),
+        ("go 'my scores.csv'", "my scores.csv", True),
         ("go scores-$x.csv", "scores-$x.csv", True),
         ("go >scores.csv", "scores.csv", False),
         ("go old-scores.csv", "scores.csv", False),

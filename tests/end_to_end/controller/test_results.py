@@ -394,3 +394,30 @@ def test_a_job_on_the_controller_is_cancelled_and_runs_again_only_when_that_is_u
     assert job.outcome == "stopped"
     laptop("up", "--resume")
     assert (laptop.project / "outputs/job-0/result").read_text() == "one"
+
+
+def test_a_result_on_the_controller_stays_current_when_secrets_and_ignored_files_are_left_out(
+    laptop, go, tmp_path
+):
+    # given a job that got two files with secrets, and one of an editor
+    go.touch()
+    laptop.env["XDG_CONFIG_HOME"] = str(tmp_path)
+    subprocess.run(["git", "init", "-q", laptop.project], check=True)
+    laptop.write(".gitignore", "outputs\n")
+    laptop.write(".env", "LR=0.1\nHF_TOKEN=made-up-value")
+    laptop.write(".env.local", "WANDB_API_KEY=made-up-value")
+    laptop.write(".idea/workspace.xml", "")
+    laptop("up")
+
+    # when each is left out in another way
+    edit(laptop, 'copy = "."', 'copy = "."\nenv_file = ".env"')
+    laptop.write(".gitignore", "outputs\n.env.local\n")
+    laptop.write("../git/ignore", ".idea")
+
+    # then only a real edit repeats the job
+    laptop("up", "--stale")
+    assert not (laptop.project / "outputs/earlier").exists()
+    assert not (laptop.mirror / ".idea/workspace.xml").exists()
+    laptop.write("input", "two")
+    laptop("up", "--stale")
+    assert (laptop.project / "outputs/earlier").exists()

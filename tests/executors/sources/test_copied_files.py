@@ -1,22 +1,21 @@
-"""In a repository what git tracks travels, and other differences from git are found."""
+"""In a repository, the copy has the files that git tracks or does not ignore."""
 
 import os
 
 import pytest
 
 from cluster_reconciler.executors.sources.copied_files import (
-    GitDifferences,
-    differences_from_git,
+    Selection,
+    entries_to_copy,
     files_to_copy,
     mark_copy_exclude,
+    newly_ignored_paths,
+    paths_to_copy,
 )
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
 
 pytestmark = pytest.mark.process
-
-
-NONE = GitDifferences([], [], [])
 
 
 @pytest.fixture(autouse=True)
@@ -41,46 +40,80 @@ def test_copying_code_includes_git_tracked_files_even_if_gitignored(tmp_path):
     assert files_to_copy(app) == [".gitignore", *tracked]
     assert files_to_copy(app / "utils") == ["logging.py"]
     assert files_to_copy(app, ["build"]) == [".gitignore", *tracked[1:]]
-    assert differences_from_git(app) == differences_from_git(app, ["build"]) == NONE
 
 
-def test_copying_code_includes_a_nested_repositorys_tracked_files_and_reports_differences_from_git(
-    tmp_path,
-):
-    app = repository(tmp_path / "app", "*.dat", [])
+def test_a_nested_repository_is_copied_by_its_own_rules(tmp_path):
+    app = repository(tmp_path / "app", "*.dat", [], ["outer.dat"])
     repository(app / "lib", "", ["tracked.dat"], ["new.dat", "private"])
     (app / "lib/.git/info/exclude").write_text("private")
 
-    assert "lib/tracked.dat" in files_to_copy(app)
-    assert differences_from_git(app) == GitDifferences(["lib/private"], ["lib/new.dat"], [])
+    assert files_to_copy(app) == [".gitignore", "lib/.gitignore", "lib/new.dat", "lib/tracked.dat"]
+    assert newly_ignored_paths(str(app)) == {"lib/private"}
 
 
-def test_a_file_ignored_only_by_the_global_gitignore_is_copied_and_listed_as_a_difference_from_git(
-    tmp_path,
+def test_a_gitignore_outside_any_repository_also_applies_to_the_repositories_below_it(tmp_path):
+    app = write(tmp_path / "app", {".gitignore": "*.dat"})
+    repository(app / "lib", "", [], ["new.dat"])
+
+    assert files_to_copy(app) == [".gitignore", "lib/.gitignore"]
+
+
+@pytest.mark.parametrize("is_configured", [False, True], ids=["default place", "core.excludesFile"])
+def test_the_global_ignore_list_leaves_out_files_unless_the_project_keeps_them(
+    tmp_path, config, is_configured
 ):
-    app = repository(tmp_path / "app", "", ["a.py"], [".env"])
-    write(tmp_path, {"git/ignore": ".env"})
+    others = ".env", "src/.env", "src/b.py", "kept.tmp"
+    app = repository(tmp_path / "app", "!kept.tmp", ["tracked.tmp"], others)
+    write(tmp_path, {"list" if is_configured else "git/ignore": ".env\n*.tmp"})
+    config.write_text(f"[core]\nexcludesFile = {tmp_path}/list" * is_configured)
 
-    assert ".env" in files_to_copy(app)
-    assert differences_from_git(app) == GitDifferences([".env"], [], [])
+    assert files_to_copy(app) == [".gitignore", "kept.tmp", "src/b.py", "tracked.tmp"]
+    assert files_to_copy(app / "src") == ["b.py"]
+    assert newly_ignored_paths(str(app)) == {".env", "src/.env"}
+    assert ".env" in paths_to_copy(app, selection=Selection.WITH_TRACKED)
+
+
+def test_the_global_ignore_list_does_not_apply_outside_a_repository(tmp_path):
+    write(tmp_path, {"git/ignore": "*.tmp", "app/a.tmp": ""})
+
+    assert files_to_copy(tmp_path / "app") == ["a.tmp"]
+
+
+def test_a_worktree_follows_the_exclude_file_of_its_repository(tmp_path):
+    app, tree = repository(tmp_path / "app", "", []), tmp_path / "tree"
+    run("git", "-C", app, "-c", "user.name=a", "-c", "user.email=a@b", "commit", "-m", "first")
+    run("git", "-C", app, "worktree", "add", tree)
+    write(tmp_path, {"app/.git/info/exclude": "/private", "tree/private": "", "tree/a": ""})
+
+    assert files_to_copy(tree) == [".gitignore", "a"]
+
+
+def test_patterns_match_any_case_if_git_is_set_to(tmp_path):
+    app = repository(tmp_path / "app", "*.csv", [], ["A.CSV"])
+    assert "A.CSV" in files_to_copy(app)
+
+    run("git", "-C", app, "config", "core.ignoreCase", "true")
+    assert "A.CSV" not in files_to_copy(app)
 
 
 def test_an_explicitly_copied_folder_is_included_even_if_gitignored(tmp_path):
     app = repository(tmp_path / "app", "dist/", [], ["dist/a"])
-    assert (files_to_copy(app / "dist"), differences_from_git(app / "dist")) == (["a"], NONE)
+    assert files_to_copy(app / "dist") == ["a"]
 
 
 def test_copying_code_follows_gitignore_alone_when_git_is_not_installed(tmp_path, monkeypatch):
     app = repository(tmp_path / "app", "log*", ["logging.py"])
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert (files_to_copy(app), differences_from_git(app)) == ([".gitignore"], NONE)
+    assert files_to_copy(app) == [".gitignore"]
 
 
 def test_copying_code_falls_back_to_gitignore_and_reports_a_corrupt_git_index(tmp_path):
     app = repository(tmp_path / "app", "log*", ["logging.py"])
     (app / ".git/index").write_text("damaged")
     assert files_to_copy(app) == [".gitignore"]
-    assert "index" in differences_from_git(app).refusals[0]
+    unlisted = {}
+    assert [*entries_to_copy(app, on_unlisted=unlisted.setdefault)]
+    assert "index" in unlisted["logging.py"]
 
 
 def test_copying_code_ignores_the_git_fsmonitor_hook_and_the_git_index_file_variable(
@@ -91,7 +124,7 @@ def test_copying_code_ignores_the_git_fsmonitor_hook_and_the_git_index_file_vari
     run("git", "-C", app, "config", "core.fsmonitor", tmp_path / "hook")
     monkeypatch.setenv("GIT_INDEX_FILE", str(tmp_path / "other"))
 
-    assert "logging.py" in files_to_copy(app) and differences_from_git(app) == NONE
+    assert "logging.py" in files_to_copy(app)
     assert not (tmp_path / "ran").exists()
 
 
@@ -123,7 +156,6 @@ def test_copy_exclude_reads_patterns_like_git_and_applies_to_tracked_files(
     app = repository(tmp_path / "app", "", ["eval.py", "lib/eval.py", "lib/notes", "notes/a b.md"])
 
     assert {*files_to_copy(app)} - {*files_to_copy(app, mark_copy_exclude([pattern]))} == excluded
-    assert differences_from_git(app, mark_copy_exclude([pattern])) == NONE
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.shapes.checks import input_links, jobs, omitted_paths
+from cluster_reconciler.actors.shapes.checks import input_links, omitted_paths
 from tests.kits.file_trees import write
 from tests.kits.hazards import hazards_of
 
@@ -67,8 +67,7 @@ def test_an_ignored_cache_a_few_ignored_files_and_generated_code_are_accepted(fi
     assert hazards("count scans") == []
 
 
-def test_a_hazard_is_found_after_many_notices_and_past_the_limit_of_other_searches(monkeypatch):
-    monkeypatch.setattr(jobs, "SEARCH_S", 0)
+def test_a_hazard_is_found_after_many_notices():
     write(Path(), SAMPLE | {f"app/{name}/x": "" for name in "abcd"})
 
     assert len(hazards("count a b c d scans")) == 1

@@ -256,7 +256,7 @@ def test_an_unreadable_folder_is_named_with_the_pattern_that_leaves_it_out(monke
     add({"pg[1]/base": ""})
 
     # Root may read everything, so permissions alone would not do.
-    def read_rules(folder, *_):
+    def read_rules(folder, *_, **__):
         if folder.endswith("pg[1]"):
             raise PermissionError(f"{folder}/.gitignore")
         return []

@@ -1,0 +1,102 @@
+"""Recognizes files that hold secrets: `.env` files, private keys and the credentials of tools.
+
+A wrong guess refuses a correct run, so a file needs both a likely name and telling content.
+"""
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+from cluster_reconciler.executors.node.secret_values import has_format_of_secret
+from cluster_reconciler.executors.redaction.handed_over import HELD
+from cluster_reconciler.executors.redaction.secret_references import (
+    FILE_BYTES_MAX,
+    LITERAL,
+    looks_like_secret,
+)
+from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME
+from cluster_reconciler.executors.support.patterns import lazy_pattern
+
+_ENV_FILE = lazy_pattern(
+    r"(?i)/(?![^/]*(example|sample|template|\.dist|\.tm?pl))(\.env(rc|[._-][^/]*)?|[^/]+\.env)$"
+)
+_CREDENTIALS_FILE = lazy_pattern(
+    r"/([._]netrc|\.(git-credentials|pgpass|pypirc|npmrc|s3cfg|vast_api_key)|\.aws/credentials"
+    r"|\.kube/config|\.docker/config\.json|kaggle\.json|huggingface/token|vastai/vast_api_key)$"
+)
+_KEY_FILE = lazy_pattern(r"(/id_(rsa|dsa|ecdsa|ed25519)|\.(key|ppk|p8))$")
+_POSSIBLE_KEY_FILE = lazy_pattern(
+    r"(?i)(/\.?[^/.]+|\.(pem|key|ppk|p8|asc)|/id_(rsa|dsa|ec|ed)[^/]*|-[0-9a-f]{12}\.json"
+    r"|(key|secret|credential|account)[^/]*\.(json|txt))$"
+)
+"""Matches the paths that are searched for a private key.  Reading every file would be slow."""
+_PRIVATE_KEY = lazy_pattern(
+    r"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(?s:.){0,200}?[A-Za-z0-9+/]{40}|^PuTTY-User-Key-File"
+)
+_CREDENTIAL = lazy_pattern(
+    r"""(?imx)(password|secret\w*|token|\bauth|\bkey|key-data)["']?[ \t]*[=:\s][ \t]*["']?[^\s"'$<]
+    |://[^/\s:@]*:[^/\s@$]+@
+    |^[^\s:\#]+(:[^\s:]+){4}\r?$   # a line of .pgpass
+    |\A\s*[\w-]{20,}\s*\Z            # a key alone
+    """
+)
+_ASSIGNMENT = lazy_pattern(
+    r"""(?m)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*["']?([^\s"'#][^\s"']*)"""
+)
+_PLACEHOLDER = lazy_pattern(
+    r"(?i)^[$<{\[`]|:\$|^(your|my|insert|todo|dummy|empty|test|no|off)([-_]|$)|[-_]your[-_]|[-_]here$"
+    r"|change[-_]?(me|this)|replace[-_]?me|placeholder|x{4}|\*{3}|\.{3}|^(~|\.{0,2})/[\w./-]+\.\w+$"
+)
+"""Matches a value that only stands for a secret: a reminder, another variable or a file's path."""
+_PUBLIC_NAME = lazy_pattern(r"(?i)public|(^|_)(id|hash|md5|sha\d*|path|file|dir|name|ur[il])$")
+
+
+def describe_secret(path: str, *, is_env_file: bool = False) -> str:
+    """Say what secret the file at this absolute path holds, without its value.  Return "" if none.
+
+    `is_env_file` reads the file as a list of variables, whatever its name.
+    """
+    if is_env_file or has_name_of_env_file(path):
+        variables = _ASSIGNMENT.findall(_read_text(path))
+        name = next((name for name, value in variables if _is_secret_variable(name, value)), "")
+        return name and f"sets {name}"
+    if _CREDENTIALS_FILE.search(path):
+        return "has credentials" if _CREDENTIAL.search(_read_text(path)) else ""
+    if _POSSIBLE_KEY_FILE.search(path) and _PRIVATE_KEY.search(_read_text(path)):
+        return "has a private key"
+    return ""
+
+
+def has_name_of_env_file(path: str) -> bool:
+    """Return whether this is the absolute path of a `.env` file, other than a template for one."""
+    return bool(_ENV_FILE.search(path))
+
+
+def has_name_of_credentials(path: str) -> bool:
+    """Return whether the absolute path is that of a private key or of a tool's credentials."""
+    return bool(_CREDENTIALS_FILE.search(path) or _KEY_FILE.search(path))
+
+
+def _is_secret_variable(name: str, value: str) -> bool:
+    if _PLACEHOLDER.search(value):
+        return False
+    if _PUBLIC_NAME.search(name):
+        return has_format_of_secret(value)
+    return looks_like_secret(LITERAL + value, HARMLESS_NAME.sub("", name))
+
+
+def _read_text(path: str) -> str:
+    return read_small_file(path).decode("utf-8-sig", "replace")
+
+
+def read_small_file(path: str) -> bytes:
+    """Return a file's content, or nothing if it is too large for a secret, unreadable, or a link.
+
+    A controller holds the content of an `env_file` in memory.
+    """
+    with suppress(OSError):
+        info = os.lstat(path)
+        if stat.S_ISREG(info.st_mode) and info.st_size <= FILE_BYTES_MAX:
+            return Path(path).read_bytes()
+    return HELD.files.get(path, b"")
