@@ -52,7 +52,7 @@ _CREDENTIAL_NAME = (
     r"|(api|access|secret|private)_?key)[_\d]*$"
 )
 _DOUBTFUL_NAME = r"(?i)key|auth|credential|secret|token|cookie"
-_PUBLIC_NAME = r"(?i)(id|name|file|path|dir|hash|sha\d*)$"
+_PUBLIC_NAME = r"(?i)(id|name|file|path|dir|hash|md5|sha\d*)$"
 _ENV_FILE = r"\.env(rc|\..+)?|.+\.env"
 _ASSIGNMENT = r"""(?mx)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*
     (?:"((?:\\.|[^"\\])*)" | '([^']*)' | (.*?)(?:[ \t]\#|$))"""
@@ -83,13 +83,18 @@ def unlisted_secrets(variables: Iterable[tuple[str, str]]) -> frozenset[str]:
 
 def env_file_secrets(folder: str) -> frozenset[str]:
     """Return the strings to mask for the `.env` files that a command in `folder` may load."""
-    variables = []
+    variables: list[tuple[str, str]] = []
     for path in _env_files(folder):
         with suppress(OSError), open(path, "rb") as file:
-            text = os.fsdecode(file.read(ENV_FILE_BYTES_MAX).replace(b"\xef\xbb\xbf", b""))
-            for name, double, single, bare in re.findall(_ASSIGNMENT, text.replace("\r", "")):
-                variables.append((name, double.replace("\\n", "\n") or single or bare.strip()))
+            variables += assignments_in(file.read(ENV_FILE_BYTES_MAX))
     return unlisted_secrets(variables) if variables else frozenset()
+
+
+def assignments_in(content: bytes) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each variable in a `.env` file, and skip any invalid line."""
+    text = os.fsdecode(content.replace(b"\xef\xbb\xbf", b""))
+    for name, double, single, bare in re.findall(_ASSIGNMENT, text.replace("\r", "")):
+        yield name, double.replace("\\n", "\n") or single or bare.strip()
 
 
 def _env_files(folder: str) -> Iterator[str]:

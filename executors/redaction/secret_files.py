@@ -8,13 +8,9 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.node.secret_values import has_format_of_secret
+from cluster_reconciler.executors.node.secret_values import assignments_in, unlisted_secrets
 from cluster_reconciler.executors.redaction.handed_over import HELD
-from cluster_reconciler.executors.redaction.secret_references import (
-    FILE_BYTES_MAX,
-    LITERAL,
-    looks_like_secret,
-)
+from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX
 from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 
@@ -41,15 +37,11 @@ _CREDENTIAL = lazy_pattern(
     |\A\s*[\w-]{20,}\s*\Z            # a key alone
     """
 )
-_ASSIGNMENT = lazy_pattern(
-    r"""(?m)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*["']?([^\s"'#][^\s"']*)"""
-)
 _PLACEHOLDER = lazy_pattern(
     r"(?i)^[$<{\[`]|:\$|^(your|my|insert|todo|dummy|empty|test|no|off)([-_]|$)|[-_]your[-_]|[-_]here$"
-    r"|change[-_]?(me|this)|replace[-_]?me|placeholder|x{4}|\*{3}|\.{3}|^(~|\.{0,2})/[\w./-]+\.\w+$"
+    r"|change[-_]?(me|this)|replace[-_]?me|placeholder|x{4}|\*{3}|\.{3}"
 )
-"""Matches a value that only stands for a secret: a reminder, another variable or a file's path."""
-_PUBLIC_NAME = lazy_pattern(r"(?i)public|(^|_)(id|hash|md5|sha\d*|path|file|dir|name|ur[il])$")
+"""Matches a value that only stands for a secret: a reminder, or another variable."""
 
 
 def describe_secret(path: str, *, is_env_file: bool = False) -> str:
@@ -58,7 +50,7 @@ def describe_secret(path: str, *, is_env_file: bool = False) -> str:
     `is_env_file` reads the file as a list of variables, whatever its name.
     """
     if is_env_file or has_name_of_env_file(path):
-        variables = _ASSIGNMENT.findall(_read_text(path))
+        variables = assignments_in(read_small_file(path))
         name = next((name for name, value in variables if _is_secret_variable(name, value)), "")
         return name and f"sets {name}"
     if _CREDENTIALS_FILE.search(path):
@@ -79,11 +71,8 @@ def has_name_of_credentials(path: str) -> bool:
 
 
 def _is_secret_variable(name: str, value: str) -> bool:
-    if _PLACEHOLDER.search(value):
-        return False
-    if _PUBLIC_NAME.search(name):
-        return has_format_of_secret(value)
-    return looks_like_secret(LITERAL + value, HARMLESS_NAME.sub("", name))
+    is_secret = unlisted_secrets([(HARMLESS_NAME.sub("", name), value)])
+    return bool(is_secret) and not _PLACEHOLDER.search(value)
 
 
 def _read_text(path: str) -> str:

@@ -423,3 +423,15 @@ def test_the_dashboard_has_the_curve_of_a_job_on_the_controller_and_cancels_the_
     site.until(run, lambda status: status["nodes"][0]["state"] == "cancelled")
     page.send(signal.SIGINT)
     assert page.wait() == 0
+
+
+def test_a_secret_for_a_plug_ins_machines_is_refused_before_the_controller_gets_it(laptop):
+    group = '[groups.t]\nprovider = "cloud"\ncopy = "."\ncommand = "true"\nrestart = "never"'
+    laptop.write("cluster.toml", f'controller = "h0"\nproviders.cloud.kind = "mine:Cloud"\n{group}')
+    laptop.write("mine.py", "")
+    laptop.write(".env", "HF_TOKEN=made-up-value")
+
+    said = laptop("up", code=2).said
+
+    assert '".env" sets HF_TOKEN' in said and "made-up-value" not in said
+    assert not (laptop.mirror / ".env").exists()
