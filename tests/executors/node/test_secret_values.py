@@ -37,7 +37,7 @@ def test_a_variable_that_looks_like_a_secret_is_masked(name, value):
         ("MONITOR_KEY", "val_loss"),
         ("TOKENIZER", "bert-base-uncased"),
         ("EOS_TOKEN", "<|endoftext|>"),
-        ("SSH_PRIVATE_KEY", "/home/ada/.ssh/id_ed25519"),
+        ("SSH_PRIVATE_KEY", "/etc/keys/id_ed25519"),
         ("GOOGLE_APPLICATION_CREDENTIALS", "keys/account.json"),
         ("S3_KEY", "datasets/imagenet/train-00001.tar"),
         ("TMPDIR", f"/scratch/{RANDOM}"),
