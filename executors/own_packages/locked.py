@@ -1,12 +1,12 @@
 """Finds the packages of a `uv.lock` that a node needs."""
 
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
 from cluster_reconciler.executors.own_packages.declared import normalize_package_name, toml_table
+from cluster_reconciler.executors.support.file_limits import parse_toml
 
 Package = dict[str, Any]
 NOT_UNDERSTOOD = ValueError, LookupError, TypeError, AttributeError
@@ -85,4 +85,4 @@ def _root_dependencies(project: str, lock: dict[str, Any]) -> list[Package]:
 @lru_cache(maxsize=2)
 def _parse_uv_lock(lock: str) -> dict[str, Any]:
     # Drop the lists of wheels first, which would take a second to parse.
-    return tomllib.loads(re.sub(r"(?m)^ +\{ url = .*", "", lock))
+    return parse_toml(re.sub(r"(?m)^ +\{ url = .*", "", lock))

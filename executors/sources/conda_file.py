@@ -5,6 +5,8 @@ import re
 import yaml
 from msgspec import Struct
 
+from cluster_reconciler.executors.support.file_limits import check_yaml
+
 _LIST_THEM = "list the packages below `dependencies:`, each on a line such as `- python=3.12`"
 
 
@@ -23,7 +25,8 @@ class CondaFile(Struct, frozen=True):
 
 
 def parse(text: str) -> CondaFile:
-    """Parse and check the text of an `environment.yml`.  Raises InvalidCondaFile."""
+    """Parse and check the text of an `environment.yml`.  Raises InvalidCondaFile or OverLimit."""
+    check_yaml(text)
     sections = _parse_mapping(_parse_yaml_nodes(text), "the file", _LIST_THEM)
     # Refuse a top-level `pip` section, whose packages conda would not install.
     if "pip" in sections:

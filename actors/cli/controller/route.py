@@ -31,6 +31,7 @@ from cluster_reconciler.actors.control.run_dir.projects import (
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, read_limited
 
 
 def forwarding_handler(words: list[str], options: Options) -> Verb | None:
@@ -247,7 +248,9 @@ def _read_controller_keys(
     contains the word "controller".  Pass `reads_all=True` to get the name from other files too.
     """
     with suppress(OSError, ValueError):
-        if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
+        if os.path.isfile(file) and (
+            reads_all or b"controller" in read_limited(file, SHAPE_BYTES_MAX)
+        ):
             from cluster_reconciler.actors.shapes.syntax.reading import read_document
 
             if isinstance(tree := read_document(file, opener).tree, dict):

@@ -26,9 +26,8 @@ from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import absolute_path, record_folders_by_group
 from cluster_reconciler.actors.records.writer import read_start_record
 from cluster_reconciler.executors.origins import OUTPUTS_TO, names_in
+from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, read_limited
 
-SHAPE_BYTES_MAX = 1024 * 1024
-"""A larger file is taken for data, and is not searched for an `outputs_to`."""
 _SHARED = "CLUSTER_RECONCILER_SHARED_OUTPUTS"
 """On a controller, passes `RunLocation.shared` to the reconciler that a connection starts."""
 
@@ -119,8 +118,7 @@ def folders_named_in(directory: str) -> Iterator[str]:
 
 def _read_small_file(file: Path) -> bytes | None:
     with suppress(OSError, ValueError):
-        if file.is_file() and file.stat().st_size <= SHAPE_BYTES_MAX:
-            return file.read_bytes()
+        return read_limited(file, SHAPE_BYTES_MAX)
     return None
 
 

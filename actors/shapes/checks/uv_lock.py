@@ -7,7 +7,6 @@ packages meet the new requirement too.
 """
 
 import re
-import tomllib
 from collections.abc import Iterator
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
@@ -17,6 +16,8 @@ from packaging.markers import Marker
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
+
+from cluster_reconciler.executors.support.file_limits import parse_toml
 
 _Table = dict[str, Any]
 _Machine = dict[str, str]
@@ -58,10 +59,10 @@ def outdated_packages(
     own_source = rf'(?m)^source = \{{ (editable|virtual|directory) = "{place}" \}}'
     own_entry = next((entry for entry in entries if re.search(own_source, entry)), "")
     try:
-        project = tomllib.loads(project_text)
-        lock = tomllib.loads(f"{head}\n[package]{own_entry}")
+        project = parse_toml(project_text)
+        lock = parse_toml(f"{head}\n[package]{own_entry}")
         if member:
-            project = _with_workspace_settings(tomllib.loads(member[1]), project)
+            project = _with_workspace_settings(parse_toml(member[1]), project)
             lock["package"].get("metadata", {}).pop("requires-dev", None)
             lock.get("manifest", {}).pop("dependency-groups", None)
         settings = project.get("tool", {}).get("uv", {})
@@ -147,7 +148,7 @@ def _parse_packages(entries: list[str]) -> dict[str, list[_Table]]:
     packages: dict[str, list[_Table]] = {}
     for entry in entries:
         text = re.sub(r"(?ms)^wheels = \[$.*?^\]", "", entry)
-        package = tomllib.loads(f"[package]{text}")["package"]
+        package = parse_toml(f"[package]{text}")["package"]
         packages.setdefault(package["name"], []).append(package)
     return packages
 

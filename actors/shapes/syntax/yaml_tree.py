@@ -11,11 +11,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.shapes.syntax.document import Broken, Document, character_name
 from cluster_reconciler.executors.kinds.key import Path
-
-_POSITIONS_MAX = 200_000
-"""The maximum number of keys and list entries in a YAML file after its aliases are expanded.
-Nested aliases could otherwise exhaust the memory.
-"""
+from cluster_reconciler.executors.support.file_limits import check_yaml
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 """PyYAML's C loader, which is ten times as fast, or its Python loader as a fallback."""
@@ -38,7 +34,7 @@ _ODD_BREAK = re.compile("[\x85\u2028\u2029](?![ \t]*$)", re.MULTILINE)
 def read_yaml(document: Document, text: str) -> Broken | None:
     """Parse YAML text into `document`, and return the first syntax error or None.
 
-    Raises RecursionError if aliases expand to too many entries.
+    Raises OverLimit or RecursionError if the text is nested too deeply or expands too far.
     """
     broken = _parse_yaml(document, text)
     if broken is None or not _ODD_BREAK.search(text):
@@ -60,6 +56,7 @@ def read_yaml(document: Document, text: str) -> Broken | None:
 def _parse_yaml(document: Document, text: str) -> Broken | None:
     """Parse YAML into `document`.  Return a syntax error as (message, offset), or None."""
     document.positions = {}
+    check_yaml(text)
     try:
         # `yaml.compose` builds only a syntax tree, so tags in the file cannot create Python
         # objects.
@@ -114,8 +111,6 @@ class _TreeConverter(Struct):
         """
         positions = self.document.positions
         positions.setdefault(path, node.start_mark.index)
-        if len(positions) > _POSITIONS_MAX:
-            raise RecursionError
         if node.tag not in _TAGS:
             raise yaml.MarkedYAMLError(None, None, "a value without a tag", node.start_mark)
         if isinstance(node, yaml.ScalarNode):

@@ -15,6 +15,7 @@ import yaml
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.support.file_limits import OverLimit, check_yaml, read_limited
 from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.executors.support.text import join_first_few
 
@@ -120,16 +121,18 @@ def _merge_kubeconfigs(files: list[str]) -> tuple[str, dict[str, Any], dict[str,
     tables: dict[str, dict[str, Any]] = {"context": {}, "cluster": {}}
     for file in files:
         try:
-            content = _parse_kubeconfig(Path(file).read_bytes())
+            content = _parse_kubeconfig(read_limited(file))
             current = current or content.get("current-context") or ""
             for kind, table in tables.items():
                 for entry in content.get(f"{kind}s") or ():
                     table.setdefault(entry["name"], dict(entry.get(kind) or {}))
+        except OverLimit as error:
+            raise _user_error(f"{file} cannot be read: {error}", "check KUBECONFIG") from None
         except OSError as error:
             raise _user_error(
                 f"{file} cannot be read: {error.strerror}", "check KUBECONFIG"
             ) from None
-        except yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError:
+        except yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError, RecursionError:
             raise _user_error(
                 f"{file} is not a valid kubeconfig",
                 "run `kubectl config view` to see what is wrong with the kubeconfig",
@@ -149,6 +152,7 @@ class _StringScalarLoader(yaml.SafeLoader):
 @lru_cache(16)
 def _parse_kubeconfig(content: bytes) -> Any:  # noqa: ANN401
     """Parse a kubeconfig.  The result is cached, because the files are read before each call."""
+    check_yaml(content)
     return yaml.load(content, _StringScalarLoader) or {}  # noqa: S506
 
 
@@ -163,15 +167,18 @@ def _kuberc_overrides() -> tuple[list[str], list[str]]:
     parts: list[dict[str, Any]] = []
     # Read both files, because kubectl 1.34 reads ~/.kube/kuberc even if KUBERC names another.
     for file in os.environ.get("KUBERC", ""), os.path.expanduser("~/.kube/kuberc"):
+        if os.path.isdir(file):
+            continue
         try:
-            parts += [
-                dict(document)
-                for document in yaml.safe_load_all(Path(file).read_bytes())
-                if document
-            ]
+            check_yaml(content := read_limited(file))
+            parts += [dict(document) for document in yaml.safe_load_all(content) if document]
+        except OverLimit as error:
+            raise _user_error(
+                f"{file} cannot be read: {error}", "correct that file, or set KUBERC=off"
+            ) from None
         except OSError:
             continue
-        except yaml.YAMLError, TypeError, ValueError:
+        except yaml.YAMLError, TypeError, ValueError, RecursionError:
             # Leave it to kubectl to report the invalid kuberc.
             return [], []
     kept = [{k: v for k, v in document.items() if k not in _PREFERENCES} for document in parts]

@@ -3,12 +3,13 @@
 import json
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import yaml
 from msgspec import Struct
+
+from cluster_reconciler.executors.support.file_limits import OverLimit, check_yaml, read_limited
 
 Json = dict[str, Any]
 
@@ -104,9 +105,11 @@ def load_pod_template(value: str) -> Json:
     try:
         if not is_inline_json(value) and not os.path.isfile(value):
             raise ValueError(f"{value} is not a file; give the path of a Pod manifest")
-        document = (
-            json.loads(value) if is_inline_json(value) else yaml.safe_load(Path(value).read_bytes())
-        )
+        if is_inline_json(value):
+            document = json.loads(value)
+        else:
+            check_yaml(content := read_limited(value))
+            document = yaml.safe_load(content)
         if document is None:
             raise ValueError(
                 "the pod template is empty; write a Pod manifest into it, or remove `pod_template`"
@@ -118,6 +121,8 @@ def load_pod_template(value: str) -> Json:
                 "write only a pod's `metadata` and `spec`"
             )
         msgspec.convert(pod, _PodSchema)
+    except OverLimit as error:
+        raise ValueError(f"cannot read {value}: {error}; simplify the pod template") from None
     except OSError as error:
         raise ValueError(
             f"cannot read the pod template: {error.strerror}; check the path"

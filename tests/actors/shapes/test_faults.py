@@ -8,7 +8,6 @@ import tomllib
 
 import pytest
 
-from cluster_reconciler.actors.shapes.syntax import yaml_tree
 from cluster_reconciler.actors.shapes.syntax.reading import KeyOffsetScanner
 from tests.kits.cli.shape_file_kit import TOML, YAML, read, told, unknown
 
@@ -16,7 +15,7 @@ BOOT = f"{TOML}[groups.boot]\n"
 DURATION = 'expected a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 REFERENCE = 'expected a reference to a secret: "env:NAME" or "file:PATH"'
 AGAIN = "expected each key only once, found a duplicate of the key on line"
-ENDLESS = "expected a shape, found endless nesting or expansion"
+ENDLESS = "expected at most 16 MiB of values with aliases expanded, found more"
 
 IN_TOML = {
     "unknown_key": (f"{TOML}[swarm]\nzzz = 1\n",
@@ -103,9 +102,9 @@ IN_YAML = {
     "template": (YAML.replace("1", "{{ run }}", 1),
         '1:10: run_id: expected a value, found "{ run }}"; a template was not filled in'),
     "alias_of_itself": ("run_id: 1\ngroups: &a [*a]\n",
-        f"1:1: {ENDLESS}"),
+        ENDLESS),
     "merge_of_itself": ("a: &a {<<: *a}\n",
-        f"1:1: {ENDLESS}"),
+        ENDLESS),
     "an_alias_tells_once": (
         "run_id: 1\ngroups:\n- {group_id: a, boot: &b {args: 5}}\n- {group_id: b, boot: *b}\n",
         "3:27: groups[0].boot.args: expected a list, found 5; put it in brackets: [...]"),
@@ -136,13 +135,6 @@ CASES = [
 @pytest.mark.parametrize(("suffix", "text", "faults"), CASES)
 def test_each_shape_file_error_is_reported_once_at_its_position(suffix, text, faults):
     assert told(text, suffix) == faults
-
-
-@pytest.mark.parametrize(("entry", "faults"), [("[%s]", 1), ("{<<: [%s]}", 13)])
-def test_exponentially_expanding_yaml_aliases_are_refused(monkeypatch, entry, faults):
-    monkeypatch.setattr(yaml_tree, "_POSITIONS_MAX", 1000)
-    lines = [f"a{n}: &a{n} {entry % ', '.join([f'*a{n - 1}'] * 9)}" for n in range(1, 12)]
-    assert len(told("\n".join(["a0: &a0 {x: 1}", *lines]), "yaml")) == faults
 
 
 @pytest.mark.parametrize(

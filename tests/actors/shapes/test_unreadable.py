@@ -62,7 +62,7 @@ def test_a_shape_file_name_with_a_nul_character_is_reported():
         ),
         (
             b" " * (1024 * 1024 + 1),
-            "expected a file of at most 1024 KiB, found a larger one",
+            "expected a file of at most 1 MiB, found a larger one",
         ),
         (b"", "expected a shape with groups, found an empty file"),
     ],
@@ -79,7 +79,7 @@ def test_unusable_shape_file_content_gives_the_same_error_in_toml_yaml_and_json(
     ("suffix", "text"),
     [
         ("toml", f"a = {'[' * 1000}"),
-        ("yaml", "a: &a [*a]"),
+        ("yaml", "- " * 200_000),
         ("json", "[" * 200_000),
         ("json", "[" * 3000 + "]" * 3000),
     ],
@@ -88,7 +88,7 @@ def test_unusable_shape_file_content_gives_the_same_error_in_toml_yaml_and_json(
 def test_excessive_nesting_in_a_shape_file_is_reported(suffix, text):
     Path(f"shape.{suffix}").write_text(text)
     [fault] = faults(f"shape.{suffix}")
-    assert fault.endswith("expected a shape, found endless nesting or expansion")
+    assert fault.endswith("expected at most 100 levels of nesting, found more")
 
 
 @pytest.mark.parametrize(("text", "found"), [("[]", "a list"), ("0", "0"), ("false", "false")])
