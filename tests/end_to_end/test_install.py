@@ -168,7 +168,8 @@ def test_a_restart_installs_new_code_and_dependencies_until_the_key_is_removed(u
     assert builds(user.folder, "second") == count + 1
 
     (user.folder / "requirements.txt").write_text("tiny\n")
-    write(user, f"copy = 'code'\nrequirements = 'requirements.txt'\n{SERVICE}")
+    keys = "copy = 'code'\nrequirements = 'requirements.txt'\n"
+    write(user, keys + SERVICE.replace("lab-train; ", ""))
     user("apply --yes")
     user("exec w-0 -- sh -c 'tiny && ! command -v lab-train && ! ls ../layer src/lab/speed.so'")
     user("down")

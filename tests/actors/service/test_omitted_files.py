@@ -47,7 +47,7 @@ def test_tracked_files_in_the_outputs_folder_arrive_with_the_advised_outputs_to(
     shell(COMMIT)
     job(command := "cat outputs/*/score > out")
 
-    job(command, re.search(r'outputs_to = "\w+"', user("validate --strict"))[0])
+    job(command, re.search(r'outputs_to = "\w+"', user("validate", 2))[0])
 
     assert "lack" not in user("up")
     assert Path("fetched/j-0/out").read_text() == "12"
@@ -56,7 +56,7 @@ def test_tracked_files_in_the_outputs_folder_arrive_with_the_advised_outputs_to(
 def test_data_beside_the_project_arrives_at_the_advised_path(user, job):
     write(Path(".."), {"scans/a": "1", "scans/b": "2"})
     job("cat ../scans/* > out")
-    said = user("validate --strict")
+    said = user("up", 2)
     line, path = re.search(
         r'add (inputs = \{.*\}), and let the command read "(.*?)"', said
     ).groups()
@@ -77,7 +77,7 @@ def test_annexed_files_of_a_project_in_the_home_folder_arrive_with_the_advised_i
         Path(kept).parent.chmod(0o555)
     job(command := "cat scans/* > out")
 
-    job(command, re.search(r"inputs = \{.*\}", user("validate --strict"))[0])
+    job(command, re.search(r"inputs = \{.*\}", user("validate", 2))[0])
 
     assert "links" not in user("up")
     assert Path("outputs/j-0/out").read_text() == "12"
@@ -87,7 +87,7 @@ def test_a_linked_model_folder_arrives_with_the_advised_input(user, job):
     write(Path(".."), {"hub/blobs/1": "1", "hub/snapshot/w": "->../blobs/1"})
     write(Path(), {"models/mini": "->../../hub/snapshot"})
     job(command := "cat models/mini/w > out")
-    line = re.search(r"inputs = \{.*\}", user("validate --strict"))[0]
+    line = re.search(r"inputs = \{.*\}", user("validate", 2))[0]
 
     job(command, line)
 

@@ -1,4 +1,4 @@
-"""A command that names files which its copy lacks gets a notice with the line that sends them."""
+"""A command that names files which its copy lacks is told the line that sends them."""
 
 import json
 import os

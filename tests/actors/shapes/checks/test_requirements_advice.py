@@ -61,7 +61,7 @@ def loading(files, command="true"):
         ("lib @ file:///usr", None),
     ],
 )
-def test_a_doubtful_line_gets_a_notice(name, form, line, advice):
+def test_a_doubtful_line_is_reported_and_only_the_projects_own_is_refused(name, form, line, advice):
     subprocess.run(["git", "init", "-q"], check=True)
     subprocess.run(["git", "remote", "add", "origin", "git@h:me/repo.git"], check=True)
     write({**PROJECT, "src/lab/__init__.py": ""})
@@ -69,7 +69,8 @@ def test_a_doubtful_line_gets_a_notice(name, form, line, advice):
     cautions = loading({name: form.format(line)}).cautions
 
     assert [advice in caution.text for caution in cautions] == ([True] if advice else [])
-    assert main(["validate", "--strict"]) == 0
+    is_own = any("installs this project" in caution.text for caution in cautions)
+    assert main(["validate", "--strict"]) == (2 if is_own else 0)
 
 
 @pytest.mark.parametrize(
