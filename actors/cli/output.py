@@ -12,12 +12,16 @@ import select
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TextIO
+from functools import cached_property
+from typing import TYPE_CHECKING, TextIO
 
 import msgspec
 
 from cluster_reconciler.actors.system.descriptors import write_bytes
 from cluster_reconciler.actors.system.text import printable
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.cli.repeated_advice import RepeatedAdviceFilter
 
 _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|\(B)")
 """Matches terminal escape sequences for colours, cursor moves, titles and links."""
@@ -53,6 +57,13 @@ class Output:
         """Whether the exit code is that of a command which `exec` ran in a node.  If so, code 130
         is passed on as it is, instead of being treated as Ctrl-C in this process.
         """
+
+    @cached_property
+    def advice(self) -> "RepeatedAdviceFilter":
+        """Return the filter that remembers the advice which this command has printed."""
+        from cluster_reconciler.actors.cli import repeated_advice  # noqa: PLC0415  # slow import
+
+        return repeated_advice.RepeatedAdviceFilter()
 
     @property
     def stdout_is_terminal(self) -> bool:

@@ -69,6 +69,8 @@ def plan(options: Options, output: Output) -> int:
     if output.stdout_has_colour:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
     output.report("\n".join(lines))
+    if old is None and new.loaded is not None:
+        output.inform(new.loaded.where_groups_run())
     if old is None and not progress and new.loaded is not None:
         _warn_if_run_is_up(new.loaded, output)
         if new.loaded.shape.rows:

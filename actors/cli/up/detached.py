@@ -62,6 +62,8 @@ def up(options: Options, output: Output) -> int:
         output.alert(*map(str, without_advice(loading.cautions)))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
+    if options.verb != "run" and not options.quiet:
+        output.inform(loaded.where_groups_run())
     start = _make_detached_start(
         StartMethod.DETACHED, loaded, options, output, _DetachedStartTerminal(options, output)
     )

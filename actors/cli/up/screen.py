@@ -312,12 +312,15 @@ class UpScreen(RunListener):
         line = event_line(event, verbose=self._options.verbose > 0)
         if not is_about_output(event):
             line = self._output.complete_commands(line)
-        if self._options.verbose or not terminal_width(stream):
+        if self._options.verbose:
             return wrap_to_terminal(line, stream)
+        advise_once = partial(self._output.advice.in_event, event.kind.value)
+        if not terminal_width(stream):
+            return wrap_to_terminal(advise_once(line), stream)
         if event.kind in _HIGHLIGHTED and self._output.colour:
             return highlight(wrap_to_terminal(line, stream))
         short = self._job_events.condense(event, event.kind.value, line)
-        return wrap_to_terminal(short or line, stream) if short or is_news else None
+        return wrap_to_terminal(advise_once(short or line), stream) if short or is_news else None
 
     def _suggest_max_failures(self, event: ClusterEvent) -> None:
         """Suggest `max_failures` when a second task of a sweep has failed with the same cause."""
@@ -388,6 +391,7 @@ class UpScreen(RunListener):
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             width = terminal_width(sys.stderr if self._is_command else sys.stdout)
             table = self._output.complete_commands(result_text(status, width))
+            table = self._output.advice.in_report(table)
             (self._prose if self._is_command else self._data).write(wrap_sentences(table, width))
             for line in comparison_hints(status):
                 self.inform(line)
@@ -407,6 +411,8 @@ class UpScreen(RunListener):
             file = "" if self._is_command else f"{printable(self._options.file)}: "
             nodes = counted(sum(group.count for group in loaded.shape.groups), "node")
             self.inform(f"{file}run {printable(loaded.name) or loaded.shape.run_id}, {nodes}")
+            if not self._is_command:
+                self.inform(loaded.where_groups_run())
 
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
         """Print the errors (`faults`) and warnings (`cautions`) found in the shape file."""
@@ -422,7 +428,8 @@ class UpScreen(RunListener):
 
     def warn(self, text: str) -> None:
         """Print a message, also with --quiet."""
-        self._prose.write(wrap_to_terminal(self._output.complete_commands(text), sys.stderr))
+        text = self._output.advice.in_report(self._output.complete_commands(text))
+        self._prose.write(wrap_to_terminal(text, sys.stderr))
 
     def alert(self, text: str) -> None:
         """Print a highlighted message about a wrong or lost result, spending or a secret."""

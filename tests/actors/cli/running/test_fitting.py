@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.cli.repeated_advice import RepeatedAdviceFilter
 from cluster_reconciler.actors.cli.running import reporting, tables
 from cluster_reconciler.actors.cli.running.fitting import fit_status_to_screen, shorten_status
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
@@ -116,6 +117,7 @@ def test_uncollected_tasks_that_began_after_the_last_saved_status_are_all_report
 
 def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out():
     late, output = NotReady("timed out", sweep(queued=30, running=1)), Mock(complete_commands=str)
+    output.advice = RepeatedAdviceFilter()
 
     reporting.print_error(late, Mock(json=False), output, None)
 
