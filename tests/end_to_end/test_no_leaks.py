@@ -106,3 +106,21 @@ def test_a_rented_machine_gets_only_its_own_secrets_and_none_is_stored_or_sent(t
         assert {place for place, text in texts.items() if secrets_in(text)} == {
             f"project/{name}" for name in own
         }
+
+
+def test_a_restart_does_not_upload_a_secret_that_was_saved_after_the_start(tmp_path):
+    service = 'image = "pytorch/pytorch"\nmax_price = 0.60\ncopy = "."\ncommand = "sleep 300"\n'
+    with project_at_vast(tmp_path, speed=20) as project:
+        project.write(service, "")
+        assert project.run("up", "-d", "--yes")[0] == 0
+        write_files(project.folder, {".env": UNTRACKED[".env"]})
+
+        # An exclusion counts only once it is applied
+        for keys in "", 'copy_exclude = ["/.env"]\n':
+            project.write(service + keys, "")
+            code, said = project.run("restart", "worker")
+            assert code == 2 and '".env" sets' in said, said
+
+        for words in ("apply", "--yes"), ("restart", "worker"), ("down",):
+            code, said = project.run(*words)
+            assert code == 0, said

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.projects import declared_keys
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.resume.state_file import read_stored_state
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -25,9 +26,11 @@ from cluster_reconciler.actors.service.run_identity import (
     normalize_for_storage,
     stored_shape_file,
 )
+from cluster_reconciler.actors.shapes.checks.uploaded_secrets import hazards_of_present_code
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider.state import is_asked_to_restart
+from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ShapeError
 from cluster_reconciler.messages.conflicts import lifecycle_of
@@ -48,6 +51,18 @@ def restart_ignores_edits_warning(desired: ShapeFileApplier, folder: RunFolder) 
     name = os.path.basename(desired.file.file)
     how = hint(folder, "apply", anywhere=True)
     return f"{name} {_CHANGED}, and a restart does not use that change; {how} does"
+
+
+def refuse_exposed_secrets(desired: ShapeFileApplier) -> None:
+    """Raise RequestRefused if a restart, which sends the present code, would upload a secret."""
+    # Search with the applied settings, since an unapplied `copy_exclude` does not count.
+    applied = desired.file
+    allow = declared_keys(Path(applied.file)).get("allow", ())
+    if applied.file and HazardName.EXPOSED_SECRET not in allow:
+        hazards = hazards_of_present_code(replace(applied, shape=desired.cluster.shape))
+        if faults := replace(applied, hazards=hazards).hazard_faults():
+            advice = "nothing was restarted; an edit of copy_exclude takes effect with `apply`"
+            raise RequestRefused("\n".join([*map(str, faults), advice]))
 
 
 def refuse_pointless_rerun(

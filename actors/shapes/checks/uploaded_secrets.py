@@ -24,10 +24,13 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
 )
 from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
+from cluster_reconciler.actors.shapes.faults import Hazard
 from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import (
+    is_file_of_run,
     resolve_from_shape_file,
     with_absolute_file_reference,
 )
@@ -103,6 +106,18 @@ def check_uploaded_secrets(
     search_briefly("search of secrets", search, None if document.may_take_over else HAZARD_SEARCH_S)
     for key, text in [*found.values()]:
         document.add_hazard(key, HazardName.EXPOSED_SECRET, text)
+
+
+def hazards_of_present_code(loaded: LoadedShape) -> tuple[Hazard, ...]:
+    """Search the `copy` folders of a file that was loaded earlier for secrets again."""
+    document = Document(loaded.file, is_from_options=is_file_of_run(loaded.file))
+    finder = _SecretFinder(document, loaded.shape, loaded)
+    rented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).is_free}
+    for group in loaded.shape.on_each_provider():
+        if group.provider in rented and (secrets := finder.find_in_copy(group, loaded.shape)):
+            text = _describe(secrets, group, _remedy_for_copy(document, secrets))
+            document.add_hazard((), HazardName.EXPOSED_SECRET, text)
+    return tuple(dict.fromkeys(each for each in document.cautions if isinstance(each, Hazard)))
 
 
 class _SecretFinder:
