@@ -3,16 +3,23 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import (
     Cluster,
+    ClusterExecutor,
     ClusterShape,
     Group,
+    ProcessProvider,
     ShapeFileError,
+    load_shape,
     up,
 )
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
+from tests.kits.cli.process_kit import command
 from tests.kits.waiting import until
+
+__all__ = ["command"]
 
 pytestmark = pytest.mark.process
 
@@ -169,3 +176,57 @@ def test_a_wrong_name_for_allow_is_refused_with_the_names(user):
         Cluster.start(ClusterShape(groups=[]), providers=[], allow=["all"])
     with pytest.raises(TypeError, match=r"pass it to `Cluster\.start`"):
         Group("a", command="true", allow=["missing-files"])
+
+
+def test_an_edit_with_a_hazard_is_not_applied_by_watch(user, command):
+    write(user, "exec sleep 300")
+    watch = command("up", "--watch")
+    before = user.commands(1)
+
+    write(user, "sleep 301; true &")
+
+    until(lambda: "the edit was not applied" in watch.errors)
+    assert CAUSE in watch.errors and user.commands(1) == before
+
+
+def test_a_program_is_refused_for_what_its_group_has_found_but_takes_its_run_over(user):
+    # given a hazard that only validation finds
+    def shape(data="~/data", count=1, generation=1):
+        group = replace(
+            Group("a", command="sleep 300", env={"DATA": data}, restart="never"), count=count
+        )
+        return ClusterShape(groups=[group], generation=generation)
+
+    def start(**options):
+        store = user.folder / "run.json"
+        return Cluster.start(shape(), providers=[ProcessProvider()], store=store, **options)
+
+    with pytest.raises(ShapeFileError, match=r'Group\("a"\): .*allow=\["wrong-value"\]'):
+        start()
+    cluster = start(allow=["wrong-value"])
+    user.commands(1)
+    cluster.close(drain=False)
+
+    with start() as cluster:
+        cluster.update_desired(shape(count=2, generation=2))
+        with pytest.raises(ShapeFileError, match="not expanded"):
+            cluster.update_desired(shape("~/other", generation=3))
+
+    with pytest.raises(ShapeFileError):
+        start()
+
+
+def test_load_shape_returns_a_shape_with_a_hazard_which_then_refuses_the_start(user):
+    loaded = load_shape(write(user, "echo $PYTEST_CURRENT_TEST"))
+
+    with pytest.raises(ShapeFileError, match=r"cluster\.toml:5:1: .*at the top of the file"):
+        Cluster.start(loaded.shape, providers=loaded.make_providers())
+
+
+def test_an_executor_takes_allow(user):
+    keys = {"env": {"DATA": "~/data"}}
+    with pytest.raises(ShapeFileError, match=r'allow=\["wrong-value"\]'):
+        ClusterExecutor(**keys)
+
+    with ClusterExecutor(allow=["wrong-value"], **keys) as pool:
+        assert pool.submit(abs, -1).result() == 1

@@ -247,3 +247,20 @@ def test_gc_disk_asks_the_controller_only_for_a_named_file(laptop, go):
     laptop("up", "-d")
 
     assert "  runs" in laptop("gc", "--disk", "cluster.toml").said
+
+
+def test_a_hazard_that_only_the_laptop_can_see_refuses_up_and_apply(laptop):
+    job = 'name = "train"\ncontroller = "h0"\n[groups.job]\nprovider = "process"\ncopy = "code"\n'
+    hazard = f'{job}restart = "never"\ncommand = "cat ../scans/a; sleep 300"\n'
+    for name in "code/train.py", "scans/a":
+        laptop.write(name, "")
+    laptop.write("cluster.toml", hazard)
+    assert "missing-files" in laptop("up", "-d", code=2).said
+
+    laptop.write("cluster.toml", f'{job}restart = "never"\ncommand = "sleep 300"\n')
+    laptop("up", "-d")
+    laptop.write("cluster.toml", hazard)
+
+    assert "missing-files" in laptop("apply", "--yes", code=2).said
+    laptop("status")
+    laptop("down")

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from cluster_reconciler import Group
-from cluster_reconciler.actors.shapes.hazards import ProgramHazards
+from cluster_reconciler.actors.runtime.hazards import ProgramHazards
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from tests.kits.file_trees import write
 from tests.kits.hazards import hazards_of
