@@ -21,6 +21,10 @@ BREAKS = [
         "docs/upgrading.md#jobs-finish-by-default",
     ),
     Break(
+        "A shape that would give a wrong result or leak a secret is refused, unless it is allowed.",
+        "docs/upgrading.md#files-with-hazards-are-refused",
+    ),
+    Break(
         "A group with outputs and no `restart` is a job.",
         "docs/upgrading.md#groups-with-outputs-are-jobs",
     ),
