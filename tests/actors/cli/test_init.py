@@ -206,7 +206,7 @@ def test_on_macos_init_points_to_a_host(capsys, monkeypatch):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("matrix", ["", "matrix.n = [1]"])
+@pytest.mark.parametrize("matrix", ["env.n = 1", "matrix.n = [1]"])
 @pytest.mark.parametrize(
     ("typed", "printed"),
     [

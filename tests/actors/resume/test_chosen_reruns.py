@@ -31,7 +31,7 @@ def write_steps(user, keys="", rates=(0.1, 0.2)):
     }
     groups = (
         f"[groups.{name}]\nrestart = 'never'\noutputs = ['out']\ncopy = 'code'\n{own}\n{keys}\n"
-        f"command = 'echo {name}$lr >> {user.folder}/ran; "
+        f"command = 'echo {name}${{lr:-}} >> {user.folder}/ran; "
         f"while [ -e {user.folder}/hold-{name} ]; do sleep 0.05; done; sh {name}.sh'\n"
         for name, own in steps.items()
     )
