@@ -314,10 +314,15 @@ def test_up_command_with_a_wrong_registry_password_fails_after_renting_only_one_
     assert "pull access denied" in said and "`image_login`" in said
 
 
-def test_the_vast_account_key_is_masked_in_copied_files(project):
+def test_a_copied_account_key_is_refused_before_renting_and_masked_if_it_is_allowed(project):
     (project.folder / ".env").write_text(f"KEY={KEY}\n")
-    project.write(f"{TORCH}copy = '.'\nrestart = 'never'\ncommand = 'cat .env'")
+    group = f"{TORCH}copy = '.'\nrestart = 'never'\ncommand = 'cat .env'"
+    project.write(group)
+    code, said = project.run("up")
+    assert code == 2 and '".env" sets KEY' in said and KEY not in said
+    assert not project.fake.instances
 
+    project.write(group, top="allow = ['exposed-secret']")
     code, said = project.run("up", "--logs")
 
     assert code == 0, said
