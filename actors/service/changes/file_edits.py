@@ -59,7 +59,7 @@ def refuse_exposed_secrets(desired: ShapeFileApplier) -> None:
     applied = desired.file
     allow = declared_keys(Path(applied.file)).get("allow", ())
     if applied.file and HazardName.EXPOSED_SECRET not in allow:
-        hazards = hazards_of_present_code(replace(applied, shape=desired.cluster.shape))
+        hazards = hazards_of_present_code(applied.file, desired.cluster.shape, applied)
         if faults := replace(applied, hazards=hazards).hazard_faults():
             advice = "nothing was restarted; an edit of copy_exclude takes effect with `apply`"
             raise RequestRefused("\n".join([*map(str, faults), advice]))

@@ -320,7 +320,7 @@ def test_a_copied_account_key_is_refused_before_renting_and_masked_if_it_is_allo
     project.write(group)
     code, said = project.run("up")
     assert code == 2 and '".env" sets KEY' in said and KEY not in said
-    assert not project.fake.instances
+    assert not project.fake.rentals
 
     project.write(group, top="allow = ['exposed-secret']")
     code, said = project.run("up", "--logs")
