@@ -85,7 +85,7 @@ def test_resuming_on_a_kept_machine_runs_the_failed_trial_but_not_the_cancelled_
     assert project.run("cancel", "x=1000")[0] == 0
     assert project.process.wait(DEADLINE_S) == 5
 
-    script.write_text("echo second >model")
+    script.write_text("echo second >model; echo $x")
     code, said = project.run("up", "--resume")
 
     assert (code, len(project.fake.rentals)) == (0, 1), said
