@@ -30,7 +30,7 @@ def start_without_state_file(
 
     Return the cluster, and a function that opens its results and logs.
     """
-    launch.hazards.refuse_unless_running(())
+    launch.refuse_hazards(running=tuple)
     project = ""
     with suppress(OSError):  # The working directory may have been deleted.
         project = os.getcwd()

@@ -1,11 +1,12 @@
 """Refuses the groups with hazards that a Python program passes to a cluster."""
 
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.runtime.shape_edits import with_kept_services
 from cluster_reconciler.actors.shapes.faults import Hazard, ShapeFileError
 from cluster_reconciler.actors.shapes.hazards import (
     Override,
@@ -13,37 +14,72 @@ from cluster_reconciler.actors.shapes.hazards import (
     remembered_hazards,
     without_size,
 )
+from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.hazards import HazardName
+from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.shell_code import IN_BACKGROUND, ends_in_background
 from cluster_reconciler.executors.support.text import quoted
-from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages.default_kind import default_jobs_among
+from cluster_reconciler.messages.spec_changes import COPY
 from cluster_reconciler.messages.turns import parallel_conflict
 
 
-class ProgramHazards(Struct, frozen=True):
-    """The hazards of the groups that a Python program wants to run."""
+class HazardGate(Struct, frozen=True):
+    """Refuses what a program asks of a cluster with these providers, if it has a hazard."""
 
-    by_group: tuple[tuple[RunNodeGroupSpec, Hazard], ...] = ()
+    providers: tuple[Provider, ...]
+    allow: frozenset[HazardName]
 
-    @classmethod
-    def of(cls, groups: Iterable[RunNodeGroupSpec], allow: frozenset[HazardName]) -> ProgramHazards:
-        """Collect the hazards of valid groups, except those that `allow` names."""
-        pairs = ((group, hazard) for group in groups for hazard in _hazards_of(group))
-        return cls(tuple(pair for pair in pairs if pair[1].name not in allow))
-
-    def refuse_unless_running(self, running: Sequence[RunNodeGroupSpec]) -> None:
+    def check_shape(
+        self, given: ClusterShape, running: Callable[[], Sequence[RunNodeGroupSpec]]
+    ) -> None:
         """Raise ShapeFileError for the hazards of new or edited groups, and log the others.
 
-        A group that differs from one of the `running` ones only in size is not edited.
+        `given` is valid, and as the program wrote it.  `running` returns the run's present groups.
         """
-        same = [*map(_comparable, running)] if self.by_group else []
-        if new := {each: None for group, each in self.by_group if _comparable(group) not in same}:
+        hazards = [
+            (group.group_id, hazard)
+            for group in given.groups
+            for hazard in _hazards_of(group)
+            if hazard.name not in self.allow
+        ]
+        if not (hazards or self._uploading_groups(given)):
+            return
+        present = running()
+        shape = with_kept_services(given.canonical(), default_jobs_among(given.groups), present)
+        same = [*map(_comparable, present)]
+        edited = {group.group_id for group in shape.groups if _comparable(group) not in same}
+        if new := dict.fromkeys(hazard for name, hazard in hazards if name in edited):
             # Only a hazard of a shape file has a line.
             is_in_file = all(each.line for each in new)
             raise ShapeFileError(as_faults(new, Override.KEY if is_in_file else Override.ARGUMENT))
-        for hazard in dict.fromkeys(each for _, each in self.by_group):
+        self.check_uploads(shape, edited)
+        for hazard in dict.fromkeys(hazard for _, hazard in hazards):
             logger.warning("{}", hazard)
+
+    def check_uploads(self, shape: ClusterShape, names: Container[str]) -> None:
+        """Raise ShapeFileError if the named groups would now send a secret to a rented machine."""
+        if groups := [group for group in self._uploading_groups(shape) if group.group_id in names]:
+            from cluster_reconciler.actors.shapes.checks import uploaded_secrets  # noqa: PLC0415  # slow
+
+            uploads = uploaded_secrets.find_secret_uploads("", groups, shape)
+            if faults := as_faults((each.as_hazard() for each in uploads), Override.ARGUMENT):
+                raise ShapeFileError(faults)
+
+    def _uploading_groups(self, shape: ClusterShape) -> list[RunNodeGroupSpec]:
+        """Return the groups that send files to rented machines, unless secrets may go there."""
+        if HazardName.EXPOSED_SECRET in self.allow:
+            return []
+        rented = {each.kind for each in self.providers if Capabilities.of(each).is_paid}
+        return [
+            group
+            for group in shape.on_each_provider()
+            if group.provider in rented and group.is_used
+            if group.shape.options.get(COPY) or lifecycle_of(group).inputs
+        ]
 
 
 def _hazards_of(group: RunNodeGroupSpec) -> Sequence[Hazard]:

@@ -21,7 +21,6 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
 )
 from cluster_reconciler.actors.shapes.checks.provider_lists import check_provider_lists
 from cluster_reconciler.actors.shapes.checks.rules import check_groups
-from cluster_reconciler.actors.shapes.checks.uploaded_secrets import check_uploaded_secrets
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import (
     Caution,
@@ -100,7 +99,6 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     [path] = each.first.groups
     spec = each.build_group_spec(path, _spec_on_provider)
     warn_of_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
-    check_uploaded_secrets(document, each.first, ClusterShape(RunId(0), 1, (spec,)))
     findings = [_point_at_python_call(caution, name) for caution in document.cautions]
     remember_hazards(spec, [each for each in findings if isinstance(each, Hazard)])
     for finding in (each for each in findings if not isinstance(each, Hazard)):

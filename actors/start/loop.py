@@ -38,7 +38,7 @@ def follow_start_rules[Outcome](
         if isinstance(row.step, StartRefusal):
             raise refusal_error(row.step, last)
         if (outcome := actions[row.step](last)) is not None:
-            # A program's hazards belong to its groups, which `ProgramHazards` reports.
+            # A program's hazards belong to its groups, which `HazardGate` reports.
             is_program = request.way in {StartMethod.UNSERVED_FILE, StartMethod.PROGRAM}
             for hazard in () if is_program else request.loaded.shown_hazards():
                 request.inform(str(hazard))

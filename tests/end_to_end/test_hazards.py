@@ -230,3 +230,33 @@ def test_an_executor_takes_allow(user):
 
     with ClusterExecutor(allow=["wrong-value"], **keys) as pool:
         assert pool.submit(abs, -1).result() == 1
+
+
+def test_a_group_that_uses_a_variable_of_the_shell_is_refused(user):
+    shape = ClusterShape(groups=[Group("a", command="echo $PYTEST_CURRENT_TEST")])
+
+    with pytest.raises(ShapeFileError, match="plain-env:PYTEST_CURRENT_TEST"):
+        Cluster.start(shape, providers=[ProcessProvider()])
+
+
+class Priced(ProcessProvider):
+    """Local nodes of a program's own provider, which are not free."""
+
+    machine_prices = "unknown"
+
+
+def test_a_program_uploads_no_secret_to_its_own_provider_unless_that_is_free(user):
+    (code := user.folder / "code").mkdir()
+    shape = ClusterShape(groups=[Group("a", command="exec sleep 300", copy=code)])
+
+    def save_secret():
+        (code / ".env").write_text("HF_TOKEN=made-up-value-1\n")
+
+    with Cluster.start(shape, providers=[Priced()]) as cluster:
+        save_secret()
+        with pytest.raises(ShapeFileError, match="sets HF_TOKEN"):
+            cluster.restart(["a"])
+
+    with pytest.raises(ShapeFileError, match='allow=\\["exposed-secret"\\]'):
+        Cluster.start(shape, providers=[Priced()])
+    Cluster.start(shape, providers=[ProcessProvider()]).close()

@@ -26,7 +26,10 @@ from cluster_reconciler.actors.service.run_identity import (
     normalize_for_storage,
     stored_shape_file,
 )
-from cluster_reconciler.actors.shapes.checks.uploaded_secrets import hazards_of_present_code
+from cluster_reconciler.actors.shapes.checks.uploaded_secrets import (
+    find_secret_uploads,
+    rented_providers,
+)
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider.state import is_asked_to_restart
@@ -59,7 +62,10 @@ def refuse_exposed_secrets(desired: ShapeFileApplier) -> None:
     applied = desired.file
     allow = declared_keys(Path(applied.file)).get("allow", ())
     if applied.file and HazardName.EXPOSED_SECRET not in allow:
-        hazards = hazards_of_present_code(applied.file, desired.cluster.shape, applied)
+        shape, rented = desired.cluster.shape, rented_providers(applied)
+        groups = [group for group in shape.on_each_provider() if group.provider in rented]
+        uploads = find_secret_uploads(applied.file, groups, shape, applied) if groups else ()
+        hazards = tuple(upload.as_hazard() for upload in uploads)
         if faults := replace(applied, hazards=hazards).hazard_faults():
             advice = "nothing was restarted; an edit of copy_exclude takes effect with `apply`"
             raise RequestRefused("\n".join([*map(str, faults), advice]))

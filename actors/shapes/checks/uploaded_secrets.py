@@ -2,9 +2,9 @@
 
 import json
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from glob import escape
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -41,6 +41,20 @@ if TYPE_CHECKING:
 _NAMED_MAX = 5
 
 
+class SecretUpload(NamedTuple):
+    """A folder from which a group would send untracked secrets to a rented machine."""
+
+    group: RunNodeGroupSpec
+    input_name: str | None
+    """The name of the folder among the group's `inputs`, or None for its `copy`."""
+    text: str
+
+    def as_hazard(self) -> Hazard:
+        """Return the finding as a hazard that names its group, and no place in a file."""
+        place = f"group {quoted(self.group.group_id)}"
+        return Hazard(place, self.text, name=HazardName.EXPOSED_SECRET)
+
+
 def referenced_secret_files(
     file: str, shape: ClusterShape, settings: ShapeFile | None
 ) -> tuple[str, ...]:
@@ -57,55 +71,66 @@ def referenced_secret_files(
 
 
 def check_uploaded_secrets(
-    document: Document, checked: CheckedFile, shape: ClusterShape, settings: ShapeFile | None = None
+    document: Document, checked: CheckedFile, shape: ClusterShape, settings: ShapeFile
 ) -> None:
-    """Add a hazard for each folder from which a rented machine would get an untracked secret.
-
-    A file that is itself an input is sent on purpose.  A lone `Group(...)` has no `settings`.
-    """
+    """Add a hazard for each folder from which a rented machine would get an untracked secret."""
+    rented = rented_providers(settings)
     used = (group for group in shape.on_each_provider() if group.is_used and document.advises)
-    if not (groups := [group for group in used if _may_rent(group.provider, settings)]):
+    if not (groups := [group for group in used if group.provider in rented]):
         return
-    finder = _make_finder(document.file, shape, settings)
-    elsewhere = _paths_on_controller(document) if finder.is_for_controller else set()
+    is_for_controller = settings.controller and not is_controller()
+    elsewhere = _paths_on_controller(document) if is_for_controller else set()
     paths = {group.group_id: path for path, group in checked.groups.items()}
-    found: dict[object, tuple[Path, str]] = {}
+    found: list[SecretUpload] = []
 
     def search() -> None:
-        """Collect in `found` the key and the text of each hazard."""
-        searched = {*elsewhere}
-        for group in groups:
-            path, folder = paths[group.group_id], group.shape.options.get(COPY)
-            is_here = folder and os.path.normpath(folder) not in elsewhere
-            if is_here and (secrets := finder.find_in_copy(group, shape)):
-                text = _describe(secrets, group, _remedy_for_copy(document, secrets))
-                key = look_up_folder_setting(COPY, checked, path)[0]
-                found.setdefault((key, *secrets), (key, text))
-            # A controller cannot tell which files of an input Git tracks.
-            job = None if is_controller() else group.boot.lifecycle
-            for name, source in job.inputs.items() if job else ():
-                if source not in searched and (secrets := finder.find_in_input(source)):
-                    remedy = f"move such files out of the input {quoted(name)}"
-                    text = _describe(secrets, group, remedy)
-                    found[source] = (*key_path_of(document, path, "inputs"), name), text
-                searched.add(source)
+        found.extend(find_secret_uploads(document.file, groups, shape, settings, elsewhere))
 
     search_briefly("search of secrets", search, None if document.may_take_over else HAZARD_SEARCH_S)
-    for key, text in [*found.values()]:
+    places: dict[Path, str] = {}
+    for group, input_name, text in [*found]:
+        path = paths[group.group_id]
+        if input_name is None:
+            key = look_up_folder_setting(COPY, checked, path)[0]
+        else:
+            key = *key_path_of(document, path, "inputs"), input_name
+        # Report a `copy` once, also if it is that of a provider, or goes to several.
+        places.setdefault(key, text)
+    for key, text in places.items():
         document.add_hazard(key, HazardName.EXPOSED_SECRET, text)
 
 
-def hazards_of_present_code(
-    file: str, shape: ClusterShape, settings: ShapeFile
-) -> tuple[Hazard, ...]:
-    """Search the `copy` folders of a file that was loaded earlier for secrets again."""
-    document = Document(file, is_from_options=is_file_of_run(file))
-    finder = _make_finder(file, shape, settings)
-    for group in shape.on_each_provider():
-        if _may_rent(group.provider, settings) and (secrets := finder.find_in_copy(group, shape)):
-            text = _describe(secrets, group, _remedy_for_copy(document, secrets))
-            document.add_hazard((), HazardName.EXPOSED_SECRET, text)
-    return tuple(dict.fromkeys(each for each in document.cautions if isinstance(each, Hazard)))
+def rented_providers(settings: ShapeFile) -> set[ProviderKind]:
+    """Return the file's providers whose machines count as rented, as those of a plug-in do."""
+    return {name for name, entry in settings.providers.items() if not kind_of(entry.kind).is_free}
+
+
+def find_secret_uploads(
+    file: str,
+    groups: Iterable[RunNodeGroupSpec],
+    shape: ClusterShape,
+    settings: ShapeFile | None = None,
+    elsewhere: Collection[str] = (),
+) -> Iterator[SecretUpload]:
+    """Search what these groups of `shape` would upload, except the folders in `elsewhere`.
+
+    A file that is itself an input is sent on purpose.  A program's own shape has no `settings`.
+    """
+    finder, searched = _make_finder(file, shape, settings), {*elsewhere}
+    for group in groups:
+        folder = group.shape.options.get(COPY)
+        is_here = folder and os.path.normpath(folder) not in elsewhere
+        if is_here and (secrets := finder.find_in_copy(group, shape)):
+            yield SecretUpload(
+                group, None, _describe(secrets, group, _remedy_for_copy(file, secrets))
+            )
+        # A controller cannot tell which files of an input Git tracks.
+        job = None if is_controller() else group.boot.lifecycle
+        for name, source in job.inputs.items() if job else ():
+            if source not in searched and (secrets := finder.find_in_input(source)):
+                remedy = f"move such files out of the input {quoted(name)}"
+                yield SecretUpload(group, name, _describe(secrets, group, remedy))
+            searched.add(source)
 
 
 def _make_finder(file: str, shape: ClusterShape, settings: ShapeFile | None) -> SecretFinder:
@@ -117,16 +142,6 @@ def _make_finder(file: str, shape: ClusterShape, settings: ShapeFile | None) -> 
         referenced=frozenset(referenced_secret_files(file, shape, settings)),
         is_for_controller=bool(settings and settings.controller) and not is_controller(),
     )
-
-
-def _may_rent(provider: ProviderKind, settings: ShapeFile | None) -> bool:
-    """Return whether the provider's machines count as rented, as those of a plug-in do.
-
-    Without `settings`, only the name is known, and any but a cloud's may mean the user's own hosts.
-    """
-    if settings is None:
-        return kind_of(provider).rents
-    return provider in settings.providers and not kind_of(settings.providers[provider].kind).is_free
 
 
 def _paths_on_controller(document: Document) -> set[str]:
@@ -142,16 +157,22 @@ def _describe(secrets: Mapping[str, str], group: RunNodeGroupSpec, remedy: str) 
     return printable(f"{cause}: {join_first_few(named, _NAMED_MAX)}; {remedy}")
 
 
-def _remedy_for_copy(document: Document, secrets: Collection[str]) -> str:
+def _remedy_for_copy(shape_file: str, secrets: Collection[str]) -> str:
     """Say how to keep these files out of the copy, and how to send those that are needed."""
     from cluster_reconciler.executors.redaction.secret_files import has_name_of_env_file  # noqa: PLC0415  # slow
 
     patterns = ", ".join(
         json.dumps(f"/{escape(file)}", ensure_ascii=False) for file in [*secrets][:_NAMED_MAX]
     )
-    if document.is_from_options:
+    if is_file_of_run(shape_file):
         remedy, env_file, inputs = f"add {patterns} to .gitignore", "--env-file", "--inputs"
     else:
         remedy, env_file, inputs = f"add {patterns} to copy_exclude", "env_file", "inputs"
-    how = env_file if all(has_name_of_env_file(f"/{file}") for file in secrets) else inputs
-    return f"{remedy}, or name a file in {how} if the command needs it"
+    # `inputs` would send a whole `.env`, which often has the cloud's own key too.
+    ways = {
+        f"variables with {env_file}"
+        if has_name_of_env_file(f"/{file}")
+        else f"a file with {inputs}"
+        for file in secrets
+    }
+    return f"{remedy}; if the command needs them, send {' and '.join(sorted(ways, reverse=True))}"

@@ -4,8 +4,6 @@ import subprocess
 
 import pytest
 
-from cluster_reconciler import Group
-from cluster_reconciler.actors.runtime.hazards import ProgramHazards
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from tests.kits.file_trees import write
 from tests.kits.hazards import hazards_of
@@ -32,7 +30,7 @@ def hazards(folder, files, text=COPIED):
 def test_a_secret_in_dot_env_is_a_hazard_that_gives_the_correction_and_no_value(tmp_path):
     assert hazards(tmp_path, {".env": f"LR=0.1\n{TOKEN}"}) == (
         'secrets would be uploaded to the rented machines of vast: ".env" sets HF_TOKEN; '
-        'add "/.env" to copy_exclude, or name a file in env_file if the command needs it'
+        'add "/.env" to copy_exclude; if the command needs them, send variables with env_file'
     )
 
 
@@ -155,13 +153,3 @@ def test_with_a_controller_only_the_files_that_it_gets_from_this_computer_are_a_
 
     assert ': ".env" sets HF_TOKEN; ' in hazards(tmp_path, files, text)
     assert not hazards(tmp_path, files, text.replace('"."', f'"{tmp_path}"'))
-
-
-@pytest.mark.parametrize(("provider", "count"), [("vast", 1), ("lab", 0)])
-def test_a_secret_of_a_group_from_python_is_a_hazard_only_on_a_cloud(tmp_path, provider, count):
-    write(tmp_path, {".env": TOKEN})
-    keys = {"command": "true", "image": "python", "gpu": "RTX 4090", "max_price": 1}
-
-    group = Group("t", provider=provider, copy=str(tmp_path), **keys)
-
-    assert len(ProgramHazards.of([group], frozenset()).by_group) == count
