@@ -18,7 +18,7 @@ from cluster_reconciler.actors.shapes.comparison import (
     describe_node_changes,
     plan_shape_file_changes,
 )
-from cluster_reconciler.actors.shapes.faults import format_faults, without_advice
+from cluster_reconciler.actors.shapes.faults import format_faults, shown_at_start
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -63,7 +63,7 @@ def plan(options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(report))
         return report.exit_code
-    output.alert(*map(str, without_advice(report.warnings)))
+    output.alert(*map(str, shown_at_start(report.warnings)))
     lines = format_faults(report.faults, sources=output.stdout_is_terminal)
     lines = lines or progress or list(_plan_lines(report))
     if output.stdout_has_colour:

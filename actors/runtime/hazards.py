@@ -12,7 +12,6 @@ from cluster_reconciler.actors.shapes.hazards import (
     Override,
     as_faults,
     remembered_hazards,
-    without_size,
 )
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.hazards import HazardName
@@ -20,7 +19,7 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.shell_code import IN_BACKGROUND, ends_in_background
 from cluster_reconciler.executors.support.text import quoted
-from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.default_kind import default_jobs_among
 from cluster_reconciler.messages.spec_changes import COPY
@@ -101,6 +100,6 @@ def _evident_hazards(group: RunNodeGroupSpec) -> Iterator[Hazard]:
 
 
 def _comparable(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Leave out what a stored group may have in another form, although nobody has edited it."""
-    group = without_size(group.with_listed_outputs())
+    """Leave out the size, and what a stored group may have in another form without an edit."""
+    group = replace(group.with_listed_outputs(), count=0, run_id=RunId(0))
     return replace(group, matrix=()) if group.open_matrix else group

@@ -101,7 +101,8 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
     warn_of_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
     findings = [_point_at_python_call(caution, name) for caution in document.cautions]
     remember_hazards(spec, [each for each in findings if isinstance(each, Hazard)])
-    for finding in (each for each in findings if not isinstance(each, Hazard)):
+    # Log the hazards too, since no start learns of them if the program edits the spec.
+    for finding in findings:
         text = f"{finding.file}: {finding.path}: {finding.text}"
         if isinstance(finding, LoggedNotice):
             logger.warning("{}", text)

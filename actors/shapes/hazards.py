@@ -8,11 +8,9 @@ own shape are judged by `runtime/hazards.py`.
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
-from msgspec.structs import replace
-
-from cluster_reconciler.actors.shapes.faults import KEY_CONFLICT, Fault, Hazard
+from cluster_reconciler.actors.shapes.faults import Fault, Hazard
 from cluster_reconciler.executors.kinds.hazards import HazardName
-from cluster_reconciler.messages import RunId, RunNodeGroupSpec
+from cluster_reconciler.messages import RunNodeGroupSpec
 
 Allow = str | Sequence[str]
 """The argument `allow`: one name of a hazard, or several."""
@@ -32,13 +30,18 @@ class HazardFault(Fault, frozen=True, gc=False, kw_only=True):
     hazard: HazardName
     """The name with which `allow` overrides the refusal."""
 
+    @property
+    def text(self) -> str:
+        """Return the cause, the correction and the override."""
+        return f"{self.found}; {self.hint}"
+
 
 def as_faults(hazards: Iterable[Hazard], override: Override) -> tuple[Fault, ...]:
     """Return an error for each hazard, which gives the correction and then the override."""
     return tuple(
         HazardFault(
             each.file,
-            KEY_CONFLICT,
+            "no hazard",
             each.text,
             each.path,
             each.line,
@@ -69,18 +72,12 @@ start knows whether the run is new.
 
 def remember_hazards(group: RunNodeGroupSpec, hazards: Sequence[Hazard]) -> None:
     """Keep the group's hazards for a later start, in place of those of an equal group."""
-    work = without_size(group)
-    others = [entry for entry in _found.pop(group.group_id, ()) if entry[0] != work]
-    if entries := [*others, (work, hazards)] if hazards else others:
+    others = [entry for entry in _found.pop(group.group_id, ()) if entry[0] != group]
+    if entries := [*others, (group, hazards)] if hazards else others:
         _found[group.group_id] = entries
 
 
 def remembered_hazards(group: RunNodeGroupSpec) -> Sequence[Hazard]:
-    """Return the hazards that validation has found for this group, whatever its size."""
+    """Return the hazards that validation has found for exactly this group."""
     entries = _found.get(group.group_id, ())
-    return next((hazards for work, hazards in entries if work == without_size(group)), ())
-
-
-def without_size(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Return the group without its count and its run, on which no hazard depends."""
-    return replace(group, count=0, run_id=RunId(0))
+    return next((hazards for checked, hazards in entries if checked == group), ())

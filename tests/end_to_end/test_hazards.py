@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from msgspec.structs import replace
 
 from cluster_reconciler import (
     Cluster,
@@ -44,7 +43,7 @@ def start_stored_run(user):
     return write(user, command)
 
 
-@pytest.mark.parametrize("verb", ["up", "up -d", "up --resume", "validate", "plan"])
+@pytest.mark.parametrize("verb", ["up", "up -d", "up --resume", "validate", "plan", "doctor"])
 def test_the_refusal_gives_the_correction_once_and_then_the_override(verb, user):
     write(user, "touch ran &")
 
@@ -71,7 +70,7 @@ def test_an_allowed_hazard_is_not_mentioned_and_allow_makes_no_result_stale(user
     write(user, "true", ALLOW)
     assert "would run 0 of 1" in user("plan --stale")
 
-    write(user, "true &", ALLOW)
+    write(user, "true &", 'allow = "hidden-failure"\n')
 
     assert CAUSE not in user("validate --strict") + user("up")
 
@@ -90,6 +89,7 @@ def test_run_names_its_option(verb, user):
 
     assert said.count(CAUSE) == 1 and "add --allow hidden-failure" in said
     assert "job.json" not in said
+    assert "in a shape file, write allow" in user("up --allow hidden-failure", 2)
     user(f"{verb} --allow hidden-failure -- sh -c 'true &'")
 
 
@@ -192,9 +192,7 @@ def test_an_edit_with_a_hazard_is_not_applied_by_watch(user, command):
 def test_a_program_is_refused_for_what_its_group_has_found_but_takes_its_run_over(user):
     # given a hazard that only validation finds
     def shape(data="~/data", count=1, generation=1):
-        group = replace(
-            Group("a", command="sleep 300", env={"DATA": data}, restart="never"), count=count
-        )
+        group = Group("a", count=count, command="sleep 300", env={"DATA": data}, restart="never")
         return ClusterShape(groups=[group], generation=generation)
 
     def start(**options):
@@ -260,3 +258,12 @@ def test_a_program_uploads_no_secret_to_its_own_provider_unless_that_is_free(use
     with pytest.raises(ShapeFileError, match='allow=\\["exposed-secret"\\]'):
         Cluster.start(shape, providers=[Priced()])
     Cluster.start(shape, providers=[ProcessProvider()]).close()
+
+
+def test_a_hazard_that_depends_on_the_count_belongs_only_to_that_group(user):
+    keys = {"command": "true torchrun --standalone a.py", "together": True, "restart": "never"}
+    gang, alone = Group("a", count=2, **keys), Group("a", count=1, **keys)
+
+    with pytest.raises(ShapeFileError, match="remove --standalone"):
+        Cluster.start(ClusterShape(groups=[gang]), providers=[ProcessProvider()])
+    Cluster.start(ClusterShape(groups=[alone]), providers=[ProcessProvider()]).close()

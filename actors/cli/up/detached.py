@@ -27,7 +27,7 @@ from cluster_reconciler.actors.control.errors import NotReady, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_shape_with_provider
-from cluster_reconciler.actors.shapes.faults import format_faults, without_advice
+from cluster_reconciler.actors.shapes.faults import format_faults, shown_at_start
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.start.detached import (
     DetachedStart,
@@ -59,7 +59,7 @@ def up(options: Options, output: Output) -> int:
     loading = load_shape_with_provider(options.file, options.provider, run=options.run, starts=True)
     # Print the shape file's warnings, except for the `run` subcommand, which has printed them.
     if options.verb != "run":
-        output.alert(*map(str, without_advice(loading.cautions)))
+        output.alert(*map(str, shown_at_start(loading.cautions)))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
     if options.verb != "run" and not options.quiet:

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.control.client.selection import find_run, matchin
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.shapes.faults import format_faults, without_advice
+from cluster_reconciler.actors.shapes.faults import format_faults, shown_at_start
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.start.replacement import ReconcilerReplacement
 from cluster_reconciler.executors.providers import started_files
@@ -38,7 +38,7 @@ def restart_reconciler(options: Options, output: Output) -> int:
 
     provider = folder.origin().default_provider
     loaded = _load_valid_shape(successor.file, provider)
-    output.alert(*map(str, without_advice(loaded.warnings)))
+    output.alert(*map(str, shown_at_start(loaded.warnings)))
     with log_to_stderr(output):
         quote = replacement.check_takeover(loaded, of_up.unattended)
     ask = partial(confirm_price, options=options, output=output)

@@ -64,7 +64,7 @@ from cluster_reconciler.actors.runtime.event_log import RepeatedWarningDetector
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.report import RunListener, RunReporter, UpReport
 from cluster_reconciler.actors.service.status_view import describe_node_counts
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults, without_advice
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults, shown_at_start
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.system.text import counted, joined_lines, printable
 from cluster_reconciler.actors.system.writer import BackgroundLineWriter, dropped_lines_notice
@@ -418,7 +418,7 @@ class UpScreen(RunListener):
         """Print the errors (`faults`) and warnings (`cautions`) found in the shape file."""
         for line in format_faults(faults, sources=sys.stderr.isatty()):
             self.warn(line)
-        for caution in without_advice(cautions):
+        for caution in shown_at_start(cautions):
             self.alert(str(caution))
 
     def inform(self, text: str) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.shapes.faults import without_advice
+from cluster_reconciler.actors.shapes.faults import shown_at_start
 from cluster_reconciler.actors.shapes.shape_file import load
 
 FILE = Path("cluster.toml")
@@ -426,7 +426,7 @@ def test_poetry_run_is_noticed_unless_the_setup_uses_poetry(capsys):
     init("--job --host gpu1 --outputs m -- poetry run train")
 
     assert "remove `poetry run`" in capsys.readouterr().err
-    assert "remove `poetry run`" in str(without_advice(load(str(FILE)).cautions))
+    assert "remove `poetry run`" in str(shown_at_start(load(str(FILE)).cautions))
     FILE.write_text(FILE.read_text() + 'setup = "poetry install"')
     assert not notices("")
 
