@@ -26,9 +26,7 @@ def without_left_out_files(
     """Return the changes to a `copy`, without the removal of secrets and of newly ignored files."""
     if not files.removed:
         return files
-    # A controller does not get an ignored file, so it cannot read one.
-    by_name = copied_files.is_mirrored(sources.copy)
-    secrets = {p for p in files.removed if _is_secret(sources.copy, p, sources, by_name=by_name)}
+    secrets = {path for path in files.removed if _is_secret(sources.copy, path, sources)}
     secrets.update(_moved_env_files(sources, old_listing).keys() & files.removed)
     # The edit that leaves a secret out is no change either.
     changed = (p for p in files.changed if not (secrets and os.path.basename(p) == ".gitignore"))
@@ -44,15 +42,16 @@ def without_left_out_files(
 
 def without_removed_secrets(files: FolderDiff, folder: str, sources: Sources) -> FolderDiff:
     """Return the changes to the input `folder`, without the secrets that were moved out of it."""
-    removed = (p for p in files.removed if not (p and _is_secret(folder, p, sources, by_name=True)))
+    secrets = {p for p in files.removed if p and _is_secret(folder, p, sources)}
+    # The user was told to move a `.env` out of the input, so its content cannot be judged any more.
+    removed = (p for p in files.removed if p not in secrets and os.path.basename(p) != ".env")
     return replace(files, removed=tuple(removed))
 
 
-def _is_secret(folder: str, path: str, sources: Sources, *, by_name: bool) -> bool:
-    """Return whether the file `path`, which jobs no longer get from `folder`, has secrets.
+def _is_secret(folder: str, path: str, sources: Sources) -> bool:
+    """Return whether the file `path`, which jobs no longer get from `folder`, has only secrets.
 
-    A file that is gone is judged by its name.  A `.env` or `.pem` file may have no secret, so
-    such a name counts only with `by_name`.
+    A file that is gone counts only if its name leaves no doubt, as `id_rsa` does.
     """
     full = os.path.join(os.path.realpath(folder), path)
     if full in sources.secret_files:
@@ -60,11 +59,9 @@ def _is_secret(folder: str, path: str, sources: Sources, *, by_name: bool) -> bo
     if secret_files.read_small_file(full):
         # Any group's `env_file` is left out by its absolute path, and can have any name.
         is_env_file = os.path.join(folder, path) in sources.left_out
-        describe = secret_files.describe_secret
-        return bool(describe(full) or (is_env_file and describe(full, is_env_file=True)))
-    return secret_files.has_name_of_credentials(full) or (
-        by_name and (secret_files.has_name_of_env_file(full) or path.endswith(".pem"))
-    )
+        check = secret_files.has_only_secrets
+        return check(full) or (is_env_file and check(full, is_env_file=True))
+    return secret_files.has_name_of_credentials(full)
 
 
 def env_digest_before_move(sources: Sources, old_listing: Callable[[], Listing]) -> str | None:

@@ -51,6 +51,7 @@ def load_shape_with_provider(
     run: str | None = None,
     starts: bool = False,
     checks_staleness: bool = False,
+    advises: bool = True,
     opener: Opener | None = None,
 ) -> Loading:
     """Load a shape file, with `provider` for the groups that name none.
@@ -64,6 +65,7 @@ def load_shape_with_provider(
         starts=starts,
         checks_staleness=checks_staleness,
         provider=provider or kept,
+        advises=advises,
         opener=opener,
     )
     if not kept:

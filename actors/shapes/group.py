@@ -17,7 +17,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     check_copied_files,
     check_jobs,
     check_output_folders,
-    warn_of_uncopied_paths,
+    check_uncopied_paths,
 )
 from cluster_reconciler.actors.shapes.checks.provider_lists import check_provider_lists
 from cluster_reconciler.actors.shapes.checks.rules import check_groups
@@ -98,7 +98,7 @@ def _build_group_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupS
         raise ShapeFileError((_point_at_python_call(finding, name) for finding in faults), cautions)
     [path] = each.first.groups
     spec = each.build_group_spec(path, _spec_on_provider)
-    warn_of_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
+    check_uncopied_paths(document, each.first, ClusterShape(RunId(0), 1, (spec,)), starts=False)
     findings = [_point_at_python_call(caution, name) for caution in document.cautions]
     remember_hazards(spec, [each for each in findings if isinstance(each, Hazard)])
     # Log the hazards too, since no start learns of them if the program edits the spec.

@@ -53,7 +53,8 @@ _CREDENTIAL_NAME = (
 )
 _DOUBTFUL_NAME = r"(?i)key|auth|credential|secret|token|cookie"
 _PUBLIC_NAME = r"(?i)(id|name|file|path|dir|hash|md5|sha\d*)$"
-_ENV_FILE = r"\.env(rc|\..+)?|.+\.env"
+ENV_FILE_NAME = r"(?i)\.env(rc|[._-].*)?|.+\.env"
+"""Matches the whole name of a file of variables, such as `.env`, `.env-prod` or `prod.env`."""
 _ASSIGNMENT = r"""(?mx)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*
     (?:"((?:\\.|[^"\\])*)" | '([^']*)' | (.*?)(?:[ \t]\#|$))"""
 
@@ -104,7 +105,7 @@ def _env_files(folder: str) -> Iterator[str]:
         for entry in islice(entries, ENTRIES_MAX):
             if entry.is_dir(follow_symlinks=False):
                 paths.add(os.path.join(entry.path, ".env"))
-            elif ".env" in entry.name and re.fullmatch(_ENV_FILE, entry.name):
+            elif ".env" in entry.name.lower() and re.fullmatch(ENV_FILE_NAME, entry.name):
                 paths.add(entry.path)
     # Skip pipes, which some password managers use.  Opening one could block.
     return filter(os.path.isfile, paths)

@@ -2,11 +2,13 @@
 
 import json
 import os
+import re
 import shlex
 from typing import assert_never
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.secret_values import ENV_FILE_NAME
 from cluster_reconciler.executors.sources.omissions import (
     FILES_MAX,
     Cause,
@@ -36,7 +38,16 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
     files = join_first_few([*map(quoted, omission.paths)], _NAMED_MAX)
     on_node = json.dumps(omission.on_node, ensure_ascii=False)
     add = _advice_to_add_inputs(omission, settings)
-    match omission.cause:
+    path = os.path.join(settings.copy, omission.paths[0])
+    # Never advise `inputs` for a `.env`, because that would upload any secrets in it.
+    is_env_file = re.fullmatch(ENV_FILE_NAME, os.path.basename(path)) and os.path.isfile(path)
+    match cause := Cause.ENV_FILE if is_env_file and len(omission.inputs) == 1 else omission.cause:
+        case Cause.ENV_FILE:
+            key = "--env-file" if settings.are_options else "env_file"
+            text = (
+                f"nodes lack {files}; remove the part of the command that reads this file, and "
+                f"let {key} set its variables"
+            )
         case Cause.IGNORED | Cause.EXCLUDED:
             if omission.total > 1:
                 first = "first " if omission.total == FILES_MAX else ""
@@ -112,7 +123,7 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
                 "`git lfs install && git lfs pull` in that repository"
             )
         case _:
-            assert_never(omission.cause)
+            assert_never(cause)
     return printable(text)
 
 

@@ -81,7 +81,7 @@ def _load_shape(file: str, provider: str | None, *, is_found: bool = False) -> L
     may control it.
     """
     loading = load_shape_with_provider(
-        file, provider, opener=trusted_opener(file) if is_found else None
+        file, provider, advises=False, opener=trusted_opener(file) if is_found else None
     )
     if loading.loaded is None:
         raise RequestRefused("\n".join(map(str, loading.faults)))

@@ -178,7 +178,7 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
     if record is None or not record.file:
         return
     file = record.first_file
-    loaded = load(file, provider=record.default_provider).loaded
+    loaded = load(file, provider=record.default_provider, advises=False).loaded
     before = run_identity.stored_shape_file(record, file)
     if loaded is None or before is None or not run_identity.has_same_content(before, loaded):
         output.inform(

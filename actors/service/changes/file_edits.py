@@ -240,7 +240,7 @@ class ShapeFileCheck:
         before = _shape_file_reload_key(file, paths)
         if known is applied and before == sources:
             return ()
-        loading = load(file.file, provider=file.default_provider)
+        loading = load(file.file, provider=file.default_provider, advises=False)
         texts = _describe_file_change(loading, file, self._folder)
         lists_files = any(group.boot.has_own_files for group in file.shape.groups)
         if not (texts or lists_files) and loading.nodes > RELOADED_MAX:

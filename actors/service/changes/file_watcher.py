@@ -118,11 +118,11 @@ class FileWatcher:
         """
         self._note_progress = lambda: deadline.renew(UNDO_WINDOW_S)
         self._desired, self._provider = desired, desired.file.default_provider
-        if others := load(self._file, provider=self._provider).files:
+        if others := load(self._file, provider=self._provider, advises=False).files:
             # Also watch the files that the shape file refers to, such as host files.
             self._others, old = others, desired.file
             seen = self._read_watched_files()
-            now = load(self._file, provider=self._provider).loaded
+            now = load(self._file, provider=self._provider, advises=False).loaded
             # The user might have edited these files since the run started.  Mark their content as
             # applied only if it still gives the providers and groups that the run uses.
             if now is not None and (now.providers, now.groups) == (old.providers, old.groups):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from cluster_reconciler.actors.shapes.checks.jobs import key_path_of
 from cluster_reconciler.actors.shapes.checks.omitted_paths import dangles_on_node, may_get_on_node
-from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_briefly
+from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_on_thread
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import Hazard, Notice, UploadNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -93,7 +93,7 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
                         use.judge(path, full)
                 searched.add(source)
 
-    search_briefly("search of inputs", judge_links, HAZARD_SEARCH_S)
+    search_on_thread("search of inputs", judge_links, HAZARD_SEARCH_S)
     whole = searched.copy()
     stop.set()
     for source, each in users.items():

@@ -1,7 +1,7 @@
 """Searches `copy` and input folders for untracked secrets.  This module is slow to import."""
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -12,6 +12,7 @@ from cluster_reconciler.executors.node.globs import is_generated_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.secret_files import describe_secret
 from cluster_reconciler.executors.sources import copied_files, named_inputs
+from cluster_reconciler.executors.sources.input_links import FollowedLink
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -39,23 +40,39 @@ class SecretFinder(Struct, frozen=True):
                 return self._find(folder, copied_files.files_to_copy(folder, left_out))
         return {}
 
-    def find_in_input(self, source: str) -> dict[str, str]:
-        """Search the input `source`, if it is a folder."""
+    def find_in_input(
+        self, name: str, group: RunNodeGroupSpec, shape: ClusterShape
+    ) -> dict[str, str]:
+        """Search the input `name`, if it is a folder, and the targets that its links send."""
+        links = named_inputs.input_links_of(group, shape)
+
+        def file_sent_for(file: str, path: str) -> str:
+            with suppress(OSError, ProviderError):
+                link = os.path.islink(path) and links.judge(f"{name}/{file}", path)
+                if isinstance(link, FollowedLink):
+                    return link.target
+            return path
+
         with suppress(OSError):
-            return self._find(source, sorted(islice(_files_in(source), INPUT_FILES_MAX)))
+            files = sorted(islice(_files_in(links.inputs[name]), INPUT_FILES_MAX))
+            return self._find(links.inputs[name], files, file_sent_for)
         return {}
 
-    def _find(self, folder: str, files: Iterable[str]) -> dict[str, str]:
+    def _find(
+        self, folder: str, files: Iterable[str], sent_for: Callable[[str, str], str] | None = None
+    ) -> dict[str, str]:
         real, tracked_in, secrets = os.path.realpath(folder), cache(copied_files.tracked_paths), {}
         for file in files:
             path = os.path.join(real, file)
-            is_referenced, is_env_file = path in self.referenced, path in self.env_files
-            if self.is_for_controller and (is_referenced or is_env_file):
+            if self.is_for_controller and (path in self.referenced or path in self.env_files):
                 continue
-            what = "is named with file:" if is_referenced else ""
-            what = what or describe_secret(path, is_env_file=is_env_file)
+            sent = sent_for(file, path) if sent_for else path
+            what = "is named with file:" if sent in self.referenced else ""
+            what = what or describe_secret(path, is_env_file=sent in self.env_files, target=sent)
+            if not what and sent != path:
+                what = describe_secret(sent)
             # Ask in the file's own folder, which may belong to a nested repository.
-            if what and path not in tracked_in(os.path.dirname(path)):
+            if what and sent not in tracked_in(os.path.dirname(sent)):
                 secrets[file] = what
         return secrets
 

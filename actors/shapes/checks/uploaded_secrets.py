@@ -6,19 +6,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from glob import escape
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
-
 from cluster_reconciler.actors.shapes.checks.controller import (
     paths_on_controller_host,
-    strings_with_key_paths,
 )
 from cluster_reconciler.actors.shapes.checks.jobs import (
     key_path_of,
     look_up_folder_setting,
 )
-from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_briefly
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
 from cluster_reconciler.actors.shapes.faults import Hazard
+from cluster_reconciler.actors.shapes.referenced_secrets import referenced_secret_files
 from cluster_reconciler.actors.shapes.schema.keys import ShapeFile
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds import kind_of
@@ -27,10 +24,8 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import (
     is_file_of_run,
     resolve_from_shape_file,
-    with_absolute_file_reference,
 )
 from cluster_reconciler.executors.redaction.handed_over import is_controller
-from cluster_reconciler.executors.redaction.secret_references import is_reference
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
 from cluster_reconciler.messages import ClusterShape, ProviderKind, RunNodeGroupSpec
 from cluster_reconciler.messages.spec_changes import COPY
@@ -55,25 +50,13 @@ class SecretUpload(NamedTuple):
         return Hazard(place, self.text, name=HazardName.EXPOSED_SECRET)
 
 
-def referenced_secret_files(
-    file: str, shape: ClusterShape, settings: ShapeFile | None
-) -> tuple[str, ...]:
-    """Return the real paths that any group, provider or notification names with `file:`."""
-    parts: list[object] = [(group.boot.env, group.swarm_join) for group in shape.on_each_provider()]
-    if settings:
-        parts += ((entry.settings, entry.arguments) for entry in settings.providers.values())
-        parts.append(settings.notify)
-    tree = msgspec.to_builtins(parts, enc_hook=str)
-    texts = (text for _, text in strings_with_key_paths(tree) if is_reference(text))
-    references = {with_absolute_file_reference(file, text) for text in texts}
-    paths = (text.removeprefix("file:") for text in references if text.startswith("file:"))
-    return tuple(sorted(map(os.path.realpath, paths)))
-
-
 def check_uploaded_secrets(
     document: Document, checked: CheckedFile, shape: ClusterShape, settings: ShapeFile
 ) -> None:
-    """Add a hazard for each folder from which a rented machine would get an untracked secret."""
+    """Add a hazard for each folder from which a rented machine would get an untracked secret.
+
+    The search has no time limit, because a slow disk must not let a secret through.
+    """
     rented = rented_providers(settings)
     used = (group for group in shape.on_each_provider() if group.is_used and document.advises)
     if not (groups := [group for group in used if group.provider in rented]):
@@ -81,14 +64,9 @@ def check_uploaded_secrets(
     is_for_controller = settings.controller and not is_controller()
     elsewhere = _paths_on_controller(document) if is_for_controller else set()
     paths = {group.group_id: path for path, group in checked.groups.items()}
-    found: list[SecretUpload] = []
-
-    def search() -> None:
-        found.extend(find_secret_uploads(document.file, groups, shape, settings, elsewhere))
-
-    search_briefly("search of secrets", search, None if document.may_take_over else HAZARD_SEARCH_S)
+    found = find_secret_uploads(document.file, groups, shape, settings, elsewhere)
     places: dict[Path, str] = {}
-    for group, input_name, text in [*found]:
+    for group, input_name, text in found:
         path = paths[group.group_id]
         if input_name is None:
             key = look_up_folder_setting(COPY, checked, path)[0]
@@ -121,14 +99,12 @@ def find_secret_uploads(
         folder = group.shape.options.get(COPY)
         is_here = folder and os.path.normpath(folder) not in elsewhere
         if is_here and (secrets := finder.find_in_copy(group, shape)):
-            yield SecretUpload(
-                group, None, _describe(secrets, group, _remedy_for_copy(file, secrets))
-            )
+            yield SecretUpload(group, None, _describe(secrets, group, _remedy(file, secrets)))
         # A controller cannot tell which files of an input Git tracks.
         job = None if is_controller() else group.boot.lifecycle
         for name, source in job.inputs.items() if job else ():
-            if source not in searched and (secrets := finder.find_in_input(source)):
-                remedy = f"move such files out of the input {quoted(name)}"
+            if source not in searched and (secrets := finder.find_in_input(name, group, shape)):
+                remedy = _remedy(file, secrets, name)
                 yield SecretUpload(group, name, _describe(secrets, group, remedy))
             searched.add(source)
 
@@ -157,22 +133,28 @@ def _describe(secrets: Mapping[str, str], group: RunNodeGroupSpec, remedy: str) 
     return printable(f"{cause}: {join_first_few(named, _NAMED_MAX)}; {remedy}")
 
 
-def _remedy_for_copy(shape_file: str, secrets: Collection[str]) -> str:
-    """Say how to keep these files out of the copy, and how to send those that are needed."""
+def _remedy(shape_file: str, secrets: Collection[str], input_name: str = "") -> str:
+    """Say how to keep these files out of the copy or the input, and how to send what is needed."""
     from cluster_reconciler.executors.redaction.secret_files import has_name_of_env_file  # noqa: PLC0415  # slow
 
-    patterns = ", ".join(
-        json.dumps(f"/{escape(file)}", ensure_ascii=False) for file in [*secrets][:_NAMED_MAX]
-    )
     if is_file_of_run(shape_file):
-        remedy, env_file, inputs = f"add {patterns} to .gitignore", "--env-file", "--inputs"
+        ignore_list, env_file, inputs = ".gitignore", "--env-file", "--inputs"
     else:
-        remedy, env_file, inputs = f"add {patterns} to copy_exclude", "env_file", "inputs"
-    # `inputs` would send a whole `.env`, which often has the cloud's own key too.
-    ways = {
-        f"variables with {env_file}"
-        if has_name_of_env_file(f"/{file}")
-        else f"a file with {inputs}"
-        for file in secrets
-    }
-    return f"{remedy}; if the command needs them, send {' and '.join(sorted(ways, reverse=True))}"
+        ignore_list, env_file, inputs = "copy_exclude", "env_file", "inputs"
+
+    def leave_out(files: list[str]) -> str:
+        patterns = (json.dumps(f"/{escape(file)}", ensure_ascii=False) for file in files)
+        return f"add {', '.join(patterns)} to {ignore_list}"
+
+    named, steps = [*secrets][:_NAMED_MAX], []
+    # Advise `env_file` first, because leaving a `.env` out also drops its ordinary settings.
+    # `inputs` would send the whole file, which often has the cloud's own key too.
+    if envs := [*filter(has_name_of_env_file, named)]:
+        steps.append(f"send the variables of {', '.join(map(quoted, envs))} with {env_file}")
+    if input_name:
+        return ", and ".join([*steps, f"move such files out of the input {quoted(input_name)}"])
+    if envs:
+        steps[0] += f", or, if the command needs none of its variables, {leave_out(envs)}"
+    if others := [file for file in named if file not in envs]:
+        steps.append(f"{leave_out(others)}, and if the command needs such a file, use {inputs}")
+    return "; ".join(steps)

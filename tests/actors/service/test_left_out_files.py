@@ -10,7 +10,8 @@ from tests.kits.file_trees import write
 pytestmark = pytest.mark.process
 
 JOB = '[groups.t]\ncommand = "touch m"\ncopy = "."\noutputs = ["m"]\n'
-ENV = "LR=0.1\nHF_TOKEN=made-up-value\n"
+TOKEN = "HF_TOKEN=made-up-value\n"
+ENV = f"LR=0.1\n{TOKEN}"
 KEY = f"-----BEGIN PRIVATE KEY-----\n{'MadeUp' * 10}\n-----END PRIVATE KEY-----\n"
 
 
@@ -34,7 +35,7 @@ def is_stale_after(user, files):
     ids=["copy_exclude", "gitignore", "env_file"],
 )
 def test_a_result_stays_current_when_a_secret_is_left_out_but_not_when_code_is_edited(user, edit):
-    run_job(user, {".env": ENV, "keys/deploy": KEY, "train.py": ""})
+    run_job(user, {".env": TOKEN, "keys/deploy": KEY, "train.py": ""})
 
     assert not is_stale_after(user, edit)
     assert "stale" not in user("results")
@@ -55,6 +56,33 @@ def test_leaving_out_a_dot_env_without_secrets_makes_the_result_stale(user, key)
     run_job(user, {".env": "LR=0.1"})
 
     assert is_stale_after(user, {"cluster.toml": JOB + key})
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"cluster.toml": f'{JOB}copy_exclude = [".env"]'},
+        {".gitignore": "/state*\n.env\n"},
+        {"cluster.toml": f'{JOB}[groups.other]\ncommand = "true"\nenv_file = ".env"'},
+    ],
+    ids=["copy_exclude", "gitignore", "env_file of another group"],
+)
+def test_losing_the_ordinary_settings_beside_a_secret_makes_the_result_stale(user, edit):
+    run_job(user, {".env": ENV})
+
+    write(Path(), edit)
+
+    assert "stale" in user("results")
+
+
+@pytest.mark.parametrize("name", ["b.key", "s.env", "ca.pem"])
+def test_removing_a_file_that_may_be_data_from_an_input_makes_the_result_stale(user, name):
+    run_job(user, {f"in/{name}": "LR=1", "in/id_rsa": KEY, "in/a": ""}, f'{JOB}inputs.in = "in"')
+
+    Path("in/id_rsa").unlink()
+    assert not is_stale_after(user, {})
+    Path("in", name).unlink()
+    assert is_stale_after(user, {})
 
 
 def test_a_result_stays_current_when_a_file_that_a_provider_names_is_left_out(user):

@@ -58,10 +58,11 @@ def test_the_usual_env_files_and_their_forms_of_assignment_are_read(tmp_path):
     (tmp_path / ".env.local").write_text("export A_TOKEN = 'made-up-2'\nURL=db://a:made-up-3@b")
     (tmp_path / "keys.env").write_text('A_SECRET="made-up-4\nmade-up-5\\nmade-up-6"')
     (tmp_path / "app/.env").write_text("A_TOKEN=made-up-7")
+    (tmp_path / ".env-prod").write_text("A_TOKEN=made-up-8")
 
     found = env_file_secrets(str(tmp_path))
 
-    assert found >= {f"made-up-{number}" for number in range(1, 8)}
+    assert found >= {f"made-up-{number}" for number in range(1, 9)}
     assert all("made-up" in text for text in found)
 
 

@@ -62,6 +62,7 @@ def test_two_steps_that_follow_a_third_and_replace_its_file_are_a_hazard(tmp_pat
     ("keys", "names"),
     [
         ('outputs = "m"\noutputs_to = "s3://b/x"', [HazardName.IGNORED_SETTING]),
+        ('outputs = "m"\noutputs_to = "res/v1:/x"', []),
         ('outputs = "m"\noutputs_to = "s3/b/x"', []),
         ('outputs = "m-$rate.pt"\nmatrix.lr = [1, 2]', [HazardName.WRONG_VALUE]),
         ('outputs = "m-$lr.pt"\nmatrix.lr = [1, 2]', []),

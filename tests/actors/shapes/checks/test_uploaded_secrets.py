@@ -1,9 +1,13 @@
 """Untracked files with secrets are a hazard if a rented machine would get them."""
 
 import subprocess
+import threading
 
 import pytest
 
+from cluster_reconciler.actors.service.changes.file_edits import ShapeFileCheck
+from cluster_reconciler.actors.shapes.checks.secret_search import SecretFinder
+from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from tests.kits.file_trees import write
 from tests.kits.hazards import hazards_of
@@ -30,8 +34,15 @@ def hazards(folder, files, text=COPIED):
 def test_a_secret_in_dot_env_is_a_hazard_that_gives_the_correction_and_no_value(tmp_path):
     assert hazards(tmp_path, {".env": f"LR=0.1\n{TOKEN}"}) == (
         'secrets would be uploaded to the rented machines of vast: ".env" sets HF_TOKEN; '
-        'add "/.env" to copy_exclude; if the command needs them, send variables with env_file'
+        'send the variables of ".env" with env_file, or, if the command needs none of its '
+        'variables, add "/.env" to copy_exclude'
     )
+
+
+def test_a_dot_env_and_a_key_each_get_their_own_correction(tmp_path):
+    said = hazards(tmp_path, {".env": TOKEN, "id_rsa": KEY})
+
+    assert said.index('".env" with env_file') < said.index('add "/id_rsa" to copy_exclude')
 
 
 @pytest.mark.parametrize(
@@ -145,7 +156,7 @@ def test_a_secret_in_an_input_folder_is_a_hazard_even_if_git_ignores_it(tmp_path
 
     said = hazards(tmp_path, {"data/raw/.env": TOKEN}, text)
 
-    assert '"raw/.env" sets HF_TOKEN; move such files out of the input "data"' in said
+    assert '"raw/.env" with env_file, and move such files out of the input "data"' in said
 
 
 def test_with_a_controller_only_the_files_that_it_gets_from_this_computer_are_a_hazard(tmp_path):
@@ -153,3 +164,70 @@ def test_with_a_controller_only_the_files_that_it_gets_from_this_computer_are_a_
 
     assert ': ".env" sets HF_TOKEN; ' in hazards(tmp_path, files, text)
     assert not hazards(tmp_path, files, text.replace('"."', f'"{tmp_path}"'))
+
+
+@pytest.mark.parametrize(
+    ("link", "target", "content"),
+    [("id_rsa", "blob.bin", KEY), ("a.txt", "id_rsa", KEY), (".env", "blob.bin", TOKEN)],
+    ids=["named link", "named target", "variables"],
+)
+def test_a_link_in_an_input_is_a_hazard_only_if_the_upload_follows_it_to_a_secret(
+    tmp_path, link, target, content
+):
+    text, path = (
+        f'allow = ["missing-files"]\n{RENTED}inputs.data = "data"',
+        tmp_path / "data" / link,
+    )
+    write(tmp_path, {"data/a.csv": "", f"keys/{target}": content})
+    path.symlink_to(tmp_path / "keys" / target)
+    assert not hazards(tmp_path, {}, text)
+
+    path.unlink()
+    path.symlink_to(f"../keys/{target}")
+
+    assert f'machines of vast: "{link}" ' in hazards(tmp_path, {}, text)
+    assert not hazards(tmp_path, {f"keys/{target}": "1"}, text)
+
+
+@pytest.mark.parametrize("options", [{}, {"starts": True, "checks_staleness": True}])
+def test_a_secret_is_found_even_if_every_search_with_a_time_limit_is_too_slow(
+    tmp_path, monkeypatch, options
+):
+    write(tmp_path, {".env": TOKEN, "cluster.toml": COPIED})
+    monkeypatch.setattr(threading.Thread, "start", lambda _: None)
+    monkeypatch.setattr(threading.Thread, "join", lambda *_: None)
+
+    assert hazards_of(tmp_path / "cluster.toml", **options)
+
+
+def test_the_poll_for_edits_does_not_search_for_secrets(tmp_path, monkeypatch):
+    write(tmp_path, {"cluster.toml": COPIED})
+    applied = load(str(tmp_path / "cluster.toml")).loaded
+    monkeypatch.setattr(SecretFinder, "find_in_copy", lambda *_: pytest.fail("it searched"))
+
+    assert ShapeFileCheck(None).unapplied_edit_messages(applied) == ()
+
+
+@pytest.mark.parametrize("key", ['env_file = ".env"', 'copy_exclude = [".env"]'])
+@pytest.mark.parametrize(
+    ("command", "is_refused"),
+    [
+        ("set -a; . ./.env; python train.py", True),
+        ("source .env && python train.py", True),
+        ("[ -f .env ] && . ./.env; python train.py", False),
+        ("source .env || true; python train.py", False),
+        ("python train.py --settings .env", False),
+    ],
+)
+def test_sourcing_a_dot_env_that_is_not_copied_is_a_hazard_and_inputs_is_never_advised(
+    tmp_path, key, command, is_refused
+):
+    text = COPIED.replace('"true"', f'"{command}"') + key
+    write(tmp_path, {".env": TOKEN, "train.py": "", "cluster.toml": text})
+    advice = "remove the part of the command that reads this file, and let env_file set"
+
+    found = hazards_of(tmp_path / "cluster.toml")
+    said = " ".join(each.text for each in load(str(tmp_path / "cluster.toml")).cautions)
+
+    assert [name for name, _ in found] == [HazardName.MISSING_FILES] * is_refused
+    assert (advice in said) == (is_refused or "copy_exclude" in key) and "inputs" not in said
