@@ -86,7 +86,8 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
         case Cause.OUTSIDE:
             text = (
                 f"nodes lack {files}, because it is outside the folder of copy; {add}, and let the "
-                f"command read {on_node} in the node's working folder"
+                f"command read {on_node} in the node's working folder; if the command writes "
+                "there instead, give it a path inside the copy, and list that path in `outputs`"
             )
         case Cause.RENAMED:
             text = (

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import key_path_of
 from cluster_reconciler.actors.shapes.checks.omitted_paths import dangles_on_node, may_get_on_node
 from cluster_reconciler.actors.shapes.checks.searching import HAZARD_SEARCH_S, search_on_thread
 from cluster_reconciler.actors.shapes.checks.values import CheckedFile
-from cluster_reconciler.actors.shapes.faults import Hazard, Notice, UploadNotice
+from cluster_reconciler.actors.shapes.faults import UploadNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors.kinds import kind_of
@@ -97,19 +97,21 @@ def report_input_links(document: Document, checked: CheckedFile, shape: ClusterS
     whole = searched.copy()
     stop.set()
     for source, each in users.items():
-        notices: dict[tuple[str, type[Notice]], Path] = {}
+        uploads: dict[str, Path] = {}
+        dangling: dict[tuple[str, bool], Path] = {}
         for use in each:
-            for notice in _describe_links(use, is_whole=source in whole):
-                notices.setdefault(notice, use.key_path)
-        for (text, severity), key_path in notices.items():
-            if severity is Hazard:
-                document.add_hazard(key_path, HazardName.MISSING_FILES, text)
-            else:
-                document.add_caution(key_path, text, severity)
+            for text in _describe_uploads(use, is_whole=source in whole):
+                uploads.setdefault(text, use.key_path)
+            for finding in _describe_dangling_links(use):
+                dangling.setdefault(finding, use.key_path)
+        for text, key_path in uploads.items():
+            document.add_caution(key_path, text, UploadNotice)
+        for (text, is_lost), key_path in dangling.items():
+            document.add_hazard_if(is_lost, key_path, HazardName.MISSING_FILES, text)
 
 
-def _describe_links(use: _Use, *, is_whole: bool) -> Iterator[tuple[str, type[Notice]]]:
-    """Yield the text and the kind of each finding about the links in an input."""
+def _describe_uploads(use: _Use, *, is_whole: bool) -> Iterator[str]:
+    """Yield a notice if the links in an input add files to the upload."""
     answers, name, reader = use.answers.copy(), use.name, use.reader
     followed = {path: link for path, link in answers.items() if isinstance(link, FollowedLink)}
     if sizes := {link.target: link.info.st_size for link in followed.values()}:
@@ -120,12 +122,15 @@ def _describe_links(use: _Use, *, is_whole: bool) -> Iterator[tuple[str, type[No
             files += f"; if `setup` makes such a target, {reader} still reads the uploaded file"
             files += f" through the link, unless `setup` begins with `{line} &&`"
         text = "links lead out of this folder, so their targets are uploaded too"
-        yield f"{text}: {'' if is_whole else 'at least '}{files}", UploadNotice
-    dangling: dict[tuple[str, type[Notice]], list[str]] = {}
-    for path, link in answers.items():
+        yield f"{text}: {'' if is_whole else 'at least '}{files}"
+
+
+def _describe_dangling_links(use: _Use) -> Iterator[tuple[str, bool]]:
+    """Yield each text about links whose targets are not sent, and whether that loses data."""
+    dangling: dict[tuple[str, bool], list[str]] = {}
+    for path, link in use.answers.copy().items():
         if isinstance(link, KeptLink) and link is not KeptLink.INTACT:
-            remedy = _REMEDIES.get(link, "repair or remove each such link")
-            kind = Hazard if path in use.lost else Notice
-            dangling.setdefault((remedy, kind), []).append(f"{quoted(path)} ({link.value})")
-    for (remedy, kind), named in dangling.items():
-        yield f"{LINKS_LEAD_OUT}: {join_first_few(named, 3)}; {remedy}", kind
+            key = _REMEDIES.get(link, "repair or remove each such link"), path in use.lost
+            dangling.setdefault(key, []).append(f"{quoted(path)} ({link.value})")
+    for (remedy, is_lost), named in dangling.items():
+        yield f"{LINKS_LEAD_OUT}: {join_first_few(named, 3)}; {remedy}", is_lost

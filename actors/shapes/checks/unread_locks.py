@@ -1,4 +1,4 @@
-"""Notices a lock file whose versions the nodes would not get."""
+"""Reports a lock file whose versions the nodes would not get."""
 
 import os
 import re
@@ -8,7 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster_reconciler.actors.shapes.checks.requirements import read_validated_requirements
-from cluster_reconciler.executors.own_packages.declared import read_text_or_empty, toml_table
+from cluster_reconciler.executors.own_packages.declared import (
+    all_dependencies_of,
+    read_text_or_empty,
+    toml_table,
+)
 from cluster_reconciler.executors.own_packages.entries import has_uv_lock
 from cluster_reconciler.executors.sources import requirements
 from cluster_reconciler.executors.sources.requirements import LOCK, PROJECT
@@ -84,19 +88,20 @@ def notices_on_ignored_lock_file(project: Path, file: str, script: str = "") -> 
     yield f"{lock.name} is not read, so nodes may get other versions of its packages; {remedy}"
 
 
-def has_usable_uv_lock(project: Path) -> bool:
-    """Return whether nodes would get the project's locked dependencies if `requirements` named it.
-
-    Other lock files need an export, and their projects still get versions that they allow.
-    """
+def lock_would_choose_versions(project: Path) -> bool:
+    """Return whether the project leaves the versions of some dependencies to a usable lock file."""
     file = project / PROJECT
-    if has_uv_lock(str(file)) and toml_table(read_text_or_empty(file), "project").get(
-        "dependencies"
-    ):
-        with suppress(requirements.UnusableRequirements):
+    of_poetry = toml_table(read_text_or_empty(file), "tool", "poetry", "dependencies")
+    # For Poetry, a version without an operator is exact.
+    exact = {name for name, wanted in of_poetry.items() if re.fullmatch(r"=*[\d.]+", str(wanted))}
+    if all("==" in line for line in {*all_dependencies_of(project, [])} - {"", "python", *exact}):
+        return False
+    if has_uv_lock(str(file)):
+        try:
             read_validated_requirements(str(file))
-            return True
-    return False
+        except requirements.UnusableRequirements:
+            return False
+    return True
 
 
 def _pins_package_versions(file: str) -> bool:

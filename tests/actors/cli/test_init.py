@@ -86,7 +86,6 @@ def notices(key):
         ({TOML: PROJECT, "main.py": "", **LOCK}, TOML, None, ""),
         ({TOML: HATCH, TXT: "", **LOCK, **FLAT}, TOML, ".", f"{TXT} instead"),
         ({TOML: HATCH, "corp/lab/__init__.py": ""}, None, ".", "install: this project"),
-        ({TOML: POETRY, "poetry.lock": "", **FLAT}, None, ".", "poetry.lock is not read"),
         ({TOML: POETRY, **FLAT}, None, ".", "project has plots"),
         ({TOML: f"{POETRY}package-mode = false", TXT: "", **FLAT}, TXT, None, "; run `poetry ex"),
     ],

@@ -45,13 +45,30 @@ def hazards(command, keys=""):
         ("count --results_dir ../sets", "", None),
         ("count --work-dir=scans", "", None),
         ("count --download ../sets", "", None),
-        ("count scans", "setup = 'sh download.sh'", None),
+        ("count scans", "setup = 'sh download_scans.sh'", None),
+        ("count scans", "setup = 'wget -O scans/b.nii example.org'", None),
+        ("count scans", "setup = 'dvc pull'", None),
+        ("sh download.sh ../sets && count ../sets", "", None),
+        ("count scans", "setup = 'hf download gpt2'", "3 of the 4 files"),
+        ("count ../sets", "setup = 'python -m nltk.downloader punkt'", "outside the folder"),
+        ("count ../sets --no-download", "", "outside the folder"),
+        ("count ../Downloads/sets", "", "outside the folder"),
+        ("python prepare_data.py ../sets", "", "outside the folder"),
+        ("count --checkpoint ../sets/a.nii", "", "outside the folder"),
+        ("count --save-checkpoint ../sets/a.nii", "", None),
+        ("count --checkpoint-dir ../sets", "", None),
+        (
+            "count --model-dir ../sets",
+            "",
+            "a path inside the copy, and list that path in `outputs`",
+        ),
+        ("count --model-dir ../empty", "", None),
         ("count scans", "setup = 'tar xf a.tar -C scans'", None),
         ("cd ~/lab && count scans", "", None),
     ],
 )
 def test_a_named_path_is_refused_only_if_the_node_cannot_have_it(command, keys, cause):
-    write(Path(), SAMPLE)
+    write(Path(), SAMPLE | {"Downloads/sets/a.nii": "", "empty/a/.gitkeep": ""})
 
     found = hazards(command, keys)
 
@@ -65,6 +82,51 @@ def test_an_ignored_cache_a_few_ignored_files_and_generated_code_are_accepted(fi
     write(Path("app/scans"), dict.fromkeys(files.split(), ""))
 
     assert hazards("count scans") == []
+
+
+@pytest.mark.parametrize(
+    ("command", "keys", "is_refused"),
+    [
+        ("count xdata/*.csv", "", True),
+        ("for f in xdata/*.csv; do count $f; done", "setup = 'pip install tiny'", True),
+        ("count --data xdata/a.csv", "", True),
+        ("python train.py data/x.csv", "", True),
+        ("python train.py xdata/a.csv", "", False),
+        ("count xdata/*.csv", "inputs.xdata = 'app/xdata'", False),
+        ("count --data xdata", "", False),
+        ("count xdata/*.csv", "setup = 'sh prepare.sh'", False),
+        ("python prepare.py && count xdata/*.csv", "", False),
+        ("count --data xdata/a.csv --download", "", False),
+        ("convert data.csv xdata/a.csv", "", False),
+        ("count --weights xdata/a.csv", "", False),
+        ("rm -f old xdata/*.csv; count", "", False),
+    ],
+)
+def test_wholly_ignored_files_are_refused_only_if_they_are_read_before_anything_makes_them(
+    command, keys, is_refused
+):
+    write(Path("app"), dict.fromkeys(["xdata/a.csv", "xdata/b.csv", "data/x.csv"], ""))
+
+    assert len(hazards(command, keys)) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("command", "keys", "is_refused"),
+    [
+        ("count t.csv", "", True),
+        ("count", "", False),
+        ("count t.csv", "setup = 'git annex get .'", False),
+    ],
+)
+@pytest.mark.parametrize(
+    "pointer", ["->.git/annex/objects/aa/bb/KEY/KEY", "/annex/objects/SHA256E-s3--abc.csv\n"]
+)
+def test_unfetched_content_of_git_annex_is_refused_only_if_the_command_needs_it(
+    pointer, command, keys, is_refused
+):
+    write(Path("app"), {"t.csv": pointer})
+
+    assert ["git annex get" in text for text in hazards(command, keys)] == [True] * is_refused
 
 
 def test_a_hazard_is_found_after_many_notices():

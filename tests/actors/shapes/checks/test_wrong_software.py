@@ -50,6 +50,7 @@ def hazards(keys, command="python train.py", name="wrong-software"):
         ("tiny.git = 'https://example.org/tiny'", "git+https://example.org/tiny.git", False),
         ("tiny.index = 'corp'", "--extra-index-url https://example.org", False),
         ("torch.index = 'cu128'", "", False),
+        ("torch = [{ index = 'cu128' }, { index = 'cpu' }]", "", False),
     ],
 )
 def test_an_ignored_source_of_uv_is_refused_if_it_has_other_code(source, listed, is_refused):
@@ -117,6 +118,7 @@ def test_a_conda_section_is_refused_only_if_it_is_misspelt(text, is_refused):
     [
         ("source ~/conda/etc/profile.d/conda.sh\nconda activate lab", True),
         ("module load python", True),
+        ("echo 'checking if data is there'\n. ~/venv/bin/activate", True),
         ("if true; then :; fi\n. ~/venv/bin/activate || exit 1", True),
         ("set -eu\n. .venv/bin/activate", True),
         ('if [ -z "$VIRTUAL_ENV" ]; then\n  . ~/venv/bin/activate\nfi', False),
@@ -192,7 +194,6 @@ def test_a_command_that_installs_is_refused_if_nodes_share_its_environment(
         {"uv.lock": LOCK},
         {"uv.lock": LOCK, TXT: None},
         {"uv.lock": LOCK.replace("tiny", "old"), TXT: None},
-        {TOML: POETRY, "poetry.lock": "", TXT: None},
         {TOML: POETRY, "poetry.lock": ""},
         {"environment.yml": CONDA, "conda-lock.yml": ""},
         {TXT: FROM_GIT},
@@ -206,3 +207,61 @@ def test_the_file_that_init_writes_for_an_ordinary_project_is_accepted(files, co
     main(["init", "--host", "gpu1", "--outputs", "model.pt", "--", command])
 
     assert hazards_of("cluster.toml") == []
+
+
+@pytest.mark.parametrize(
+    ("dependency", "is_refused"),
+    [
+        ("{ source = 'corp' }", True),
+        ("[{ source = 'corp' }]", True),
+        ("{ extras = ['corp'] }", False),
+    ],
+)
+def test_an_explicit_index_of_poetry_is_refused_only_if_a_dependency_names_it(
+    dependency, is_refused
+):
+    source = (
+        "[[tool.poetry.source]]\nname = 'corp'\nurl = 'https://example.org'\npriority = 'explicit'"
+    )
+    write(Path(), {TOML: f"{POETRY}dependencies.own = {dependency}\n{source}"})
+
+    assert len(hazards(INSTALL)) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("project", "lock", "keys", "is_refused"),
+    [
+        (POETRY, "poetry.lock", INSTALL, True),
+        (LAB, "Pipfile.lock", INSTALL, True),
+        (LAB, "pdm.lock", f"requirements = '{TOML}'", True),
+        (POETRY, "poetry.lock", PIP + INSTALL, False),
+        (POETRY, "poetry.lock", f"{INSTALL}setup = 'sh prepare.sh'", False),
+        (POETRY.replace("^1", "1.2"), "poetry.lock", INSTALL, False),
+        ("[project]\nname = 'lab'\ndependencies = ['tiny==1']", "pdm.lock", INSTALL, False),
+        ("[project]\nname = 'lab'", "pdm.lock", INSTALL, False),
+    ],
+)
+def test_another_tools_lock_is_refused_only_if_nodes_would_choose_the_versions_anew(
+    project, lock, keys, is_refused
+):
+    write(Path(), {TOML: project, lock: ""})
+
+    assert [lock in text for text in hazards(keys)] == [True] * is_refused
+
+
+def test_init_says_how_to_export_a_lock_and_following_that_gives_a_valid_file(capsys):
+    Path(TXT).unlink()
+    write(Path(), {TOML: POETRY, "poetry.lock": ""})
+
+    main(["init", "--host", "gpu1", "--outputs", "model.pt", "--", "python", "train.py"])
+
+    said = capsys.readouterr()
+    assert "cannot run yet" in said.out
+    assert said.err.count(f"poetry export --without-hashes -o {TXT}") == 1
+    assert f'write requirements = "{TXT}"' in said.err
+
+    file = Path("cluster.toml")
+    write(Path(), {TXT: 'tiny==1.0 ; python_version >= "3.9"'})
+    file.write_text(file.read_text().replace("\ninstall =", f"\n{PIP}install ="))
+
+    assert main(["validate", "--strict"]) == 0
