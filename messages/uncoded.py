@@ -129,11 +129,6 @@ def cause_in_event(text: str) -> str:
     return re.split(rf"{_COMMAND}| \(restart |, next try in ", text)[0]
 
 
-def advice_in_failure(line: str) -> list[str]:
-    """Return the clauses that follow the cause in a line about a failure."""
-    return cause_in_event(line).split("; ")[1:]
-
-
 class SplitReason(NamedTuple):
     """A node's failure message, split into the cause and the part that quotes the command and its
     output.

@@ -12,16 +12,13 @@ import select
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 import msgspec
 
+from cluster_reconciler.actors.cli.repeated_advice import RepeatedAdviceFilter
 from cluster_reconciler.actors.system.descriptors import write_bytes
 from cluster_reconciler.actors.system.text import printable
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.cli.repeated_advice import RepeatedAdviceFilter
 
 _SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|\(B)")
 """Matches terminal escape sequences for colours, cursor moves, titles and links."""
@@ -51,19 +48,14 @@ class Output:
         """A callback that a subcommand sets to run just before the process exits."""
         self.complete_commands: Callable[[str], str] = str
         """Adds the run to the commands that a message suggests, once a run has been selected."""
+        self.advice = RepeatedAdviceFilter()
+        """Remembers the advice that this command has printed."""
         self.exits_quickly = False
         """Whether the program may skip Python's slow shutdown after a success."""
         self.passes_code_on = False
         """Whether the exit code is that of a command which `exec` ran in a node.  If so, code 130
         is passed on as it is, instead of being treated as Ctrl-C in this process.
         """
-
-    @cached_property
-    def advice(self) -> "RepeatedAdviceFilter":
-        """Return the filter that remembers the advice which this command has printed."""
-        from cluster_reconciler.actors.cli import repeated_advice  # noqa: PLC0415  # slow import
-
-        return repeated_advice.RepeatedAdviceFilter()
 
     @property
     def stdout_is_terminal(self) -> bool:

@@ -22,7 +22,7 @@ from cluster_reconciler.executors.support.text import quoted
 from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.default_kind import default_jobs_among
-from cluster_reconciler.messages.spec_changes import COPY
+from cluster_reconciler.messages.spec_changes import COPY, NEXT_RENTAL_OPTIONS
 from cluster_reconciler.messages.turns import parallel_conflict
 
 
@@ -101,5 +101,17 @@ def _evident_hazards(group: RunNodeGroupSpec) -> Iterator[Hazard]:
 
 def _comparable(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
     """Leave out the size, and what a stored group may have in another form without an edit."""
-    group = replace(group.with_listed_outputs(), count=0, run_id=RunId(0))
-    return replace(group, matrix=()) if group.open_matrix else group
+
+    def as_in_old_stores(alone: RunNodeGroupSpec) -> RunNodeGroupSpec:
+        # Up to 0.11.0, neither `require_outputs = false` nor `require_verified = false` was stored.
+        job = alone.boot.lifecycle and replace(alone.boot.lifecycle, require_outputs=None)
+        options = {
+            k: text for k, text in alone.shape.options.items() if k not in NEXT_RENTAL_OPTIONS
+        }
+        boot, shape = replace(alone.boot, lifecycle=job), replace(alone.shape, options=options)
+        return replace(alone, boot=boot, shape=shape)
+
+    group = group.with_listed_outputs().changed_on_each_provider(as_in_old_stores)
+    return replace(
+        group, count=0, run_id=RunId(0), matrix=() if group.open_matrix else group.matrix
+    )

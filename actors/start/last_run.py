@@ -312,6 +312,10 @@ def _is_only_continued(last: LastRun) -> bool:
         return PreviousRunCondition.OVER not in last
     if PreviousRunCondition.DRAINING in last or PreviousRunCondition.UNRELATED in last:
         return False
+    # A resume runs the failed jobs again, with the present code.  Calls wait to be submitted.
+    repeats_failed = last.request.mode.resumes and not last.loaded.shape.open_groups()
+    if repeats_failed and any(job.result == "failed" for job in job_nodes(last.status)):
+        return False
     # In a moved project every path differs, although nobody has edited the file.
     return PreviousRunCondition.MOVED in last or run_identity.is_stored_unedited(
         last.record, last.loaded

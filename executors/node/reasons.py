@@ -53,6 +53,8 @@ GO_ON = "set +e +o pipefail"
 CLOSED_PIPE = 141
 RAISE = "if it needs longer, raise"
 """The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
+IGNORE_FAILURE = f"if that failure is harmless, begin the script with `{GO_ON};`"
+FREE_DISK_SPACE = "`gc --disk` shows what can be removed"
 
 
 def shorten_middle(text: str, length_max: int = SHOWN_MAX) -> str:
@@ -97,7 +99,7 @@ def failed_line_hint(code: int, lines: Iterable[str], command: str) -> str:
     if code == CLOSED_PIPE:
         cause = "a program wrote to a pipe whose reader had exited"
         hint += f"; {cause}, which you can allow as in `{{ zcat data || true; }} | head`"
-    return f"{hint}; if that failure is harmless, begin the script with `{GO_ON};`"
+    return f"{hint}; {IGNORE_FAILURE}"
 
 
 def left_running_message(commands: list[str], seconds: float) -> str:
@@ -131,7 +133,7 @@ def full_disk_advice(error: object) -> str:
     # Match the message rather than `errno`, because errors from other hosts arrive only as text.
     words = rf"(?i)\[Errno ({codes})\]|no space left on device|dis[kc] quota exceeded"
     is_full = re.search(words, str(error))
-    return "; `gc --disk` shows what can be removed" if is_full else ""
+    return f"; {FREE_DISK_SPACE}" if is_full else ""
 
 
 def failed_build_message(

@@ -267,3 +267,17 @@ def test_a_hazard_that_depends_on_the_count_belongs_only_to_that_group(user):
     with pytest.raises(ShapeFileError, match="remove --standalone"):
         Cluster.start(ClusterShape(groups=[gang]), providers=[ProcessProvider()])
     Cluster.start(ClusterShape(groups=[alone]), providers=[ProcessProvider()]).close()
+
+
+def test_a_resume_that_would_repeat_a_failed_job_is_refused_but_a_takeover_is_not(user):
+    command, tasks = "test $x = 1; sleep 300; true &", "matrix.x = [0, 1]\n"
+    write(user, command, ALLOW, tasks)
+    user("up -d")
+    until(lambda: user.json("status")["run"]["failed"] == 1)
+    user.kill()
+    write(user, command, more=tasks)
+
+    assert CAUSE in user("up -d --resume", 2)
+
+    user("up -d --no-wait")
+    user("down")

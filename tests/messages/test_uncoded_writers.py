@@ -213,9 +213,6 @@ CASES = {
             WITH_ADVICE,
         ),
     },
-    uncoded.advice_in_failure: {
-        "refused": (write.refused_connection, [Like(r"\w")]),
-    },
     uncoded.split_at_first_semicolon: {
         "refused": (write.refused_connection, WITH_ADVICE),
         "allocation": (write.spent_allocation, WITH_ADVICE),

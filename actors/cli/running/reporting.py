@@ -76,7 +76,7 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
         _print_results(error.status, options, output)
-    output.inform_multiline(output.advice.in_report(str(error)))
+    output.inform_multiline(output.advice.without_repeats(str(error)))
     if options.json:
         output.data(as_json(ErrorReport(str(error), code, status)))
     elif isinstance(error, errors.OutOfBudget):
@@ -96,7 +96,7 @@ def print_report(text: str, options: Options, output: Output) -> None:
 
     A foreground `run` subcommand prints it on stderr instead, because stdout has the job's output.
     """
-    text = output.advice.in_report(output.complete_commands(text))
+    text = output.advice.without_repeats(output.complete_commands(text))
     text = wrap_sentences(text, _report_width(options))
     if _reports_on_stderr(options):
         output.inform(text, fit=False)
@@ -211,7 +211,7 @@ def progress_printer(
             if event.kind in {"warning", "budget_spent"}:
                 output.alert(line)
             elif short := job_events.condense(event, event.kind, line):
-                output.inform(output.advice.in_event(event.kind, short))
+                output.inform(output.advice.without_repeats(short))
             if event.step == Step.QUEUED and getattr(options, "detach", False):
                 output.inform(
                     "the node is queued; Ctrl-C ends only this wait, and --no-wait skips it"

@@ -314,7 +314,7 @@ class UpScreen(RunListener):
             line = self._output.complete_commands(line)
         if self._options.verbose:
             return wrap_to_terminal(line, stream)
-        advise_once = partial(self._output.advice.in_event, event.kind.value)
+        advise_once = self._output.advice.without_repeats
         if not terminal_width(stream):
             return wrap_to_terminal(advise_once(line), stream)
         if event.kind in _HIGHLIGHTED and self._output.colour:
@@ -391,7 +391,7 @@ class UpScreen(RunListener):
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             width = terminal_width(sys.stderr if self._is_command else sys.stdout)
             table = self._output.complete_commands(result_text(status, width))
-            table = self._output.advice.in_report(table)
+            table = self._output.advice.without_repeats(table)
             (self._prose if self._is_command else self._data).write(wrap_sentences(table, width))
             for line in comparison_hints(status):
                 self.inform(line)
@@ -428,7 +428,7 @@ class UpScreen(RunListener):
 
     def warn(self, text: str) -> None:
         """Print a message, also with --quiet."""
-        text = self._output.advice.in_report(self._output.complete_commands(text))
+        text = self._output.advice.without_repeats(self._output.complete_commands(text))
         self._prose.write(wrap_to_terminal(text, sys.stderr))
 
     def alert(self, text: str) -> None:

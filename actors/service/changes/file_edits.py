@@ -56,8 +56,8 @@ def restart_ignores_edits_warning(desired: ShapeFileApplier, folder: RunFolder) 
     return f"{name} {_CHANGED}, and a restart does not use that change; {how} does"
 
 
-def refuse_exposed_secrets(desired: ShapeFileApplier) -> None:
-    """Raise RequestRefused if a restart, which sends the present code, would upload a secret."""
+def refuse_exposed_secrets(desired: ShapeFileApplier, *, sends_code: bool = True) -> None:
+    """Raise RequestRefused if the present inputs, or the present code, would upload a secret."""
     # Search with the applied settings, since an unapplied `copy_exclude` does not count.
     applied = desired.file
     allow = declared_keys(Path(applied.file)).get("allow", ())
@@ -65,9 +65,9 @@ def refuse_exposed_secrets(desired: ShapeFileApplier) -> None:
         shape, rented = desired.cluster.shape, rented_providers(applied)
         groups = [group for group in shape.on_each_provider() if group.provider in rented]
         uploads = find_secret_uploads(applied.file, groups, shape, applied) if groups else ()
-        hazards = tuple(upload.as_hazard() for upload in uploads)
+        hazards = tuple(upload.as_hazard() for upload in uploads if sends_code or upload.input_name)
         if faults := replace(applied, hazards=hazards).hazard_faults():
-            advice = "nothing was restarted; an edit of copy_exclude takes effect with `apply`"
+            advice = "nothing was changed; an edit of copy_exclude takes effect with `apply`"
             raise RequestRefused("\n".join([*map(str, faults), advice]))
 
 

@@ -32,7 +32,10 @@ from cluster_reconciler.executors.node.machine import (
     send_signal,
 )
 from cluster_reconciler.executors.node.reasons import (
+    FREE_DISK_SPACE,
+    IGNORE_FAILURE,
     LAST_LINES,
+    MAKE_A_JOB,
     QUOTED_MAX,
     exit_message,
     failed_line_hint,
@@ -68,6 +71,23 @@ NEEDS_ANOTHER_PYTHON = (
     "the code may need another version of Python; `requirements` takes the version from an "
     "environment.yml, or the interpreter from env.CLUSTER_RECONCILER_PYTHON"
 )
+INSTALL_OWN_CODE = 'for your own code, set install = "." or env.PYTHONPATH = "src"'
+IMPORT_OWN_CODE = 'for your own code, set env.PYTHONPATH = "src" or "."'
+ADVICE = (
+    EMPTY_FOLDER,
+    FREE_DISK_SPACE,
+    IGNORE_FAILURE,
+    IMPORT_OWN_CODE,
+    INSTALL_OWN_CODE,
+    LACKS_A_DEPENDENCY,
+    LACKS_A_PACKAGE,
+    LACKS_AN_ENVIRONMENT,
+    MAKE_A_JOB,
+    NEEDS_ANOTHER_PYTHON,
+    ONLY_IN_ORIGINAL,
+    USES_OWN_VENV,
+)
+"""The advice that can follow a program's own error message.  A command prints each only once."""
 _DESCRIBES_PACKAGE = rb"""(?m)^[\s\["']*(project|build-system|tool\.poetry)\b"""
 _OF_PYTHON = (
     r"(i?python[\d.]*|pip3?|uv|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest"
@@ -292,12 +312,11 @@ class Command:
         project = read_file(f"{folder}/pyproject.toml")
         is_package = read_file(f"{folder}/setup.py") or re.search(_DESCRIBES_PACKAGE, project)
         if name and is_package and "SLURM_JOB_ID" not in os.environ:
-            return f'{hint}; for your own code, set install = "." or env.PYTHONPATH = "src"'
+            return f"{hint}; {INSTALL_OWN_CODE}"
         is_own = name.isidentifier() and f"No module named '{name}'" in line
         if is_own and not any(os.path.lexists(f"{folder}/{at}{name}") for at in ("", "src/")):
             return LACKS_THE_FOLDER_NAME.format(name)
-        own = '; for your own code, set env.PYTHONPATH = "src" or "."'
-        return hint + own if "No module named" in line else hint
+        return f"{hint}; {IMPORT_OWN_CODE}" if "No module named" in line else hint
 
     def latest_line(self) -> str:
         """Return the latest line that has been read from either stream and is not blank."""

@@ -3,6 +3,7 @@
 import pytest
 
 from cluster_reconciler.actors.cli.repeated_advice import RepeatedAdviceFilter
+from cluster_reconciler.executors.node.keeper.command import LACKS_AN_ENVIRONMENT
 from tests.kits.control.fixtures import user
 
 __all__ = ["user"]
@@ -25,20 +26,20 @@ def test_a_sweep_that_lacks_a_package_gets_the_advice_once_from_each_command(use
 
 def test_a_later_failure_keeps_its_cause_host_and_retry():
     advice = RepeatedAdviceFilter()
-    line = "t-{0} exited with code 1: KeyError: {0}; it " + ADVICE + " (on h{0}) (restart 1 in 1 s)"
+    line = "t-{0} exited with code 1: KeyError: {0}; " + LACKS_AN_ENVIRONMENT + " (on h{0})"
 
-    first, second = (advice.in_event("failed", line.format(n)) for n in (0, 1))
+    first, second = (advice.without_repeats(line.format(n)) for n in (0, 1))
 
     assert first == line.format(0)
-    assert second == "t-1 exited with code 1: KeyError: 1 (on h1) (restart 1 in 1 s)"
+    assert second == "t-1 exited with code 1: KeyError: 1 (on h1)"
 
 
 @pytest.mark.parametrize(
     "line",
     [
-        "t-0 exited with code 1: ValueError: no data; got 0 rows",
-        "t-0  stale: the command has changed; the file train.py has changed",
+        "t-0 exited with code 1: ValueError: no data; the checksum does not match the index",
+        "t-0 exited with code 1; line 1 failed: `cd .; test -e checkpoints/last-model.pt; true`",
     ],
 )
-def test_a_short_part_of_an_error_and_the_facts_in_a_table_are_repeated(line):
-    assert RepeatedAdviceFilter().in_report(f"{line}\n{line}") == f"{line}\n{line}"
+def test_the_users_own_error_and_command_are_repeated_whole(line):
+    assert RepeatedAdviceFilter().without_repeats(f"{line}\n{line}") == f"{line}\n{line}"
