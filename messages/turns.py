@@ -44,7 +44,10 @@ def parallel_conflict(
     """Return (cause, remedy) if the group's `parallel` would mix up its tasks' outputs."""
     if (group.parallel or 1) == 1 or not (path := shared_output(group)):
         return None
-    cause = f"{group.parallel} tasks at once in one workdir would overwrite each other's {path!r}"
+    cause = (
+        f"{group.parallel} tasks at once in one workdir would all write {path!r}, so each could "
+        "overwrite or fetch the results of the others"
+    )
     remedy = (
         f"{own_folders}, remove parallel, or put the matrix variables into that path; if the "
         "tasks never write the same file, write the path as a glob"

@@ -9,6 +9,7 @@ from typing import assert_never
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.secret_values import ENV_FILE_NAME
+from cluster_reconciler.executors.sources.listings import SOURCE_SUFFIXES
 from cluster_reconciler.executors.sources.omissions import (
     FILES_MAX,
     Cause,
@@ -83,6 +84,11 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
                 f"the copy lacks the folder {files}; if the command writes there, begin it with "
                 f"`{shlex.join(['mkdir', '-p', *omission.paths])} &&`"
             )
+        case Cause.OUTSIDE if omission.paths[0].endswith(SOURCE_SUFFIXES):
+            text = (
+                f"nodes lack {files}, because it is outside the folder of copy; "
+                f"{_advice_to_copy_parent(omission.paths[0], settings)}"
+            )
         case Cause.OUTSIDE:
             text = (
                 f"nodes lack {files}, because it is outside the folder of copy; {add}, and let the "
@@ -126,6 +132,16 @@ def describe_omission(omission: Omission, settings: Settings) -> str:  # noqa: P
         case _:
             assert_never(cause)
     return printable(text)
+
+
+def _advice_to_copy_parent(script: str, settings: Settings) -> str:
+    """Return the advice to copy a folder that has the script and the modules that it imports."""
+    top = os.path.commonpath([settings.copy, os.path.normpath(f"{settings.copy}/{script}")])
+    copy, inner = os.path.relpath(top, settings.base), os.path.relpath(settings.copy, top)
+    return (
+        f"set copy to {quoted(copy)}, begin the command with `cd {shlex.quote(inner)};`, and put "
+        f"{inner}/ before the paths of its outputs"
+    )
 
 
 def _advice_to_add_inputs(omission: Omission, settings: Settings) -> str:

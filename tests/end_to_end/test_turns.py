@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 TRAIN = "mkdir busy && echo $lr > model.pt && sleep 0.2 && rmdir busy"
 KEYS = {"command": TRAIN, "workdir": ".", "outputs": ["model.pt"], "matrix": {"lr": [1, 2, 3]}}
 FILE = "[groups.t]\nworkdir = '.'\noutputs = ['model.pt']\nmatrix.lr = [1, 2, 3]\n"
-REFUSAL = "would overwrite each other's 'model.pt'"
+REFUSAL = "would all write 'model.pt'"
 
 
 def models(user):

@@ -29,6 +29,9 @@ ignores their exit code.
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s*exit))))"
 _HANDLES_BACKGROUND = r"\|\|(?!\s*exit)|\$\?|kill(?:all)?\s+(?:-\w+\s+)*[%a-z]"
+_GROWING_LIST = r'\b(\w+)(?:\+=|="[^"\n]*\$\{?\1\b)'
+"""Matches an assignment such as `pids="$pids $!"`."""
+_SEVERAL_IDS = r'"?\$(?:\{\w+\[[@*]\]|\(jobs -\w*p|[\w{}!]+"?[ \t]+"?\$)'
 _UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
@@ -57,7 +60,9 @@ def _find_hidden_failure(line: str, shell: str) -> tuple[str, bool] | None:
     that is surely a mistake.
     """
     program, _, options = shell.strip().partition(" ")
-    code = blank_text(line)
+    # Mark each `wait` for several ids now, because its arguments are blanked next.
+    several = [_SEVERAL_IDS, *(rf"\$\{{?{name}\b" for name in re.findall(_GROWING_LIST, line))]
+    code = blank_text(re.sub(rf"\bwait(?=[ \t]+(?:{'|'.join(several)}))", "wait -several", line))
     if os.path.basename(program) not in _SHELLS or re.search(r"\bset\s+\+e", code):
         return None
     is_unclear = re.search(_UNCLEAR, code) or "$?" in line
@@ -99,9 +104,17 @@ def _find_background_failure(
     # A `wait` directly after `kill` only lets the killed programs exit.
     code = re.sub(r"\bp?kill(?:all)?\s[^;&\n]*+[;\n]\s*+wait\b", "kill", code)
     has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
-    if has_bare_wait and any(map(failure_matters, chain(*background))):
-        cause = "a bare `wait` ignores the failures of programs in the background"
-        remedy = "wait for each by its id, as in `a & p=$!; b & wait $!; wait $p`"
+    waits_for_several = re.search(rf"{BEGIN}wait -several", code)
+    if (has_bare_wait or waits_for_several) and any(map(failure_matters, chain(*background))):
+        cause = (
+            "a bare `wait` ignores the failures of programs in the background"
+            if has_bare_wait
+            else "`wait` with several ids ignores the failures of all programs but the last"
+        )
+        remedy = (
+            'put `pids="$pids $!"` after each `&`, and wait with `for p in $pids; do wait $p || '
+            "exit; done`, or use a `matrix`, which runs such programs as separate tasks"
+        )
         # The script may note failures itself, as in `(a || touch failed) &`, or end a helper.
         return f"{cause}; {remedy}", not re.search(_HANDLES_BACKGROUND, line)
     # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.

@@ -88,6 +88,4 @@ def test_running_tasks_go_on_when_turns_begin_and_the_next_waits_for_all():
 
 def test_only_parallel_above_one_conflicts_with_turns():
     assert parallel_conflict(sweep("model.pt", parallel=1)) is None
-    assert (
-        "overwrite each other's 'model.pt'" in parallel_conflict(sweep("model.pt", parallel=2))[0]
-    )
+    assert "would all write 'model.pt'" in parallel_conflict(sweep("model.pt", parallel=2))[0]

@@ -249,6 +249,9 @@ JOINED = "--num_machines $WORLD_SIZE --machine_rank $RANK --main_process_ip $MAS
             ("train; torchrun --standalone x.py", {}),
             ("train; if [ $RANK = 0 ]; then torchrun --standalone x.py; fi", {}),
         ),
+        (("deepspeed x.py", {}), ("torchrun --nproc-per-node gpu x.py --with deepspeed", {})),
+        (("cd . && A=1 deepspeed --num_gpus 2 x.py", {}), ("deepspeed --hostfile h x.py", {})),
+        (("sh -c 'deepspeed --num_nodes=1 x.py'", {}), ("deepspeed $OPTIONS x.py", {})),
         (("accelerate launch x.py", {}), (f"accelerate launch --multi_gpu {JOINED} x.py", {})),
         (
             (f"accelerate launch {JOINED} x.py", {"gpu": 1}),
@@ -266,6 +269,106 @@ def test_a_gang_whose_members_would_train_alone_is_refused_and_a_similar_one_is_
 
     assert names(wrong[0], **GANG, **wrong[1]) == ["ignored-setting"]
     assert names(right[0], **GANG, **right[1]) == []
+
+
+@pytest.mark.parametrize("folder", ["copy", "workdir"])
+@pytest.mark.parametrize(
+    ("kind", "extra"),
+    [("FSDP", []), ("'NO'", ["--multi_gpu"]), ("DEEPSPEED", ["--deepspeed_multinode_launcher"])],
+)
+def test_a_gang_with_accelerates_config_for_one_machine_is_refused_until_corrected(
+    folder, kind, extra
+):
+    Path("one.yaml").write_text(f"distributed_type: {kind}\nnum_machines: 1\n")
+    Path("many.yaml").write_text(f"distributed_type: {kind}\nnum_machines: 16\n")
+    keys = {**GANG, folder: "."}
+
+    [(name, text)] = hazards("accelerate launch --config_file one.yaml x.py", **keys)
+
+    options = text.split("`")[1]
+    assert name == "ignored-setting" and JOINED in options
+    assert [word for word in options.split() if "multi" in word] == extra
+    assert hazards(f"accelerate launch --config_file one.yaml {options} x.py", **keys) == []
+    assert hazards("accelerate launch --config_file many.yaml x.py", **keys) == []
+
+
+@pytest.mark.parametrize("is_in_script", [False, True])
+@pytest.mark.parametrize(
+    ("code", "is_refused"),
+    [
+        ("seed=7\ntrain $seed", True),
+        ("# Fix the seed.\ncd . && export seed='7'; train $seed", True),
+        ("seed=${seed:-7}; train $seed", False),
+        ('seed="$1"; train $seed', False),
+        ("seed=$((seed+1)); train $seed", False),
+        ("train $seed; seed=7; train $seed", False),
+        ("prepare \\\n seed=7; train $seed", False),
+        ("seed=7 prepare; train $seed", False),
+        ("if [ -e quick ]; then\nseed=7\nfi\ntrain $seed", False),
+        ("[ -e quick ] && seed=7; train $seed", False),
+    ],
+)
+def test_a_setting_is_refused_if_a_constant_always_overwrites_it(code, is_refused, is_in_script):
+    Path("job.sh").write_text(code)
+
+    found = names("sh job.sh" if is_in_script else code, matrix={"seed": [1, 2]}, copy=".")
+
+    assert found == ["ignored-setting"] * is_refused
+
+
+def test_a_scripts_default_for_a_setting_that_it_gets_as_an_argument_is_accepted():
+    Path("job.sh").write_text("seed=7\n. ./options.sh\ntrain $seed")
+
+    assert names("sh job.sh --seed $seed", matrix={"seed": [1, 2]}, copy=".") == []
+
+
+@pytest.mark.parametrize(
+    ("command", "is_refused"),
+    [
+        ('echo "size: $size"; train', False),
+        ("train && echo ${size}", False),
+        ("echo $size; train $size", True),
+        ("echo $size > settings; train", True),
+        ("echo $size | train", True),
+        ("train $(echo $size)", True),
+        ('echo "$(train $size)"', True),
+        ("{ echo $size; } > settings; train", True),
+    ],
+)
+def test_an_unset_variable_that_is_only_printed_gets_a_notice(command, is_refused):
+    [finding] = (each for each in load(write(command)).cautions if "$size" in each.text)
+
+    assert isinstance(finding, Hazard) == is_refused
+
+
+def test_text_that_runs_into_an_assigned_variable_is_corrected_with_braces():
+    [(_, text)] = hazards("set_name=a; n=1; train $set_name_$n")
+
+    assert text.endswith("write ${set_name}_")
+
+
+@pytest.mark.parametrize("rest", ["\nreport", " --report" * 30])
+def test_a_long_command_is_not_repeated_in_the_correction(rest):
+    [(_, text)] = hazards(f"train $size{rest}")
+
+    assert "report" not in text
+
+
+def test_gpus_that_are_picked_through_a_variable_are_refused_unless_it_is_computed():
+    def picking(value):
+        return names(f"g={value}; export CUDA_VISIBLE_DEVICES=$g; train", count=2, gpu=1)
+
+    assert (picking("0"), picking("$(pick)")) == (["shared-resource"], [])
+
+
+@pytest.mark.parametrize("keys", [{}, {"shell": "bash"}])
+def test_an_activation_beside_requirements_gets_only_the_advice_to_remove_it(keys):
+    Path("requirements.txt").write_text("numpy")
+    file = write("conda activate lab; train", requirements="requirements.txt", **keys)
+
+    [finding] = (each for each in load(file).cautions if "activate" in each.text)
+
+    assert finding.name == "wrong-software"
 
 
 def test_chdir_for_sbatch_is_refused_unless_the_command_gets_its_folder_otherwise():
@@ -352,6 +455,8 @@ def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
     "command",
     [
         "a & p=$!; b & wait $!; wait $p",
+        "a & p=$!; b & q=$!; train; kill $p $q; wait $p $q",
+        'a & ids+=($!); for p in "${ids[@]}"; do wait "$p" 2>log; done',
         "(a || touch failed) & (b || touch failed) & wait; test ! -e failed",
         "serve & train; pkill serve; wait",
         "serve & train; kill %1; report; wait",

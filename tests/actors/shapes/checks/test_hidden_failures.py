@@ -80,6 +80,9 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works(comma
     "command",
     [
         "false & true & wait",
+        "false & p=$!; true & wait $p $!",
+        'false & ids+=($!); true & ids+=($!); wait "${ids[@]}"',
+        'for a in false true; do $a & ids="$ids $!"; done; wait $ids',
         "for n in 1 2; do false & done\nwait",
         "train() { false; }; train & train & wait",
         "echo a | while read -r n; do false & wait; done",
@@ -87,15 +90,16 @@ def test_an_and_list_before_the_last_line_gets_a_notice_whose_remedy_works(comma
         "cleanup() { kill $(jobs -p); }; trap cleanup INT; false & true & wait",
     ],
 )
-def test_a_bare_wait_gets_a_notice_whose_remedy_works(command):
+def test_a_wait_for_several_programs_gets_a_notice_whose_remedy_works(command):
     [notice] = notices(command=command)
     assert succeeds(command)
 
-    remedy = re.search("as in `(.*?)`", notice)[1]
+    collect, wait = re.search("put `(.*?)`.* wait with `(.*?)`", notice).groups()
 
-    for a, b in ("false", "true"), ("true", "false"):
-        command = remedy.replace("a &", f"{a} &").replace("b &", f"{b} &")
-        assert (succeeds(command), notices(command=command)) == (False, [])
+    for programs in "false true", "true false", "true true":
+        command = f"for a in {programs}; do $a & {collect}; done; {wait}"
+        assert succeeds(command) == succeeds(command, "sh") == ("false" not in programs)
+        assert notices(command=command) == []
 
 
 @pytest.mark.process

@@ -129,6 +129,20 @@ def test_unfetched_content_of_git_annex_is_refused_only_if_the_command_needs_it(
     assert ["git annex get" in text for text in hazards(command, keys)] == [True] * is_refused
 
 
+def test_ignored_files_beside_a_folder_with_files_of_the_same_type_are_accepted():
+    write(Path("app/scans"), {"a.nii": "", "old/x1.nii": "", "old/x2.nii": ""})
+
+    assert hazards("count scans") == []
+
+
+def test_a_script_outside_the_copy_is_corrected_by_copying_the_parent_folder():
+    write(Path(), {"run.py": ""})
+
+    [text] = hazards("python ../run.py")
+
+    assert 'set copy to ".", begin the command with `cd app;`' in text and "inputs" not in text
+
+
 def test_a_hazard_is_found_after_many_notices():
     write(Path(), SAMPLE | {f"app/{name}/x": "" for name in "abcd"})
 
