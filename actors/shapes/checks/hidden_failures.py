@@ -40,9 +40,8 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
     lines = {(*path, "setup"): group.lifecycle_setting("setup")}
     is_job = group.lifecycle_setting("restart") != "always"
     if group.command_line and is_job:
-        key = ("command",) if "command" in group.short else ("boot", "start_swactor_command")
         line = f"{group.command_line} {shlex.join(group.short.get('args', group.boot.args))}"
-        lines[*path, *key] = line
+        lines[*path, *group.command_key] = line
     shell = group.short.get("shell") or group.boot.shell
     is_strict = not shell or "bash" in map(os.path.basename, shell.split())
     for key_path, line in lines.items():

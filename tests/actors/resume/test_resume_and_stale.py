@@ -91,6 +91,7 @@ def test_another_count_variable_or_output_is_repeated_only_on_request(user, monk
         monkeypatch.setenv("LR", str(count))
         monkeypatch.setenv("HF_TOKEN", f"secret-{count}")
         Path("cluster.toml").write_text(
+            "allow = ['exposed-secret']\n"
             f"name = 'job'\n[groups.t]\nrestart = 'never'\ncount = {count}\noutputs = {outputs}\n"
             "env = {HF_TOKEN = 'plain-env:HF_TOKEN', LR = 'plain-env:LR'}\n"
             f"command = 'touch a b; echo $CLUSTER_RECONCILER_INDEX >> {user.folder}/ran'\n"

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.shapes.faults import Hazard
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.hazards import hazards_of
@@ -56,7 +57,7 @@ def names(command, **keys):
 def test_a_variable_that_only_the_users_shell_has_is_refused_with_the_line_for_env(command, keys):
     [(name, text)] = hazards(command, **keys)
 
-    assert name == "wrong-value" and text.endswith('env.EPOCHS = "plain-env:EPOCHS"')
+    assert name == "wrong-value" and 'add EPOCHS = "plain-env:EPOCHS" to the group' in text
     assert "7351" not in text
     assert hazards(command, **keys, env={"EPOCHS": "plain-env:EPOCHS"}) == []
 
@@ -99,7 +100,102 @@ def test_the_line_for_a_missing_secret_passes_it_on_as_a_secret(monkeypatch):
 
     [(_, text)] = hazards("fetch $HF_TOKEN")
 
-    assert text.endswith('"env:HF_TOKEN"')
+    assert '"env:HF_TOKEN"' in text
+
+
+@pytest.mark.parametrize("name", ["HF_TOKEN", "OPENAI_API_KEY"])
+def test_an_unexpanded_secret_in_env_is_refused_with_the_reference_for_secrets(name, monkeypatch):
+    monkeypatch.setenv(name, MADE_UP_KEY)
+
+    [(_, text)] = hazards("train", env={name: f"${name}"})
+
+    assert text.endswith(f'write "env:{name}"')
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("HF_TOKEN", MADE_UP_KEY), ("A", MADE_UP_KEY), ("DB_PASSWORD", "made-up")]
+)
+def test_a_secret_passed_on_unmasked_is_refused_without_showing_it(name, value, monkeypatch):
+    monkeypatch.setenv(name, value)
+
+    [(hazard, text)] = hazards("train", env={name: f"plain-env:{name}"})
+
+    assert hazard == "exposed-secret" and text.endswith(f'"env:{name}"') and value not in text
+    assert hazards("train", env={name: f"env:{name}"}) == []
+
+
+def test_a_secret_given_to_run_with_e_is_refused_with_the_option_for_secrets(monkeypatch, capsys):
+    monkeypatch.setenv("HF_TOKEN", MADE_UP_KEY)
+
+    code = main(["run", "-e", "HF_TOKEN", "--", "true"])
+
+    assert code != 0 and "--secret HF_TOKEN" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("PAD_TOKEN", "<pad>"), ("HF_TOKEN", ""), ("COMMIT", "9e107d9d372bb6826bd81d3542a419d6")],
+)
+def test_an_unmasked_setting_that_only_resembles_a_secret_is_accepted(name, value, monkeypatch):
+    monkeypatch.setenv(name, value)
+
+    assert hazards("train", env={name: f"plain-env:{name}"}) == []
+
+
+@pytest.mark.parametrize(
+    "command", ["bash sub/job.sh", "cd sub && ./job.sh", "sh -c 'bash -eo pipefail sub/job.sh'"]
+)
+def test_a_script_that_needs_a_variable_of_the_users_shell_is_refused(command):
+    Path("sub").mkdir()
+    Path("sub/job.sh").write_text("#!/bin/sh\n# It's short.\ntrain --epochs $EPOCHS\n")
+
+    [(name, text)] = hazards(command, copy=".")
+
+    assert name == "wrong-value" and text.startswith("$EPOCHS in sub/job.sh ")
+    assert hazards(command, copy=".", env={"EPOCHS": "3"}) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "first_line"),
+    [
+        ("EPOCHS=3 bash job.sh", ""),
+        ("env EPOCHS=3 bash job.sh", ""),
+        ("bash -l job.sh", ""),
+        ("./job.sh", "#!/bin/bash -l"),
+        ("bash job.sh", "EPOCHS=$1"),
+        ("bash job.sh", ": ${EPOCHS:=3}"),
+        ("bash job.sh", "source settings"),
+        ("ssh lab bash job.sh", ""),
+        ("cat job.sh", ""),
+    ],
+)
+def test_a_script_that_gets_its_variable_or_does_not_run_here_is_accepted(command, first_line):
+    Path("job.sh").write_text(f"{first_line}\ntrain --epochs $EPOCHS\n")
+
+    assert hazards(command, copy=".") == []
+
+
+@pytest.mark.parametrize(
+    "activation",
+    [
+        ". .venv/bin/activate",
+        'source "$(conda info --base)/etc/profile.d/conda.sh"; conda activate lab',
+        'eval "$(conda shell.bash hook)"; conda activate lab',
+    ],
+)
+def test_activating_an_environment_sets_only_the_variables_of_environments(activation, monkeypatch):
+    for name in "VIRTUAL_ENV", "CONDA_PREFIX", "CUDA_HOME":
+        monkeypatch.setenv(name, "/lab")
+
+    assert names(f"{activation}; train $EPOCHS") == ["wrong-value"]
+    assert names(f"{activation}; train $VIRTUAL_ENV $CONDA_PREFIX $CUDA_HOME $PATH") == []
+
+
+@pytest.mark.parametrize("command", ["train $epoch", "train $epochs $lr $epoch"])
+def test_the_refusal_of_a_misspelt_variable_first_suggests_the_nearest_one(command):
+    [(_, text)] = hazards(command, matrix={**LR, "epochs": [1, 2]})
+
+    assert "$epochs" in text.split("; ")[1]
 
 
 @pytest.mark.parametrize(("variables", "count"), [({"STEPS"}, 1), (set(), 0)])
@@ -196,6 +292,8 @@ OPTIONS = "import os, util\nparser.add_argument('--batch-size')\nif 'RANK' in os
         ("python train.py", LR),
         ("mkdir -p out && python -m train --lr $lr 2>&1 | tee log", {**LR, "decay": [0, 1]}),
         ("sh job.sh", LR),
+        ("cd src && python main.py", LR),
+        ("A=1 uv run torchrun --nproc-per-node 2 train.py", LR),
         ("python train.py", {"BATCH_SIZE": [1, 2]}),
         ("python train.py $lr", [{"lr": 1, "decay": 0}, {"lr": 2, "decay": 1}]),
         ("python train.py", {"model": ["small", "large"], "seed": [1, 2]}),
@@ -204,6 +302,8 @@ OPTIONS = "import os, util\nparser.add_argument('--batch-size')\nif 'RANK' in os
 def test_a_setting_that_no_script_of_the_command_reads_is_refused(command, matrix):
     Path("train.py").write_text(f"{OPTIONS}os.environ.get('HOME')")
     Path("util.py").write_text("import json")
+    Path("src").mkdir()
+    Path("src/main.py").write_text("import json")
     Path("job.sh").write_text("#!/bin/sh\nset -e\n# Train.\npython train.py \\\n  --lr 0.1\n")
 
     [(name, text)] = hazards(command, matrix=matrix, copy=".")
@@ -227,6 +327,12 @@ def test_a_setting_that_no_script_of_the_command_reads_is_refused(command, matri
         ('sh "$SCRIPT"', LR, ""),
         ("python /on/the/node.py", LR, ""),
         ("installed", LR, ""),
+        ("make train", LR, ""),
+        ("python -m invoke train", LR, ""),
+        ("installed train.py", LR, ""),
+        ("python train.py --seed 0 && installed", {"seed": [1, 2]}, ""),
+        ("python train.py --seed 0", {"seed": [1, 2]}, "offset = os.environ['seed']"),
+        ("python train.py --seed 1$CLUSTER_RECONCILER_INDEX", {"seed": [1, 2]}, ""),
         ("python train.py && installed", LR, ""),
     ],
 )
@@ -236,6 +342,33 @@ def test_a_setting_that_may_be_read_or_only_counts_repeats_is_accepted(command, 
     Path("job.sh").write_text("python train.py\n")
 
     assert hazards(command, matrix=matrix, copy=".") == []
+
+
+@pytest.mark.parametrize("command", ["python train.py --seed 1", "installed --seed=1 | tee log"])
+def test_a_constant_for_the_option_that_the_matrix_varies_is_refused(command):
+    Path("train.py").write_text(OPTIONS)
+
+    [(name, text)] = hazards(command, matrix={"seed": [1, 2]}, copy=".")
+
+    assert name == "ignored-setting" and text.endswith('write --seed "$seed"')
+    assert hazards(command, matrix={"repeat": [1, 2]}, copy=".") == []
+
+
+def test_another_hazard_of_the_command_does_not_hide_an_unused_setting():
+    Path("train.py").write_text(OPTIONS)
+
+    found = names("python train.py '$tag'", matrix={**LR, "tag": [1]}, copy=".")
+
+    assert found == ["wrong-value", "ignored-setting"]
+
+
+@pytest.mark.parametrize(("after", "count"), [([], 2), (["a"], 0)])
+def test_two_groups_that_pick_the_same_gpu_are_refused_unless_one_waits(after, count):
+    group = {"restart": "never", "gpu": 1, "command": "CUDA_VISIBLE_DEVICES=0 train"}
+    groups = {"a": group, "b": {**group, "after": after}}
+    Path("cluster.json").write_text(json.dumps({"groups": groups}))
+
+    assert [name for name, _ in hazards_of("cluster.json")] == ["shared-resource"] * count
 
 
 JOINED = "--num_machines $WORLD_SIZE --machine_rank $RANK --main_process_ip $MASTER_ADDR"
