@@ -59,7 +59,7 @@ def test_apply_refuses_a_variable_by_the_applying_shell_and_not_by_the_reconcile
 
     # when the command is edited to use each, then only the shell's variable is refused
     write("EPOCHS")
-    assert 'env.EPOCHS = "plain-env:EPOCHS"' in user("apply --yes", code=2)
+    assert 'add EPOCHS = "plain-env:EPOCHS"' in user("apply --yes", code=2)
     write("HF_HOME")
     user("apply --yes")
 
