@@ -93,7 +93,8 @@ def env_file_secrets(folder: str) -> frozenset[str]:
 
 def assignments_in(content: bytes) -> Iterator[tuple[str, str]]:
     """Yield the name and value of each variable in a `.env` file, and skip any invalid line."""
-    text = os.fsdecode(content.replace(b"\xef\xbb\xbf", b""))
+    # Drop byte order marks, and the zero bytes that UTF-16 puts between ASCII characters.
+    text = os.fsdecode(re.sub(rb"\xef\xbb\xbf|\xff\xfe|\x00", b"", content))
     for name, double, single, bare in re.findall(_ASSIGNMENT, text.replace("\r", "")):
         yield name, double.replace("\\n", "\n") or single or bare.strip()
 

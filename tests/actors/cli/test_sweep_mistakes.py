@@ -26,10 +26,10 @@ def write(user, keys, command="true"):
         ("LR=1 && train $LR", False),
     ],
 )
-def test_a_setting_in_the_wrong_case_gets_a_notice(user, command, is_named):
+def test_a_setting_in_the_wrong_case_is_refused(user, command, is_named):
     write(user, "matrix.lr = [1, 2]", command)
 
-    assert ("write $lr" in user("validate --strict")) == is_named
+    assert ("write $lr" in user("validate --strict", 2 * is_named)) == is_named
 
 
 def test_a_url_for_the_outputs_is_refused(user):

@@ -43,7 +43,7 @@ class TestAnEdit:
         # then the shape has the next generation, and each is told once
         assert (watched.end(), asked(cluster), cluster.drained) == (130, [(2, 3), 0.25], True)
         name = str(watched.file)
-        assert heard.err.splitlines()[1:8] == [
+        assert heard.err.splitlines()[2:9] == [
             "converged: 1 of 1 nodes are running; Ctrl-C stops them",
             f"{name}: 1 kept, 2 added",
             "  + w-1..w-2: added",
@@ -64,7 +64,7 @@ class TestAnEdit:
         heard.wait_for("1 kept")
         watched.end()
         assert asked(cluster) == []
-        assert [line.removeprefix(f"{watched.file}:") for line in heard.err.splitlines()[2:7]] == [
+        assert [line.removeprefix(f"{watched.file}:") for line in heard.err.splitlines()[3:8]] == [
             '5:3: groups[0].count: expected an integer from 0 to 1000000, found "two"',
             f" {NOT_USED}: the file has errors",
             " expected a file, found nothing there",

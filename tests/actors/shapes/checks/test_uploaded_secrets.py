@@ -231,3 +231,9 @@ def test_sourcing_a_dot_env_that_is_not_copied_is_a_hazard_and_inputs_is_never_a
 
     assert [name for name, _ in found] == [HazardName.MISSING_FILES] * is_refused
     assert (advice in said) == (is_refused or "copy_exclude" in key) and "inputs" not in said
+
+
+def test_a_dot_env_that_powershell_saved_as_utf_16_is_a_hazard(tmp_path):
+    (tmp_path / ".env").write_text(TOKEN, encoding="utf-16")
+
+    assert '".env" sets HF_TOKEN' in hazards(tmp_path, {})
