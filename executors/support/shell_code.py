@@ -43,6 +43,11 @@ def blank_text(line: str) -> str:
     return re.sub(_TEXT, filler_for, line)
 
 
+def without_comments(line: str) -> str:
+    """Remove a command's comments and arithmetic, in which no word names a file."""
+    return re.sub(_TEXT, lambda m: " " if m["nothing"] or m[0].startswith("((") else m[0], line)
+
+
 def possible_code(line: str) -> str:
     """Drop only text that is clearly quoted.  From the first doubt on, everything is kept."""
     return re.sub(_CLEAR_TEXT, lambda match: match[1] or "_", line)

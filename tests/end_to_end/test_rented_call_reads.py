@@ -22,6 +22,8 @@ with ClusterExecutor("sum", **keys) as pool:
     for call in [pool.submit(read, name) for name in "ab"]:
         print(repr(call.exception() or call.result()))
 """
+COPY = {"copy": ".", "copy_exclude": ["/state"]}
+"""The state directory is in the project here, and has the key of the rented machines."""
 
 
 @pytest.fixture(autouse=True)
@@ -44,14 +46,14 @@ def test_a_glob_fails_without_copy_and_with_it_only_the_call_of_an_edited_file_r
     (a, _), _ = start()
     assert a.startswith("CallError") and "found no shards/a*.csv" in a and 'copy="."' in a
 
-    first, said = start(copy=".")
+    first, said = start(**COPY)
     assert all("['old']" in line for line in first) and "2 repeated (files were missing)" in said
 
     Path("notes.md").write_text("no call reads this")
-    assert start(copy=".")[0] == first
+    assert start(**COPY)[0] == first
 
     Path("shards/b.csv").write_text("new")
-    (a, b), said = start(copy=".")
+    (a, b), said = start(**COPY)
 
     assert a == first[0] and "['new']" in b
     assert "1 repeated (shards/b.csv has changed)" in said

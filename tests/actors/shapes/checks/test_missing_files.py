@@ -245,3 +245,18 @@ def test_a_matrix_is_refused_if_a_link_would_get_no_task(link, target, pattern, 
     found = hazards("count $f", f"matrix.f = {{ files = 'sets/{pattern}' }}")
 
     assert ["no task gets" in text for text in found] == [True] * is_refused
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "train # size * steps, as in tables",
+        "n=$(( 4 * 4 )); train $n",
+        "train # ../sets",
+        "train --root .",
+    ],
+)
+def test_a_comment_or_a_product_names_no_file(command):
+    write(Path(), dict.fromkeys(["app/tables/a.csv", "sets/b.csv"], LFS))
+
+    assert not hazards(command)
