@@ -65,7 +65,7 @@ def test_an_open_session_keeps_putting_off_the_end_of_a_kept_machine(user, monke
 
 
 def test_a_reused_machine_gets_the_new_code_only_after_the_task_that_was_not_restarted(user):
-    group = "matrix.x = [1, 2]\nparallel = 1\nreuse = true\ncopy = 'app'\noutputs = 'out'\n"
+    group = "matrix.repeat = [1, 2]\nparallel = 1\nreuse = true\ncopy = 'app'\noutputs = 'out'\n"
     waits = f"touch {user.folder}/up; until [ -e {user.folder}/go ]; do sleep 0.1; done"
     Path("app").mkdir()
     Path("app/code").write_text("old")

@@ -64,6 +64,7 @@ def test_every_exception_of_the_package_survives_pickling():
         "BadTable": ["why", "hint"],
         "BudgetSpent": [status],
         "OutOfBudget": ["why", status],
+        "OverLimit": ["a small file", "a large one"],
         "CallFailed": [EffectError("why")],
         "ClusterClosed": [],
         "CommandFailed": ["why", ExecResult("g-0", 1)],

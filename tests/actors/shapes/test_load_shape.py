@@ -64,4 +64,4 @@ def test_an_invalid_shape_file_raises_a_picklable_error_matching_the_validate_co
     error = pickle.loads(pickle.dumps(raised.value))
     assert isinstance(error, ShapeFileError)
     assert f"{error}\n" == printed
-    assert (len(error.faults), len(error.warnings)) == (2, 1)
+    assert (len(error.faults), len(error.warnings)) == (3, 0)
