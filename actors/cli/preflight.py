@@ -49,7 +49,7 @@ def doctor(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415
 
         return conformance(options, output)
-    loading = load_shape_with_provider(options.file, options.provider).with_hazards_as_faults()
+    loading = load_shape_with_provider(options.file, options.provider)
     report = DoctorReport(loading.file, ok=False, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:
         loaded = replace(loading.loaded, warnings=loading.cautions)

@@ -43,7 +43,7 @@ def start_stored_run(user):
     return write(user, command)
 
 
-@pytest.mark.parametrize("verb", ["up", "up -d", "up --resume", "validate", "plan", "doctor"])
+@pytest.mark.parametrize("verb", ["up", "up -d", "up --resume", "validate", "plan"])
 def test_the_refusal_gives_the_correction_once_and_then_the_override(verb, user):
     write(user, "touch ran &")
 
@@ -53,6 +53,14 @@ def test_the_refusal_gives_the_correction_once_and_then_the_override(verb, user)
     assert "cluster.toml:5:1: groups.a.command: " in said
     assert f"; to run it as it is, write {ALLOW.strip()} at the top of the file\n" in said
     assert not (user.folder / "w/ran").exists() and not active_run_folders()
+
+
+def test_doctor_fails_and_still_checks_the_providers(user):
+    write(user, "true &")
+
+    report = user.json("doctor", 1)
+
+    assert report["providers"] and [each["level"] for each in report["findings"]] == ["error"]
 
 
 def test_json_names_the_hazard(user):

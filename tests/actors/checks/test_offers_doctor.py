@@ -252,10 +252,10 @@ def test_doctor_command_shows_the_install_command_for_a_missing_optional_package
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
     Path("cluster.toml").write_text('[groups.w]\nprovider = "docker"\nimage = "a"\nenv.A = "$B_1"')
 
-    extra, notice = problems()
+    extra, hazard = problems()
 
     assert extra == "error extra: not_installed is not installed (the extra [docker])"
-    assert notice == "warning file: line 4: groups.w.env.A: $B_1 is not expanded in env"
+    assert hazard == "error file: line 4: groups.w.env.A: $B_1 is not expanded in env"
     assert "-m pip install not_installed" in run_verb("doctor").out
 
 
