@@ -328,7 +328,7 @@ class Box:
         words = "nsenter", "-t", first, "-m", "-n", "-p", "-u", "-i", *WITHOUT_POWER, "sh", "-c"
         done = subprocess.run(
             [*words, command], env={"PATH": PATH, "HOME": "/root"}, stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+            capture_output=True, text=True, errors="replace", timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert not check or done.returncode == 0, f"{command}: {done.returncode}: {done.stderr}"
         return done.stdout
