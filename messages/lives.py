@@ -94,6 +94,12 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     has no record of any start, it has lost the node's folder.  The node must then fail, and not
     start.
     """
+    renewed: tuple[str, ...] = ()
+    """The inputs that this start brings up to date on a machine that already has them.
+
+    Each is a key of `named_inputs`, or "outputs" for all of `inputs`.  The request may be repeated,
+    and may reach a machine that has no inputs yet.  No digest includes it.
+    """
 
     @property
     def has_inputs(self) -> bool:
