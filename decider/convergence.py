@@ -6,6 +6,7 @@ from cluster_reconciler.decider.node import is_steady
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import ClusterState
+from cluster_reconciler.decider.versions import has_old_version
 from cluster_reconciler.messages import ClusterShape
 
 
@@ -35,6 +36,8 @@ def is_converged(
     if any(n in nodes and nodes[n].attempt == old for n, old in expanded.shape.restarts.items()):
         return False
     if expanded.references and any(why_replaced(n, observed, expanded) for n in nodes.values()):
+        return False
+    if expanded.shape.versions and any(has_old_version(n, expanded) for n in nodes.values()):
         return False
     return all(
         node_id in nodes and is_steady(nodes[node_id], spec) for node_id, spec in specs.items()

@@ -9,6 +9,7 @@ from cluster_reconciler.decider.node import reconcile_node
 from cluster_reconciler.decider.plan import ExpandedShape, NodeDecision
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, decide_to_add_node
+from cluster_reconciler.decider.versions import with_applied_version
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec
 
 
@@ -27,12 +28,15 @@ def decide_next_step(
     `node` and `spec` are its entries in `observed` and `desired`.  `life_rules` is given if either
     has a `Lifecycle`.
     """
+    shape = desired.shape
     if life_rules is not None:
-        return life_rules.decide(node_id)
-    if node is None:
-        return NOTHING if spec is None else decide_to_add_node(spec)
-    if node_id in desired.paced:
-        return decide_rolling_update(node, observed, desired, now)
-    if node.record.group_id in desired.references:
-        return decide_with_addresses(node, observed, desired, now)
-    return reconcile_node(node, spec, now)
+        decision = life_rules.decide(node_id)
+    elif node is None:
+        decision = NOTHING if spec is None else decide_to_add_node(spec)
+    elif node_id in desired.paced:
+        decision = decide_rolling_update(node, observed, desired, now)
+    elif node.record.group_id in desired.references or node.record.group_id in shape.versions:
+        decision = decide_with_addresses(node, observed, desired, now)
+    else:
+        decision = reconcile_node(node, spec, now)
+    return with_applied_version(decision, shape) if shape.versions else decision

@@ -319,6 +319,7 @@ def _bootstrap_session_spec(node: ManagedNode) -> BootstrapSessionSpec:
         swarm_join=record.desired.swarm_join,
         addresses=node.addresses,
         life=None if life is None else _life_spec(life, record.desired),
+        plain_values=node.version.variables,
     )
 
 
@@ -367,6 +368,7 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
         named,
         move=life.move,
         has_lived=life.needs_earlier_folder,
+        renewed=life.renewed,
     )
     if life.shared and spec.boot.lifecycle:
         return replace(asked, shared=life.shared, checkpoints=spec.boot.lifecycle.checkpoints)

@@ -41,6 +41,7 @@ from cluster_reconciler.decider.stop_order import (
     stop_unit_of,
     stopping_since,
 )
+from cluster_reconciler.decider.versions import has_old_version
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
     BootstrapSessionSpec,
@@ -97,10 +98,13 @@ def check_actions(
     paced = RollingUpdateChecker(observed, desired, now)
     paced.check(replace(plan, actions=tuple(a for a in plan.actions if a.node not in lives)))
     skipped = paced.exempt_from_address_checks() | lives
-    ending, waiting = check_addresses(observed, desired, plan, skipped)
+    active = {n: node for n, node in observed.nodes.items() if node.intent is NodeIntent.ACTIVE}
+    old = {n for n in active.keys() - paced.outdated - lives if has_old_version(active[n], desired)}
+    ending, waiting = check_addresses(observed, desired, plan, skipped | old)
+    ending |= old
     if paced.outdated:
         observed, desired, plan = paced.without_rolling_updates(plan)
-    # A node must end if it was given a peer's address that has since changed.  Remove such nodes
+    # A node must end if its version or a peer's address has since changed.  Remove such nodes
     # from `desired`, so that the checks below expect their deletion.
     if ending:
         staying = {n: spec for n, spec in desired.nodes.items() if n not in ending}
@@ -289,6 +293,7 @@ def _possible_commands(node: ManagedNode) -> list[NodeManagerCommand]:
             identity = (record.run_id, record.logical_node_id, record.lease.lease_id)
             boot = replace(boot, env=boot.env | dict(node.addresses))
             start = BootstrapSessionSpec(*identity, record.connection, boot, join, node.addresses)
+            start = replace(start, plain_values=node.version.variables)
             filled.append(StartBootstrap(start, adopt_only))
     if session is not None:
         filled.append(CancelBootstrap(session))

@@ -21,6 +21,7 @@ from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.plan import ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.reconcile import reconcile
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
+from cluster_reconciler.decider.versions import has_old_version
 from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeAttemptId,
@@ -170,6 +171,8 @@ def _why_not_converged(observed: ClusterState, desired: ExpandedShape) -> str | 
             return f"{node_id}: not desired, and at stage {record.stage}"
         if record.desired != desired.nodes[node_id]:
             return f"{node_id}: of another spec"
+        if has_old_version(node, desired):
+            return f"{node_id}: of another version"
         if node.intent is not NodeIntent.ACTIVE:
             return f"{node_id}: {node.intent}"
         if not record.ready:
