@@ -233,7 +233,7 @@ def test_a_group_restart_blocked_by_a_stopped_dependency_reports_which_node_is_s
     assert world.said()[1].startswith("the change of w is stalled by s-0: it is stopped")
     assert world.each("waits_for")[1] == "s-0 (stopped) to be running"
     world.order("start", "s-0")
-    assert world.cluster.converged
+    assert world.run_until(lambda: world.cluster.converged, 60) <= 10
 
 
 @pytest.mark.parametrize(
