@@ -1,5 +1,6 @@
 """The commands that a plan can give to a provider."""
 
+from datetime import timedelta
 from enum import StrEnum, auto
 from typing import final
 
@@ -50,6 +51,12 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     plain_values: dict[str, str] = {}
     """The value for each `plain-env:NAME` in `boot.env`, by NAME.  A variable that is missing here
     is read from the reconciler's environment.
+    """
+    trial_time: timedelta | None = None
+    """How long after the node becomes ready its `ready` check must pass again, if it is on trial.
+
+    A provider that runs this check reports it with `CheckObserved`.  One that ignores the field
+    lets the trial end by the clock.  No digest includes it.
     """
 
     @property

@@ -44,9 +44,10 @@ def stable(group):
     return world
 
 
-def check(world, name, fault, ago=0):
+def check(world, name, fault, ago=0, due=None):
     node = world.cluster.state.nodes[name]
-    report = CheckObserved(node.record.bootstrap.session_id, fault, timedelta(seconds=ago))
+    session, due_after = node.record.bootstrap.session_id, due and timedelta(seconds=due)
+    report = CheckObserved(session, fault, timedelta(seconds=ago), due_after=due_after)
     world.cluster.observe(name, node.attempt, report)
     world.settle()
 
@@ -304,6 +305,57 @@ def test_a_trace_with_a_held_update_replays_as_equal(tmp_path):
 
     assert proved(tmp_path / "trace").state == world.cluster.state
     assert world.each("restarts") == [1, 1, 0]
+
+
+# -- the check that ends a trial ------------------------------------------------------------------
+
+
+def requested_trials(world):
+    """Return the trial time of each request so far to start a command."""
+    return [life.session.trial_time for life in world.provider.lives.started]
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(30, 30), (None, 5)])
+def test_a_trial_lasts_until_the_announced_check_has_passed(api, seconds, expected):
+    world = stable(api("1", seconds))
+    world.change(api("2", seconds))
+
+    check(world, "g-0", None, due=expected)
+    world.run(HOUR)
+    assert restarts(world) == [1, 0, 0]
+
+    check(world, "g-0", None)
+    assert restarts(world) == [1, 1, 0]
+
+
+def test_lowering_the_time_ends_a_trial_whose_check_is_due_much_later(api):
+    world = stable(api("1", 3600))
+    world.change(api("2", 3600))
+    check(world, "g-0", None, due=3600)
+
+    world.change(api("2", 10))
+
+    assert world.run_until(lambda: restarts(world) == [1, 1, 0], MINUTE) == 10
+
+
+def test_only_the_start_of_a_changed_node_asks_for_a_check():
+    def api(command):
+        return service(count=1, command=command, restart_on="same-machine", max_unavailable=1)
+
+    world = stable(api("1"))
+
+    world.change(api("2"))
+
+    assert requested_trials(world) == [None, timedelta(seconds=5)]
+
+
+def test_a_setup_is_started_without_a_trial():
+    world = stable(service(count=0))
+
+    world.change(replace(service(count=1, setup="make"), min_healthy_time=timedelta(seconds=30)))
+    world.exit("g-0", code=0)
+
+    assert requested_trials(world) == [None, timedelta(seconds=30)]
 
 
 # -- reports that come early, twice or late -------------------------------------------------------
