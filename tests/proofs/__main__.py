@@ -150,6 +150,7 @@ PROOFS = {
     "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
     "ssh-takeover": Proof("a takeover of 500 SSH nodes, and of 50", "tests.proofs.ssh_takeover"),
     "serving": Proof("failed requests behind the example's proxy", "tests.proofs.serving"),
+    "update-costs": Proof("an update of 100 replicas, and of one", "tests.proofs.update_costs"),
     "gpus": Proof("two runs compete for four GPUs, with kills", "tests.proofs.gpus --seed SEED"),
     "kills": Proof(
         "real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills --seed SEED"
