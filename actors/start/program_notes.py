@@ -25,6 +25,8 @@ class ProgramStartSettings(Struct, frozen=True):
     """The inode of that file's directory."""
     is_store_implicit: bool = False
     """Whether the program asked for no state file, so that the file only serves to collect jobs."""
+    first_shape: str = ""
+    """The program's `first_shape_digest`, by which the next start notices that it was edited."""
 
 
 def read_program_settings(folder: RunFolder) -> ProgramStartSettings:
