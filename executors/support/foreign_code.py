@@ -6,15 +6,14 @@ value, since it may be a secret.
 """
 
 import enum
+import sys
 from traceback import walk_tb
 from types import NoneType, UnionType
 from typing import NewType, Union, get_args, get_origin
 
 import msgspec
 
-_NON_USER_PACKAGES = frozenset(
-    {"cluster_reconciler", "importlib", "_frozen_importlib", "_frozen_importlib_external"}
-)
+_NON_USER_PACKAGES = sys.stdlib_module_names | {"cluster_reconciler"}
 
 
 def describe_type(expected: object) -> str:
