@@ -20,6 +20,7 @@ from tests.kits.ports import free_port
 from tests.kits.proxy import (
     SERVER_START,
     Load,
+    ask,
     await_answers,
     example,
     haproxy_pid,
@@ -58,6 +59,17 @@ def kill(find):
     """Kill the process that `find` returns, and wait for its successor."""
     os.kill(old := find(), signal.SIGKILL)
     until(lambda: find() != old, "a new process")
+
+
+def test_the_first_request_after_up_is_answered_by_a_replica(user, port):
+    # Given a proxy that is slow to learn of its replicas
+    slow = {"    time.sleep(0.2)  #": "    time.sleep(2)  #"}
+    Path("cluster.toml").write_text(example(port, slow))
+
+    user("up -d")
+
+    assert ask(port).text.startswith("version 1 from api-")
+    user("down")
 
 
 def test_no_request_fails_while_the_replicas_are_scaled_and_updated(user, port, tmp_path):
