@@ -112,6 +112,8 @@ class Capabilities(Struct, frozen=True):
 
     boot_options: Collection[str] = ()
     """The optional `BootSpec` settings that the provider implements, such as "stop_signal"."""
+    copies_snapshots: bool = False
+    """Whether the provider gives a plain service the snapshot that its start request names."""
     prices: Prices = "unknown"
     """Whether the provider's machines are "free", or have "known" or "unknown" prices.  A run with
     a budget cannot use a provider whose prices are unknown.
@@ -183,6 +185,7 @@ class Capabilities(Struct, frozen=True):
         return Capabilities(
             **parts,
             boot_options=getattr(provider, "boot_options", ()),
+            copies_snapshots=getattr(provider, "copies_snapshots", False) is True,
             prices=prices if prices in ("free", "known") else "unknown",
             supply=supply if isinstance(supply, Supply) else Supply.OTHER,
             prepare_lease=getattr(provider, "prepare_lease", None),

@@ -48,6 +48,8 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
     They are no part of `boot`, so that a change to them replaces no node.
     """
+    code: str = ""
+    """The snapshot to give a node without a `life`, instead of the present content of `copy`."""
     plain_values: dict[str, str] = {}
     """The value for each `plain-env:NAME` in `boot.env`, by NAME.  A variable that is missing here
     is read from the reconciler's environment.

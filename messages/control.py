@@ -80,7 +80,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """
     unfit: tuple[LogicalNodeId, ...] = ()
     """The nodes that must get a new machine if this request restarts them, because their current
-    machine has an old image or cannot start.
+    machine has an old image, has a plain service's old code, or cannot start.
     """
     shape: ClusterShape | None = None
     """A new shape to apply in the same step as the restart, or None to keep the current shape.

@@ -201,9 +201,7 @@ def old_code_warnings(desired: ShapeFileApplier, folder: RunFolder) -> list[str]
         name, edit = group.group_id, edited[group.group_id]
         if _is_rolling_out(cluster, edit):
             continue
-        tasks = (
-            cluster.shape.tasks_of(group) if edit.of_files and name in cluster.shape.code else {}
-        )
+        tasks = cluster.shape.tasks_of(group) if edit.of_files and group.boot.lifecycle else {}
         nodes = {task: cluster.internals.node(task) for task in tasks}
         queued = [task for task, node in nodes.items() if not (node and node.life)]
         text = edit.describe(f"the files that {name} copies were edited")
@@ -219,7 +217,8 @@ def _is_rolling_out(cluster: RunningCluster, edit: CodeOrImageChange) -> bool:
     """Return whether the edit was applied, and the nodes with old code only wait for their turn."""
     desired, nodes = cluster.internals.view.desired, map(cluster.internals.node, edit.nodes)
     is_paced = bool(edit.nodes) and desired.paced.keys() >= {*edit.nodes}
-    return is_paced and all(node and is_asked_to_restart(node, desired.shape) for node in nodes)
+    is_asked = all(node and is_asked_to_restart(node, desired.shape) for node in nodes)
+    return is_paced and is_asked and not edit.of_snapshot
 
 
 class ShapeFileCheck:

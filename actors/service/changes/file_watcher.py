@@ -8,6 +8,7 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -193,7 +194,8 @@ class FileWatcher:
             return self._report_rejected_edit(why)
         # If the edit adds sweep rows, also take a new snapshot of the code.  The user might have
         # changed the code to support those rows.
-        update = desired.cluster.internals.update_with_code if self._adds_rows(new) else None
+        renew = partial(desired.cluster.internals.update_with_code, only_jobs=True)
+        update = renew if self._adds_rows(new) else None
         desired.reuse_results_of_added_rows(new)
         if desired.apply_file(new, keeps_scales=True, update=update):
             applied()

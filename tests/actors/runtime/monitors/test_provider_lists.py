@@ -51,7 +51,7 @@ def test_a_provider_knows_that_a_pools_job_has_other_providers():
 
 def test_each_provider_keeps_its_own_image_also_when_a_job_gets_a_list():
     shapes = [ClusterShape(7, groups=[ALONE])]
-    images = PinnedImages((), lambda: shapes[-1], None, SteppedRunner())
+    images = PinnedImages((), lambda: shapes[-1], lambda _: None, None, SteppedRunner())
     images.choose_and_pin(GroupOnProvider("t", "a"), "first", bool)
     shapes.append(SHAPE)
     images.choose_and_pin(GroupOnProvider("t", "b"), "second", bool)
