@@ -59,13 +59,18 @@ def unedited_services(groups: Groups, earlier: Iterable[RunNodeGroupSpec]) -> fr
         group.group_id
         for group in groups
         if (was := services.get(group.group_id))
-        and replace(_with_restart(group, "always"), count=was.count, run_id=was.run_id) == was
+        and replace(_as_service(group), count=was.count, run_id=was.run_id)
+        == was.with_default_pace()
     )
 
 
 def with_services(groups: Groups, names: Container[str]) -> Groups:
     """Return the groups, with the named ones as services."""
-    return tuple(_with_restart(g, "always") if g.group_id in names else g for g in groups)
+    return tuple(_as_service(g) if g.group_id in names else g for g in groups)
+
+
+def _as_service(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
+    return _with_restart(group.with_listed_outputs(), "always").with_default_pace()
 
 
 def _with_restart(group: RunNodeGroupSpec, restart: RestartPolicy) -> RunNodeGroupSpec:
@@ -73,5 +78,4 @@ def _with_restart(group: RunNodeGroupSpec, restart: RestartPolicy) -> RunNodeGro
         lifecycle = alone.boot.lifecycle and replace(alone.boot.lifecycle, restart=restart)
         return replace(alone, boot=replace(alone.boot, lifecycle=lifecycle))
 
-    group = group.with_listed_outputs() if restart == "always" else group
     return group.changed_on_each_provider(change)

@@ -112,6 +112,7 @@ def _comparable(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
         return replace(alone, boot=boot, shape=shape)
 
     group = group.with_listed_outputs().changed_on_each_provider(as_in_old_stores)
+    group = group.with_default_pace()
     return replace(
         group, count=0, run_id=RunId(0), matrix=() if group.open_matrix else group.matrix
     )

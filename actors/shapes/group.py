@@ -143,6 +143,8 @@ def to_plain_data(value: object, path: Path, positions: dict[Path, int]) -> obje
     if isinstance(value, Struct):
         given = ((field, getattr(value, field.name)) for field in fields(value))
         value = {field.name: item for field, item in given if item != field.default}
+        # A shape file has no key for this mark, since all of its services get it.
+        value.pop("rolls_by_default", None)
     if isinstance(value, Mapping):
         table = {
             _plain_str(k): to_plain_data(v, (*path, _plain_str(k)), positions)

@@ -68,13 +68,21 @@ def _current_addresses(
 
     Return `(variable name, other node, its address)` for each reference.  The address is None if
     the other node is not ready, or is about to be replaced.  Return [] if `node` itself is being
-    deleted or has an outdated configuration.
+    deleted or has an outdated configuration.  At the default pace, an outdated node that has its
+    addresses keeps the references that its new configuration has too.
     """
     spec = node.record.desired
-    if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):
+    references = address_references_to_groups(spec.boot.env, desired.shape.group_ids())
+    if spec != desired.nodes.get(spec.logical_node_id):
+        is_watched = (
+            node.addresses and desired.paced.get(spec.logical_node_id) in desired.default_pace
+        )
+        shared = desired.references.get(spec.group_id, ()) if is_watched else ()
+        references = tuple(each for each in references if each in shared)
+    if node.intent is not ACTIVE:
         return []
     addresses = []
-    for name, named in address_references_to_groups(spec.boot.env, desired.shape.group_ids()):
+    for name, named in references:
         other, host = observed.nodes.get(named), None
         if other and other.record.ready and (wanted := desired.nodes.get(named)):
             stays = other.record.desired == wanted or wanted.group_id in desired.max_unavailable
