@@ -32,6 +32,7 @@ from cluster_reconciler.executors.provider import (
     RunsLives,
     ShowsRoom,
 )
+from cluster_reconciler.executors.renewal import RenewsInputs
 from cluster_reconciler.executors.renting import (
     Diagnoses,
     FindsNamesakes,
@@ -98,6 +99,7 @@ class Capabilities(Struct, frozen=True):
     outputs: FetchesOutputs | None = None
     pools: LendsMachines | None = None
     refusals: RefusesGroups | None = None
+    renewal: RenewsInputs | None = None
     renting: Rents | None = None
     rescues: RescuesFiles | None = None
     room: ShowsRoom | None = None

@@ -1,6 +1,6 @@
 """Exposes the internals of a running cluster that the rest of the package needs."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
@@ -16,6 +16,7 @@ from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.draining import ClusterDrainer
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import ClusterClosed
+from cluster_reconciler.actors.runtime.input_conflicts import InputConflict, find_input_conflicts
 from cluster_reconciler.actors.runtime.orders import expects_jobs, raise_if_budget_spent
 from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
@@ -173,6 +174,15 @@ class ClusterInternals:
     def node(self, name: str) -> ManagedNode | None:
         """Return the node's last observed state, or None if there is no such node."""
         return self.view.node(LogicalNodeId(name))
+
+    def input_conflicts(
+        self, renewals: Mapping[LogicalNodeId, Collection[str]]
+    ) -> dict[LogicalNodeId, InputConflict]:
+        """Return the nodes whose machines cannot get the inputs that `renewals` names for them.
+
+        This asks all machines at once, and may block for `CHECK_TIMEOUT_S`.
+        """
+        return find_input_conflicts(self.view, self.providers, renewals)
 
     def providers_that_avoid(self, host: str) -> list[str]:
         """Return the names of the providers that are keeping a group off `host`, because the

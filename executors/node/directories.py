@@ -54,7 +54,6 @@ from cluster_reconciler.executors.node.machine import (
     send_signal,
 )
 from cluster_reconciler.executors.node.spare_inputs import (
-    path_and_parents,
     remove_spare_inputs,
     spare_inputs,
 )
@@ -67,7 +66,7 @@ from cluster_reconciler.executors.node.task_directories import (
     machine_folder_of_task,
     reset_after_task,
 )
-from cluster_reconciler.executors.node.trees.delivery import is_folder
+from cluster_reconciler.executors.node.trees.delivery import is_folder, path_and_parents
 from cluster_reconciler.executors.node.trust import (
     VARIABLE,
     make_private_folder,

@@ -12,11 +12,17 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.files import is_fetch_pending
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
 from cluster_reconciler.executors.node.machine import read_json_object, read_text
-from cluster_reconciler.executors.node.trees.delivery import INPUTS, remove_paths, unchanged_files
+from cluster_reconciler.executors.node.renewal import RENEWAL_FILE
+from cluster_reconciler.executors.node.trees.delivery import (
+    INPUTS,
+    path_and_parents,
+    remove_paths,
+    unchanged_files,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Iterator, Sequence
+    from typing import Sequence
 
 ORIGINALS_FILE = "inputs.originals"
 
@@ -39,7 +45,8 @@ def spare_inputs(folder: str, work: str, machine: str) -> set[str]:
             return spare
         for receiver in {folder, machine}:
             if tops := set(read_json_object(receiver, ORIGINALS_FILE).get("paths", ())):
-                paths = (entry.path for entry in unchanged_files(receiver, work, INPUTS))
+                paths = {entry.path for entry in unchanged_files(receiver, work, INPUTS)}
+                paths -= {*read_json_object(receiver, RENEWAL_FILE).get("altered", ())}
                 spare.update(path for path in paths if tops & {"", *path_and_parents(path)})
     return spare
 
@@ -59,10 +66,3 @@ def remove_spare_inputs(kept: str, spare: set[str]) -> None:
     above, name = os.path.split(kept)
     paths = {part for path in spare for part in path_and_parents(path)}
     remove_paths(os.path.join(os.path.realpath(above), name), paths)
-
-
-def path_and_parents(path: str) -> Iterator[str]:
-    """Yield a relative path, and then each folder above it."""
-    while path:
-        yield path
-        path = os.path.dirname(path)

@@ -16,6 +16,7 @@ import errno
 import json
 import os
 import time
+import zlib
 from binascii import a2b_base64
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -95,6 +96,7 @@ from cluster_reconciler.executors.node.machine import (
     read_json_object,
     workdir_of,
 )
+from cluster_reconciler.executors.node.renewal import RenewalScope, plan_renewal, unfinished_renewal
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     list_tags_and_idle_times,
@@ -111,6 +113,7 @@ from cluster_reconciler.executors.node.spoiled import (
 from cluster_reconciler.executors.node.sync import decode_node_path, serve_copy_request
 from cluster_reconciler.executors.node.task_directories import begin_task, machine_folder_of_task
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered_version
+from cluster_reconciler.executors.node.trees.listing import unpack_entries
 from cluster_reconciler.executors.node.trees.shared_code import (
     create_shared_code_folder,
     remove_shared_code,
@@ -448,6 +451,7 @@ class Agent:
             "has_lived": directories.has_started_command(name),
             "code": delivered_version(folder),
             "inputs": delivered_version(folder, INPUTS),
+            "renewing": unfinished_renewal(folder),
             "gpus": assigned_gpu_uuids(directories.folder(machine_folder_of_task(name))),
             "age": directories.age(name),
             "stop_in": seconds_until_stop(folder),
@@ -507,6 +511,7 @@ class Agent:
             "has_begun": False,
             "code": delivered_version(folder),
             "inputs": delivered_version(folder, INPUTS),
+            "renewing": unfinished_renewal(folder),
         }
 
     def on_store_start(self, request: Message) -> None:
@@ -610,6 +615,18 @@ class Agent:
         work = self._directories.working_folder(request["name"])
         guard = InputRestoreRules(**decompress_json(request["guard"]))
         return {"paths": compress_json(prepare_input_restore(folder, work, guard))}
+
+    def on_input_conflicts(self, request: Message) -> None:
+        """Reply with the node's own files that a renewal of its inputs would replace or remove."""
+        name, scope = request["name"], RenewalScope(*request["scope"])
+        folder, work = self._directories.folder(name), self._directories.working_folder(name)
+
+        def find_conflicts() -> Message:
+            entries = unpack_entries([zlib.decompress(a2b_base64(request["entries"]))])
+            plan = plan_renewal(folder, work, scope, entries, {})
+            return {"paths": compress_json(plan.conflicts())}
+
+        self._run_in_child(request, find_conflicts)
 
     def on_check_workdir(self, request: Message) -> None:
         """Check, without a node, that jobs could run in the folder that `workdir` names."""

@@ -41,7 +41,7 @@ from cluster_reconciler.executors.node.trees.stream import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable, Iterable
+    from typing import Callable, Iterable, Iterator
 
     from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
@@ -314,6 +314,13 @@ def remove_paths(work: str, paths: set[str]) -> None:
                 if not os.access(above, os.W_OK):
                     os.chmod(above, os.stat(above).st_mode | 0o700)
                 (os.rmdir if is_folder(full) else os.unlink)(full)
+
+
+def path_and_parents(path: str) -> Iterator[str]:
+    """Yield a relative path, and then each folder above it."""
+    while path:
+        yield path
+        path = os.path.dirname(path)
 
 
 def is_folder(path: str) -> bool:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, EventKind, StartFailed, messages
 from cluster_reconciler.actors.reports import details
+from cluster_reconciler.actors.runtime import input_conflicts
 from cluster_reconciler.actors.runtime.monitors import host_drain, leases, live, usage
 from cluster_reconciler.actors.runtime.takeover import from_store
 from cluster_reconciler.actors.system import threads
@@ -524,6 +525,7 @@ CASES = {
     "limit_rescues": Caller(drain),
     "unchecked": Caller(close),
     "describe_node": Awaited("describe"),
+    "input_conflicts": Awaited("takeover"),
     "kept_of": Awaited("last-listing"),
     "list_hosts": Awaited("takeover"),
     "close": Awaited("close"),
@@ -674,6 +676,25 @@ def test_the_status_has_a_note_in_place_of_details_that_cannot_be_had(
     until(lambda: rig.struck, "the fault strikes")
     rig.end_fault()
     until(lambda: rig.cluster.status().nodes[0].details == {"log": "there"}, "they are back")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("method", ["input_conflicts"])
+def test_a_machine_that_cannot_be_asked_has_no_input_conflicts(rig, method, fault, monkeypatch):
+    # given
+    rig.start()
+    rig.await_machines(1)
+    internals = rig.cluster.internals
+    until(lambda: all(node.record.lease for node in internals.view.nodes().values()))
+    monkeypatch.setattr(input_conflicts, "CHECK_TIMEOUT_S", 0.05)
+
+    # when
+    rig.begin_fault(fault, CASES[method].thread)
+    conflicts = internals.input_conflicts(dict.fromkeys(internals.view.nodes(), ("data",)))
+
+    # then
+    assert conflicts == {}
+    until(lambda: rig.struck, "the fault strikes")
 
 
 @pytest.mark.parametrize("fault", FAULTS)

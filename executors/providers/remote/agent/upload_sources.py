@@ -7,10 +7,14 @@ from collections.abc import Mapping
 from hashlib import sha256
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cluster_reconciler.executors.node.renewal import RenewalScope
 from cluster_reconciler.executors.node.spoiled import compress_json
+from cluster_reconciler.executors.providers.common.renewing import RenewedFiles
 from cluster_reconciler.executors.providers.common.restoring import copies_of_user_files
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
+from cluster_reconciler.messages.service_version import RESULTS
 
 
 class UploadSources(Struct, frozen=True):
@@ -20,6 +24,7 @@ class UploadSources(Struct, frozen=True):
     users: dict[str, list[str]] = {}
     originals: list[str] = []
     links: str = ""
+    renewal: RenewalScope | None = None
 
 
 def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
@@ -46,6 +51,16 @@ def sources_of_inputs(
     users = {source: [source] for source in of_group.values()} | {_short_id(project, node): [rest]}
     packed = compress_json(links) if links and job.setup else ""
     return UploadSources({**of_group, "": rest}, users, copies_of_user_files(life, job), packed)
+
+
+def sources_of_renewal(
+    start: BootstrapSessionSpec, life: LifeSpec, copy: str, files: RenewedFiles
+) -> UploadSources:
+    """Describe the renewed inputs of a node.  The cached files of its other inputs stay."""
+    whole = sources_of_inputs(start, life, copy, files.links)
+    renewed = {whole.sources.get("" if name == RESULTS else name) for name in life.renewed}
+    users = {user: sources for user, sources in whole.users.items() if renewed >= {*sources}}
+    return replace(whole, users=users, originals=[], renewal=files.scope)
 
 
 def _short_id(*parts: object) -> str:
