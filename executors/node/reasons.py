@@ -181,6 +181,11 @@ def readiness_lost_message(times: int, fault: str) -> str:
     return f"its check failed {times} times: {fault}" if times > 1 else f"its check failed: {fault}"
 
 
+def trial_failed_message(seconds: float, fault: str) -> str:
+    """Return the message for a node on trial whose check has failed for all of `ready.timeout`."""
+    return f"its check failed for {seconds:g} s: {fault}"
+
+
 def before_stop_killed_message(seconds: float) -> str:
     """Return the message for a `before_stop` command that was killed at its time limit of
     `seconds`.
