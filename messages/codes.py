@@ -52,8 +52,8 @@ class WaitKind(StrEnum):
     BUDGET = auto()
     """The node waits until its machine fits within `budget.per_hour`, or `total` is raised."""
     TRIAL = auto()
-    """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets, or
-    its check began to fail during that time and still fails.
+    """The node runs, but is on trial: it must stay ready for `min_healthy_time`, and then pass its
+    `ready` check again.
     """
     LOGIN_BUILD = auto()
     """The node's job is not submitted until the login node has built an environment."""

@@ -89,7 +89,11 @@ def test_the_status_and_the_events_name_the_failing_check(api):
     world = held_update(api)
 
     status, held, waiting = world.status(), world.status("g-0"), world.status("g-1")
-    assert status.warnings == (f"the `ready` check of g-0 does not pass: {FAULT}; see `logs g-0`",)
+    [shown] = status.warnings
+    assert shown == (
+        f"the `ready` check of g-0 does not pass: {FAULT}; see `logs g-0`; g-0 stays on trial "
+        "until the check passes; if an edit caused this, undo the edit and run `apply`"
+    )
     assert ([*status.on_trial], status.stalled) == (["g-0"], ())
     assert (held.wait_kind, held.until) == (WaitKind.TRIAL, None)
     assert held.waits_for.startswith("its `ready` check to pass again")
@@ -323,6 +327,7 @@ def test_a_trial_lasts_until_the_announced_check_has_passed(api, seconds, expect
     check(world, "g-0", None, due=expected)
     world.run(HOUR)
     assert restarts(world) == [1, 0, 0]
+    assert world.status("g-0").waits_for == "the result of the `ready` check that ends its trial"
 
     check(world, "g-0", None)
     assert restarts(world) == [1, 1, 0]

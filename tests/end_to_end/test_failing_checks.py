@@ -90,7 +90,7 @@ def test_apply_names_the_failing_check_and_fails_once_that_restarts_the_replica(
         connect(progress=events.append).apply("cluster.toml")
 
     # Then `apply` has said why it waits, and the other replica has kept the old version
-    [warning] = (event for event in events if "min_healthy_time cannot end" in event.text)
+    [warning] = (event for event in events if "stays on trial" in event.text)
     assert (warning.kind, warning.node) == ("warning", "w-0") and "code 3: broken" in warning.text
     assert nodes(user)["w-1"]["restarts"] == 0
     user("down")

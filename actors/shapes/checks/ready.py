@@ -11,7 +11,6 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.redaction.secret_words import with_secrets_masked
-from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.text import quoted
 from cluster_reconciler.messages.boot import (
     PORT_MAX,
@@ -35,7 +34,6 @@ def check_readiness(document: Document, checked: CheckedFile) -> None:
         if ready is None or key_path not in document.positions:
             continue
         _check_ready_table(document, key_path, ready)
-        _check_healthy_time(document, path, group, ready)
         if "join_after" in group.shape.options:
             text = "join_after has no effect when `ready` is set; remove it"
             document.add_caution((*path, "shape", "options", "join_after"), text)
@@ -72,22 +70,6 @@ def _port_clash_messages(
         take_turns = other.group_id in group.after or group.group_id in other.after
         if not take_turns and (port := next(both, None)):
             yield f"group {quoted(other.group_id)} has port {port} on {THIS_MACHINE} too"
-
-
-def _check_healthy_time(
-    document: Document, path: Path, group: GroupTable, ready: ReadyCheck
-) -> None:
-    """Add a notice if a rolling update moves on before a new node is checked a second time."""
-    healthy, every = group.min_healthy_time, ready.every
-    if group.max_unavailable and healthy and every and every >= healthy:
-        # A check of a port takes no time to speak of, and ignores `check_time`.
-        least = "ready.every plus ready.check_time" if ready.port is None else "ready.every"
-        document.add_notice(
-            (*path, "min_healthy_time"),
-            "no repeated check can end within this time, because ready.every is "
-            f"{format_duration(every)}, so a version that passes only its first check reaches "
-            f"every node; raise min_healthy_time above {least}, or lower ready.every",
-        )
 
 
 def _check_ready_table(document: Document, key_path: Path, ready: ReadyCheck) -> None:

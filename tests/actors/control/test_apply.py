@@ -19,10 +19,10 @@ def test_apply_fails_when_the_only_node_crashes_within_min_healthy_time(user):
     user.write(count=1, command=CRASHES.format(folder=user.folder), more=keys)
 
     def crash_once_all_nodes_run(event):
-        if event.text == "waiting for the min_healthy_time of w-0":
+        if event.text == "waiting for the trial of w-0":
             (user.folder / "crash").touch()
 
-    with pytest.raises(NotReady, match=r"w-0 failed within its min_healthy_time: .*code 3"):
+    with pytest.raises(NotReady, match=r"w-0 failed during its trial: .*code 3"):
         connect(progress=crash_once_all_nodes_run).apply("cluster.toml")
 
 
@@ -31,8 +31,8 @@ def test_an_edit_of_min_healthy_time_restarts_nothing_and_ends_the_wait_of_apply
     before = user.commands(2)
 
     user.write(more='min_healthy_time = "1h"')
-    assert "the min_healthy_time of w-0, w-1" in user("apply -y --timeout 0", 4)
-    assert "the end of its min_healthy_time" in user("status")
+    assert "the trial of w-0, w-1" in user("apply -y --timeout 0", 4)
+    assert "the end of its trial" in user("status")
     user.write(more='min_healthy_time = "10ms"')
     user("apply -y")
 

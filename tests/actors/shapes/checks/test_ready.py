@@ -13,7 +13,6 @@ from cluster_reconciler.actors.shapes.comparison import (
     describe_node_changes,
     plan_shape_file_changes,
 )
-from cluster_reconciler.actors.shapes.faults import Notice
 from cluster_reconciler.actors.testing.words import cluster, group, shape
 from cluster_reconciler.actors.trace.checksums import effect_checksum
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets
@@ -88,34 +87,6 @@ def test_a_readiness_check_that_is_probably_misconfigured_loads_with_exactly_one
 
     assert loading.loaded
     assert [words in caution.text for caution in loading.cautions] == [True]
-
-
-ROLLING = 'max_unavailable = 1\nready = { http = "http://localhost/", every = "5s" }\n'
-
-
-@pytest.mark.parametrize("healthy", ["5s", "2s"])
-def test_a_min_healthy_time_in_which_no_check_can_end_gives_a_notice(healthy):
-    [notice] = read(f'{HEAD}{ROLLING}min_healthy_time = "{healthy}"').cautions
-
-    assert (type(notice), notice.line) == (Notice, 5)
-    assert "because ready.every is 5s" in notice.text
-    assert "raise min_healthy_time above ready.every plus ready.check_time" in notice.text
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        f'{ROLLING}min_healthy_time = "12s"',
-        f"{ROLLING}min_healthy_time = 0",
-        ROLLING,
-        'min_healthy_time = "5s"\nready = { port = 80, every = "5s" }',
-        'min_healthy_time = "5s"\nmax_unavailable = 1\nready.port = 80',
-    ],
-)
-def test_a_min_healthy_time_that_is_long_enough_or_guards_no_check_gives_no_notice(text):
-    loading = read(HEAD + text)
-
-    assert loading.loaded and not loading.cautions
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,18 @@ def test_a_new_session_hears_of_the_failing_check_before_the_join():
     assert type(told.reports[-1]) is SwactorJoined
 
 
+def test_a_due_check_is_reported_before_each_join_and_throughout_a_silence():
+    reporter, due = KeeperReporter(context(1)), timedelta(seconds=5)
+    reporter.handle_state({**READY, "check_due_after": 5.0})
+
+    reporter.report_to(told := context(2))
+    reporter.report_silence({"every": 5.0}, "gpu1", 10)
+    reporter.handle_state(READY)
+
+    assert told.reports[0] == CheckObserved(2, None, due_after=due)
+    assert [report.due_after for report in checks(told)] == [due, due, None]
+
+
 def test_silence_is_reported_only_for_a_ready_node_with_a_repeated_check():
     reporter = KeeperReporter(told := context(1))
     reporter.report_silence({"every": 5.0}, "gpu1", 10)
