@@ -17,6 +17,7 @@ from cluster_reconciler.executors.conformance import Subject
 from cluster_reconciler.executors.conformance.cleanup import clean_up
 from cluster_reconciler.executors.conformance.trial import Lease, Trial
 from cluster_reconciler.executors.node.trees import stream
+from cluster_reconciler.executors.providers.remote.agent import upload
 from cluster_reconciler.executors.sources import code
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec
 from tests.kits.docker.engines import IMAGE, own_engine
@@ -198,6 +199,25 @@ def test_a_new_machine_gets_all_inputs_and_a_used_one_only_what_differs(service,
     # then
     assert files == {"data/same": "1", "data/edited": "2", "other/file": "1", "outputs/a-0/b": "1"}
     assert sent == ["data/edited"]
+
+
+@pytest.mark.parametrize("kind", ["Ssh"], indirect=True)
+def test_after_a_large_renewal_the_hosts_cache_serves_all_inputs(service, monkeypatch):
+    # given a renewal that needs a connection of its own
+    service.write({"data/model": "1", "other/file": "1", "outputs/a-0/b": "1"})
+    service.run(":")
+    service.write({"data/model": "2" * (upload.INLINE_BYTES_MAX + 1)})
+    check = f'[ "$(wc -c <data/model)" -gt {upload.INLINE_BYTES_MAX} ] && echo own >data/model'
+    assert service.start(check, "data").is_success
+
+    # when a second node starts on the host, and no file can be sent
+    monkeypatch.setattr(stream, "encode_content", None)
+    second = Service(service.trial, service.project)
+    second.boot = service.boot
+    second.lease = service.trial.create_and_find(service.trial.identity("w-1"), service.boot)
+
+    # then
+    assert second.run(check) == {"data/model": "own", "other/file": "1", "outputs/a-0/b": "1"}
 
 
 @every_kind
