@@ -12,6 +12,37 @@ RESULTS = "outputs"
 """The name under which `LifeSpec.renewed` lists the results of the `after` steps."""
 
 
+class StepOutput(Struct, frozen=True, gc=False):
+    """The result of one job that a service comes after."""
+
+    node: str
+    folder: str
+    """The local folder to which the outputs were fetched, or "" if the job has none."""
+    fetch: str
+    """The id of that fetch, which finds the files after a later try has moved them."""
+    content: str
+    """An id that stays the same if the job runs again and gives the same result."""
+
+
+class StepResults(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The results of the steps in a service's `after`, at a time when all had succeeded."""
+
+    after: tuple[str, ...] = ()
+    outputs: tuple[StepOutput, ...] = ()
+
+    @property
+    def folders(self) -> tuple[str, ...]:
+        """Return the folders that a node with these results gets."""
+        return tuple(output.folder for output in self.outputs if output.folder)
+
+    def changed_jobs(self, other: StepResults) -> set[str]:
+        """Return the jobs that have another result in `other`, or that only one of the two has."""
+        if self is other:
+            return set()
+        own, others = ({(o.node, o.content) for o in one.outputs} for one in (self, other))
+        return {node for node, _ in own ^ others}
+
+
 class ServiceVersion(Struct, frozen=True, gc=False, omit_defaults=True):
     """The variables, inputs and earlier steps' results with which a service runs."""
 
@@ -19,8 +50,7 @@ class ServiceVersion(Struct, frozen=True, gc=False, omit_defaults=True):
     """The value of each variable NAME that `env` passes on as `plain-env:NAME`."""
     inputs: dict[str, str] = {}
     """The fingerprint of each of the `inputs`, by its name on the node."""
-    results: dict[str, str] = {}
-    """The id of the fetch that filled each output folder of the `after` steps, by folder."""
+    results: StepResults | None = None
 
     def changed_variables(self, other: ServiceVersion) -> tuple[str, ...]:
         """Return the names of the variables that have another value in `other`."""
@@ -32,7 +62,9 @@ class ServiceVersion(Struct, frozen=True, gc=False, omit_defaults=True):
 
     def changed_files(self, other: ServiceVersion) -> tuple[str, ...]:
         """Return what a machine with this version must be sent for `other`, as in `renewed`."""
-        has_other_results = self.results and other.results and self.results != other.results
+        has_other_results = (
+            self.results and other.results and self.results.changed_jobs(other.results)
+        )
         return self.changed_inputs(other) + ((RESULTS,) if has_other_results else ())
 
     def differs_from(self, other: ServiceVersion) -> bool:

@@ -40,6 +40,7 @@ from cluster_reconciler.actors.start.program_notes import (
 )
 from cluster_reconciler.actors.start.table import PreviousRunCondition, StartMethod
 from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.messages.lasting_services import lasting_services
 from cluster_reconciler.messages.start_mode import Mode
 
 
@@ -303,6 +304,14 @@ def _has_other_shape(last: LastRun) -> bool:
     )
 
 
+def _needs_cluster(last: LastRun) -> bool:
+    """Return whether an option or a lasting service needs a reconciler, even with no job left."""
+    request = last.request
+    return request.needs_cluster or (
+        not request.is_once and bool(lasting_services(last.loaded.shape))
+    )
+
+
 def _is_only_continued(last: LastRun) -> bool:
     """Return whether the start would take the last run over, and give it no new work."""
     if last.request.mode is Mode.STALE or last.request.rerun:
@@ -372,7 +381,7 @@ _LOOKUPS: Mapping[PreviousRunCondition, Callable[[LastRun], object]] = {
     PreviousRunCondition.OTHER_SHAPE: _has_other_shape,
     PreviousRunCondition.HAZARDOUS: lambda last: last.loaded.hazards,
     PreviousRunCondition.CONTINUED: _is_only_continued,
-    PreviousRunCondition.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
+    PreviousRunCondition.NEEDS_CLUSTER: _needs_cluster,
     PreviousRunCondition.RERUNS: lambda last: last.request.rerun,
     PreviousRunCondition.ONCE: lambda last: last.request.is_once,
 }

@@ -8,6 +8,7 @@ from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
 from cluster_reconciler.messages.former_providers import Entries, FormerProviders
 from cluster_reconciler.messages.group import ListedProvider
 from cluster_reconciler.messages.lives import Move
+from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.spec_changes import COPY, with_moved_files
 
 
@@ -44,7 +45,7 @@ def with_moved_paths(stored: Stored, move: Move) -> Stored:
             inputs=tuple(map(move.path, life.inputs)),
             shared=tuple(map(move.path, life.shared)),
         )
-        return replace(entry, life=life)
+        return replace(entry, life=life, version=_with_moved_results(entry.version, move))
 
     attempts = tuple(with_moved_attempt_paths(entry, has_machine=True) for entry in stored.attempts)
     resting = tuple(with_moved_attempt_paths(entry, has_machine=False) for entry in stored.resting)
@@ -58,8 +59,17 @@ def with_moved_paths(stored: Stored, move: Move) -> Stored:
         )
         for name, old in stored.shape.former.items()
     }
-    shape = replace(stored.shape, groups=groups, pinned=pinned, former=former)
+    versions = {name: _with_moved_results(v, move) for name, v in stored.shape.versions.items()}
+    shape = replace(stored.shape, groups=groups, pinned=pinned, former=former, versions=versions)
     return replace(stored, shape=shape, specs=specs, attempts=attempts, resting=resting)
+
+
+def _with_moved_results(version: ServiceVersion, move: Move) -> ServiceVersion:
+    """Return a service's version with the folders of its steps' results at their new location."""
+    if (results := version.results) is None:
+        return version
+    outputs = tuple(replace(output, folder=move.path(output.folder)) for output in results.outputs)
+    return replace(version, results=replace(results, outputs=outputs))
 
 
 def _with_moved_group_paths(group: RunNodeGroupSpec, move: Move) -> RunNodeGroupSpec:

@@ -339,7 +339,7 @@ def _reconciler_lines(status: RunStatus) -> Iterator[str]:
     yield f"file {file}, unattended {_unattended_text(run)}"
     if status.finished and not status.ends_with_jobs:
         down = hint(locate_run_files(run), "down")
-        yield f"all jobs have ended, but --keep holds the run; {down} ends it"
+        yield f"all jobs have ended, but the run stays up; {down} ends it"
     yield f"the reconciler's next pass: {run.next_pass}"
 
 

@@ -221,7 +221,7 @@ def test_a_killed_pass_frees_the_run_once_its_own_job_has_ended(
 def test_a_finished_run_that_is_kept_names_down_and_no_pid_between_passes(tmp_path):
     run = RunInfo("run", "1", str(tmp_path), "running", 1, next_pass="Slurm job 7")
     text = "\n".join(status_lines(RunStatus(run, NOW, finished=True)))
-    assert "down" in text.partition("--keep holds the run")[2]
+    assert "down" in text.partition("the run stays up")[2]
     assert ", pid" not in text
 
 
