@@ -86,7 +86,7 @@ def with_placed_counts(
 
 
 def _has_just_failed(node: ManagedNode, now: datetime) -> bool:
-    """Return whether the node lacks a machine only because it backs off after its command failed."""
+    """Return whether the node has no machine only because its failed command backs off."""
     is_due = due(node.retry.restart_at, now) and due(life_of(node).next_at, now)
     has_started = node.record.bootstrap is not None or life_of(node).has_run
     return node.record.stage is DESTROYED and has_started and not is_due
@@ -116,6 +116,8 @@ def assign_trials(
     actions: list[NodeAction], observed: ClusterState, desired: ExpandedShape
 ) -> list[NodeAction]:
     """Give a trial to each node that is added during an update, since it runs the new version."""
+    if not desired.max_unavailable:
+        return actions
     added = (action for action in actions if type(action) is Insert)
     groups = {action.desired.group_id for action in added}
     updated = {group for group in groups if is_being_updated(group, observed, desired)}

@@ -168,6 +168,7 @@ def test_manually_restarting_a_group_respects_max_unavailable_and_does_not_count
 
     world.order("restart", "w")
 
+    assert world.run_until(lambda: world.cluster.converged, 60) == (5 if most else 0)
     assert (min(world.sizes), world.each("restarts")) == (fewest, [1, 1, 1])
     assert world.each("last_failure") == [None] * 3
     assert (world.cluster.converged, world.cluster.desired.generation) == (True, 1)
