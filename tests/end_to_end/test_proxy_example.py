@@ -33,7 +33,6 @@ from tests.kits.waiting import until
 pytestmark = pytest.mark.server
 
 BOTH = "api-0", "api-1"
-QUICK = {'min_healthy_time = "10s"': 'min_healthy_time = "1s"'}
 PATIENT = {'check_time = "2s"': 'check_time = "1m"', "timeout check 1s": "timeout check 1m"}
 """Keeps a busy machine from failing the checks of a healthy server."""
 
@@ -46,7 +45,7 @@ def port(monkeypatch):
 
 
 def start(user, port, edits):
-    Path("cluster.toml").write_text(example(port, QUICK | edits))
+    Path("cluster.toml").write_text(example(port, edits))
     user("up -d")
     await_answers(port, *BOTH)
 
@@ -78,7 +77,7 @@ def test_no_request_fails_while_the_replicas_are_scaled_and_updated(user, port, 
     loading = tmp_path / "loading"
     loads = {SERVER_START: f"while test -e {loading}; do sleep 0.1; done\n{SERVER_START}"}
     (tmp_path / "examples").mkdir()
-    (tmp_path / "examples/haproxy.toml").write_text(example(port, QUICK | PATIENT | loads))
+    (tmp_path / "examples/haproxy.toml").write_text(example(port, PATIENT | loads))
     up, change = (text for text in blocks("docs/guides/services.md", "bash") if "haproxy" in text)
     shown = shell(on_ports(up, port), no_proxy="127.0.0.1", API_KEY="secret of the shell")
     assert "version 1 from api-" in shown
@@ -142,7 +141,7 @@ def test_the_proxy_serves_without_a_reconciler_and_follows_the_next_one(user, po
 def test_the_proxy_starts_again_beside_a_broken_replica(user, port, tmp_path):
     # Given an update that has stalled at the first replica
     start(user, port, PATIENT)
-    Path("cluster.toml").write_text(example(port, QUICK | PATIENT | {"import signal": "import no"}))
+    Path("cluster.toml").write_text(example(port, PATIENT | {"import signal": "import no"}))
     user("apply --yes --no-wait")
     until(lambda: node(user, "api-0")["exit_code"] == 1)
 

@@ -30,7 +30,7 @@ def test_init_command_writes_a_valid_file_that_runs_the_command_in_the_current_f
     assert main(["init", *words]) == 0
     [group] = tomllib.loads(Path("cluster.toml").read_text())["groups"].values()
     assert group["command"] == command
-    assert (group["workdir"], group["restart_on"]) == (".", "same-machine")
+    assert group["workdir"] == "."
     assert main(["validate"]) == 0
     assert main(["plan"]) == 0
     assert "cluster.toml: valid" in capsys.readouterr().out

@@ -149,11 +149,10 @@ def test_without_a_host_the_same_lines_are_comments(kind):
 
     init(kind)
 
-    service_keys = {"count", "restart_on", "max_unavailable", "env"}
-    assert {*group()} <= {"command", "restart", "workdir", *service_keys}
+    assert {*group()} <= {"command", "restart", "workdir", "count", "env"}
     keys = r"\[providers|(hosts|keep_cache|provider|copy|requirements|install|outputs) ="
     edited = re.sub(rf"(?m)^# (?={keys})|^(workdir|restart) .*", "", FILE.read_text())
-    one_node = edited.replace("count = 2", "count = 1").replace("max_unavailable = 1", "")
+    one_node = edited.replace("count = 2", "count = 1")
     assert tomllib.loads(one_node) == remote
 
 
@@ -164,11 +163,11 @@ def test_outputs_make_it_a_job_without_a_line_for_that():
     assert load(str(FILE)).loaded.shape.groups[0].boot.is_job
 
 
-@pytest.mark.parametrize(("hosts", "most"), [("", 1), ("--host a --host b", 1), ("--host a", None)])
-def test_a_service_with_several_nodes_is_updated_one_node_at_a_time(hosts, most):
+@pytest.mark.parametrize("hosts", ["", "--host a --host b", "--host a"])
+def test_a_service_needs_no_key_for_safe_updates(hosts):
     init(hosts)
 
-    assert (group().get("max_unavailable"), group()["restart_on"]) == (most, "same-machine")
+    assert not re.search("max_unavailable|min_healthy_time|restart_on", FILE.read_text())
     assert main(["validate", "--strict"]) == 0
 
 
