@@ -4,15 +4,18 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 
 import pytest
 
-from cluster_reconciler import connect
+from cluster_reconciler import connect, up
 from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.releases import build_of_process, released_build
 from tests.kits.ssh.fixtures import lab  # noqa: F401
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.ssh_kit import assert_clean
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 # ruff: noqa: F811  # `user` and `lab` are fixtures
 
@@ -107,6 +110,16 @@ def test_a_service_that_does_not_come_after_all_jobs_ends_with_them(user, projec
     project.write(train=project.train, other=project.train, serve=project.service())
 
     assert "2 of 2 jobs succeeded" in user("up")
+
+
+def test_the_function_up_returns_a_run_that_serves_when_its_wait_ends(user, project):
+    project.write(train=project.train, serve=project.service())
+
+    status = up().wait(DEADLINE_S)
+
+    assert {node.node: node.state for node in status.nodes}["serve-0"] == "running"
+    assert not status.ends_with_jobs
+    user("down")
 
 
 def test_up_once_ends_with_the_jobs(user, project):
@@ -225,6 +238,55 @@ def test_a_failed_training_leaves_the_service_with_its_last_good_result(user, pr
     user("down")
 
 
+def test_the_applied_results_survive_retries_and_the_removal_of_their_row(user, project):
+    def write(*rows):
+        train = project.train | {"matrix.x": rows, "restart": "on-failure", "retries": 1}
+        train["restart_on"] = "new-machine"
+        serve = project.service(restart_on="new-machine")
+        project.write(train=train, serve=serve)
+
+    write(1)
+    user("up -d")
+    user("wait")
+    project.retrain("bad", code=5)
+    write(2)
+    user("apply --yes")
+    user("wait", 5)
+
+    crash(user, 1)
+
+    project.await_starts({"serve-0": ["v1", "v1"]})
+    user("down")
+
+
+@pytest.mark.real_start
+def test_a_takeover_from_0_11_0_restarts_no_replica_until_apply(user, project):
+    # given a replica of that release, which has missed a second training
+    def old(line):
+        program = (
+            "import sys; from cluster_reconciler.actors.cli.main import main; sys.exit(main())"
+        )
+        env = os.environ | {"PYTHONPATH": str(released_build("9686af60d"))}
+        subprocess.run([sys.executable, "-c", program, *line.split()], env=env, check=True)
+
+    project.write(train=project.train, serve=project.service())
+    old("up -d --keep")
+    assert build_of_process(connect().status().run.pid)
+    project.await_starts({"serve-0": ["v1"]})
+    project.retrain("v2")
+    replica = user.commands(1)
+
+    user.kill()
+    user("up -d")
+
+    user("wait")
+    assert user.commands(1) == replica
+    assert "train has a newer result" in user("status")
+    user("apply --yes")
+    assert project.starts() == {"serve-0": ["v1", "v2"]}
+    user("down")
+
+
 def test_a_repeat_with_the_same_files_restarts_nothing(user, project):
     project.write(train=project.train, serve=project.service())
     user("up -d")
@@ -246,6 +308,7 @@ def test_a_replica_whose_applied_results_are_gone_waits_for_apply(user, project)
     user("up -d")
     user("wait")
     project.retrain("v2")
+    assert "service serve" in user("gc --disk")
     shutil.rmtree(user.folder / "outputs/earlier")
 
     crash(user, 1)

@@ -56,6 +56,16 @@ def test_the_price_is_shown_before_renting_and_then_in_status_and_ps(user, shop)
 
 
 @pytest.mark.process
+def test_the_quote_says_that_a_service_after_all_jobs_bills_until_down(user, shop):
+    train = '[groups.train]\nprovider = "shop"\ncommand = "true"\nrestart = "never"'
+    shop.write(f'{SERVICE}\nafter = ["train"]\n{train}', budget="total = 25", timed=True)
+
+    _, shown = shop.asked("up -d", "n")
+
+    assert shown.count("stays up after the jobs have ended, and bills until `down`") == 1
+
+
+@pytest.mark.process
 def test_scaling_up_shows_the_new_price_and_rents_nothing_if_declined(user, shop):
     shop.write(budget="per_hour = 2, total = 25", timed=True)
     user("up -d --yes")
