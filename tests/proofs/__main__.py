@@ -119,7 +119,8 @@ PROOFS = {
     ),
     "updates": Proof(
         "rolling updates of services that meet crashes, removals, takeovers and tight budgets",
-        "tests.proofs.simulation --updates --seeds 2000 --first SEED --workers N",
+        """tests.proofs.simulation --updates --seeds 2000 --first SEED --workers N
+        tests.proofs.simulation --updates --adverse --seeds 2000 --first SEED --workers N""",
     ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",

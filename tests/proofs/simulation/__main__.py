@@ -36,7 +36,7 @@ from tests.proofs.simulation.nights.schedule import Night, draw_night
 from tests.proofs.simulation.running import Mode, run, shrink
 from tests.proofs.simulation.schedule import draw
 from tests.proofs.simulation.updates import laws as update_laws
-from tests.proofs.simulation.updates.schedule import Updated, draw_updated
+from tests.proofs.simulation.updates.schedule import Adverse, Updated, draw_adverse, draw_updated
 
 COMMAND = "python -m tests.proofs.simulation"
 ENOUGH = 1_000
@@ -99,6 +99,7 @@ def _parser():
     add("--lists", action="store_true", help="jobs list providers; with kills, budgets and edits")
     add("--services", action="store_true", help="with --lists: a service has the list")
     add("--updates", action="store_true", help="rolling updates that meet a second event")
+    add("--adverse", action="store_true", help="with --updates: defaults, checks, few slots")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -120,7 +121,7 @@ def _live(asked, keep, seed_and_mode):
     if not asked.jobs:
         life = draw(seed, asked.nodes)
     elif asked.updates:
-        life = draw_updated(seed)
+        life = (draw_adverse if asked.adverse else draw_updated)(seed)
     elif asked.services:
         life = draw_service(seed)
     elif asked.lists and asked.pools:
@@ -136,7 +137,7 @@ def _live(asked, keep, seed_and_mode):
 
 def _must_be_seen(asked):
     if asked.updates:
-        return update_laws.SEEN
+        return update_laws.SEEN + update_laws.SEEN_IF_ADVERSE * asked.adverse
     if asked.services:
         return service_laws.SEEN
     if asked.lists:
@@ -227,7 +228,8 @@ def replay_command(outcome, keep=None, nodes=None):
     size += " --pools" * (isinstance(outcome.life, Scenario) and outcome.life.is_pooled)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     lists = {Listed: " --lists", Service: " --lists --services", Reusing: " --lists --pools"}
-    size = (lists | {Updated: " --updates"}).get(type(outcome.life), size)
+    updates = {Updated: " --updates", Adverse: " --updates --adverse"}
+    size = (lists | updates).get(type(outcome.life), size)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"
 

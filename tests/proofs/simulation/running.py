@@ -35,7 +35,7 @@ from tests.proofs.simulation.nights.schedule import Night
 from tests.proofs.simulation.nights.world import NightOracle, NightWorld
 from tests.proofs.simulation.oracle import Oracle
 from tests.proofs.simulation.schedule import Life
-from tests.proofs.simulation.updates.schedule import Updated
+from tests.proofs.simulation.updates.schedule import Adverse, Updated
 from tests.proofs.simulation.updates.world import UpdateWorld
 from tests.proofs.simulation.world import SimulatedWorld
 
@@ -122,7 +122,8 @@ def _parts(life):
     if isinstance(life, budget.Rented):
         return budget.RentedWorld, JobsOracle, budget.show
     if isinstance(life, Lasting):
-        kind = {Service: ServiceWorld, Updated: UpdateWorld}.get(type(life), PoolWorld)
+        kind = {Service: ServiceWorld, Updated: UpdateWorld, Adverse: UpdateWorld}
+        kind = kind.get(type(life), PoolWorld)
         return kind, NoOracle, kind.show
     if isinstance(life, Listed):
         return ListWorld, ListOracle, lists_liveness.show

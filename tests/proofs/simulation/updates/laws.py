@@ -16,6 +16,12 @@ SEEN = (
     "exception: the user leaves no other replica",
     "run: is taken over",
 )
+SEEN_IF_ADVERSE = (
+    "law: an update that does not go on says why",
+    "law: an update needs no more machines than it began with",
+    "law: an update loses at most one wave of machines",
+    "trial: fails by its check",
+)
 
 
 class Version(Struct, frozen=True):
@@ -40,6 +46,9 @@ class Process(Struct, eq=False):
     ready_at: float | None = None
     ended_at: float | None = None
     has_crashed: bool = False
+    trial_time: object = None
+    """The time after which a check is due, until that check has passed."""
+    fails_since: float | None = None
 
     def __str__(self):
         return f"{self.node} with {self.version}"
@@ -93,6 +102,8 @@ class UpdateLaws(Laws):
         written = self.world.life.keys["min_healthy_time"]
         least = written.total_seconds() if written else DEFAULT_HEALTHY_S
         for process in self.processes.values():
+            if process.version.bug is Bug.FAILS_LATER_CHECKS:
+                continue
             if process.is_ready and self.now - process.ready_at + INSTANT >= least:
                 self._lasted.add(process.version)
                 if not process.version.bug:
@@ -168,8 +179,13 @@ class UpdateLaws(Laws):
         """Note that the reconciler takes away the version of this replica."""
         wanted = self.world.wanted.nodes
         if process.node in wanted and self._is_last_healthy(process):
-            if len(wanted) > self.world.life.keys["max_unavailable"]:
-                on_trial = self._tried - self._lasted if process.is_ready else ()
+            limit = self.world.life.limit
+            if len(wanted) > (limit or 1):
+                # By default, a version needs a trial even if it could start nowhere else.  But
+                # the end of a `stay` moves any replica, and its new attempt gets the latest spec.
+                is_strict = not (limit or self.world.life.is_listed)
+                versions = {*self._tried, self.world.latest} if is_strict else self._tried
+                on_trial = versions - self._lasted if process.is_ready else ()
                 self._taken[process.node] = {
                     **dict.fromkeys(on_trial, "a version has yet to last for min_healthy_time"),
                     **dict.fromkeys(self._failed - self._lasted, "a version has only failed"),
@@ -186,7 +202,7 @@ class UpdateLaws(Laws):
         elif old and self._is_last_healthy(old) and process.version != self.world.latest:
             self.seen["law: the last healthy replica restarts with its old version"] += 1
         self.processes[process.node] = process
-        if process.version.bug is Bug.NEVER_READY:
+        if process.version.bug in (Bug.NEVER_READY, Bug.FAILS_LATER_CHECKS):
             self._failed.add(process.version)
         self._tried.add(process.version)
         flaw = self._taken.pop(process.node, {}).get(process.version)
@@ -203,5 +219,5 @@ class UpdateLaws(Laws):
             self._taken.pop(node, None)
             self._awaited.pop(node, None)
             self._healthy.discard(self.processes.pop(node).identity)
-        if not self.world.life.is_listed:  # Otherwise, a machine may take a while.
+        if not self.world.may_lack_machines:
             self.require(not self._awaited, f"the fix is delayed: {[*self._awaited]} stay down")

@@ -4,7 +4,7 @@ from datetime import timedelta
 from enum import Enum, StrEnum, auto
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cluster_reconciler.messages import Budget
 from tests.proofs.simulation.faults import Chance
@@ -47,9 +47,14 @@ class Bug(Enum):
     CRASHES_AFTER_MIN_HEALTHY_TIME = START_S + 30
     CRASHES_AFTER_STABLE_AFTER = START_S + 100
     NEVER_READY = None
+    FAILS_LATER_CHECKS = 0
+    """It becomes ready and keeps running, so that only the check at the end of a trial finds it."""
 
     def __repr__(self):
         return self.name
+
+
+CRASHES = tuple(bug for bug in Bug if bug is not Bug.FAILS_LATER_CHECKS)
 
 
 class Edition(Struct, frozen=True):
@@ -72,6 +77,17 @@ class Updated(Lasting, frozen=True):
     def is_listed(self):
         return len(self.rows) > 1
 
+    @property
+    def limit(self):
+        """Return the explicit `max_unavailable`, or None."""
+        return self.keys["max_unavailable"]
+
+
+class Adverse(Updated, frozen=True):
+    """An update that mostly has no update keys, whose provider runs the check that ends a trial,
+    and that may have too few slots.
+    """
+
 
 def draw_updated(seed):
     chance = Chance(f"updates {seed}")
@@ -90,8 +106,32 @@ def draw_updated(seed):
         moves=tuple(_moves(chance, style, is_listed)),
         lost_replies=0,
         style=style,
-        first_bug=chance.pick("first bug", (*Bug, *[None] * 35)),
+        first_bug=chance.pick("first bug", (*CRASHES, *[None] * 35)),
     )
+
+
+def draw_adverse(seed):
+    chance, life = Chance(f"adverse updates {seed}"), draw_updated(seed)
+    moves = [_with_failing_checks(chance, move) for move in life.moves]
+    if chance.hit("has defaults", 800):
+        keys = {"max_unavailable": None, "min_healthy_time": None, "rolls_by_default": True}
+        life = replace(life, keys=keys)
+    if not life.is_listed:
+        count = chance.pick("count", (life.count, life.count, life.count, 3, 8))
+        slots = chance.pick("slots", (9, 9, count, count - 1, count - 1, count // 2))
+        life = replace(life, count=count, providers=(_site("lab", slots),))
+        if chance.hit("sells out", 200):
+            if chance.hit("is the only trouble", 400):
+                moves = [replace(moves[0], values=(Part.COMMAND, Edition("good")))]
+            moves.insert(0, Move("sold out", moves[0].at, "room", ("lab", 0)))
+    return Adverse(*astuple(replace(life, moves=tuple(moves))))
+
+
+def _with_failing_checks(chance, move):
+    if move.kind != "update" or not chance.hit(f"{move.name}/fails checks", 250):
+        return move
+    part, edition = move.values
+    return replace(move, values=(part, replace(edition, bug=Bug.FAILS_LATER_CHECKS)))
 
 
 def _site(kind, slots, boot=0, price=0.0):
@@ -131,7 +171,7 @@ def _values(chance, name, kind, style):
     parts = (Part.COMMAND, Part.CODE) if style is Style.PLAIN else Part
     nth = chance.below(f"{name}/nth", 12)
     return {
-        "update": (pick("part", *parts), Edition(name, pick("bug", *Bug, None, None, None))),
+        "update": (pick("part", *parts), Edition(name, pick("bug", *CRASHES, None, None, None))),
         "crash": (nth, pick("nodes", 1, 1, 4)),
         "scale": (pick("count", 1, 2, 3, 4),),
         "room": ("spot", pick("slots", 1, 9)),

@@ -1,10 +1,11 @@
 """Runs the versions of a service on simulated machines, and plays the user and the accidents."""
 
+from datetime import timedelta
 from functools import partial
 
 from msgspec.structs import astuple, replace
 
-from cluster_reconciler.messages import OrderNodes
+from cluster_reconciler.messages import CheckObserved, OrderNodes
 from cluster_reconciler.messages.shape import REPLACED
 from cluster_reconciler.messages.spec_changes import COPY
 from tests.kits.decider.listed_services import entry, workers
@@ -16,6 +17,7 @@ from tests.proofs.simulation.updates.laws import Process, UpdateLaws, Version
 from tests.proofs.simulation.updates.schedule import (
     SPOT_PRICE,
     START_S,
+    Adverse,
     Bug,
     Edition,
     Part,
@@ -25,6 +27,8 @@ from tests.proofs.simulation.updates.schedule import (
 NOTICE_S = 300
 """Enough for a replica to fail three times, also if it waits for `join_timeout` each time."""
 WATCH_S = 70
+READY_TIMEOUT_S = 60
+"""How long a failing check at the end of a trial is repeated."""
 FINISH_S = 2400
 """Enough for a `stay`, and for each node to move back and to be updated."""
 FIRST = Edition("first")
@@ -72,6 +76,7 @@ class UpdateWorld(LastingWorld):
             if session.life is None:  # A plain service gets the folder as it is now.
                 self._run(provider, identity, session, self.latest.code)
         elif process.is_ready:
+            self._report_check(process)
             provider.join(identity)
         elif process.has_crashed and session.life is None:
             provider.end_session(identity, "exited with code 1")
@@ -80,6 +85,8 @@ class UpdateWorld(LastingWorld):
         inputs = self._copied_inputs.setdefault(identity, self.latest.inputs)
         version = Version(self._editions[session.boot.start_swactor_command], code, inputs)
         process = Process(identity, provider, version)
+        if isinstance(self.life, Adverse):
+            process.trial_time = session.trial_time
         self.laws.began(process)
         if version.bug is not Bug.NEVER_READY:
             self.after(START_S, partial(self._become_ready, process))
@@ -89,7 +96,34 @@ class UpdateWorld(LastingWorld):
     def _become_ready(self, process):
         if process.runs:
             process.ready_at = self.laws.now
+            self._report_check(process)
             process.provider.join(process.identity)
+            if process.trial_time:
+                self.after(process.trial_time.total_seconds(), partial(self._check, process))
+
+    def _check(self, process):
+        """Run the check that ends a trial, as a keeper does."""
+        if not process.runs:
+            return
+        if process.version.bug is Bug.FAILS_LATER_CHECKS:
+            self.laws.seen["trial: fails by its check"] += 1
+            process.fails_since = self.laws.now
+            # The answer takes a moment, so the trial's time is over before the failure is known.
+            self.after(1, partial(self._report_check, process))
+            self.after(READY_TIMEOUT_S, partial(self._crash, process))
+        else:
+            process.trial_time = None
+            self._report_check(process)
+
+    def _report_check(self, process):
+        session = process.provider.world.session(process.identity)
+        if session and process.runs and isinstance(self.life, Adverse):
+            since = process.fails_since
+            fault, ago = (None, 0) if since is None else ("status 500", self.laws.now - since)
+            report = CheckObserved(
+                session.session_id, fault, timedelta(seconds=ago), due_after=process.trial_time
+            )
+            session.context.report(report)
 
     def _crash(self, process):
         if not process.runs:
@@ -100,6 +134,11 @@ class UpdateWorld(LastingWorld):
             provider.exit(identity, 1)
         elif not provider.end_session(identity, "exited with code 1"):
             provider.lose(identity, "exited with code 1")
+
+    @property
+    def may_lack_machines(self):
+        is_short = self.life.providers[0].slots < 9 or self.life.moves[0].kind == "room"
+        return self.life.is_listed or is_short
 
     def report_lost(self, identity):
         self.lose(identity.node)
@@ -195,10 +234,16 @@ class UpdateWorld(LastingWorld):
         """Wait for a warning while the update cannot finish.  Then remove the causes."""
         if self.life.is_listed and not self.latest.bug:
             self._show_wait_for_money()
+        if isinstance(self.life, Adverse) and not (self.life.limit or self.latest.bug):
+            self._show_use_of_capacity()
         for provider in self.providers:
             provider.slots = 9
         fits = not self.life.budget or len(self.wanted.nodes) * SPOT_PRICE <= self._per_hour_max
-        if self.latest.bug not in (None, Bug.CRASHES_AFTER_STABLE_AFTER) or not fits:
+        is_noticed = self.latest.bug not in (None, Bug.CRASHES_AFTER_STABLE_AFTER)
+        if self.latest.bug is Bug.FAILS_LATER_CHECKS:  # Only a replica on trial is checked.
+            self.run(NOTICE_S)
+            is_noticed = any(one.fails_since for one in self.laws.replicas())
+        if is_noticed or not fits:
             self._show_warning("keeps failing" if fits else "exceeds the budget")
         for part in Part:
             if getattr(self.latest, part).bug:
@@ -232,9 +277,30 @@ class UpdateWorld(LastingWorld):
         free = [one.site.price for one in self.providers if one.world.size < one.slots]
         is_unpaid = self.per_hour + min(free) > self._per_hour_max
         absent = len(self.wanted.nodes) - len(self.live)
-        if is_outdated and is_unpaid and absent >= self.life.keys["max_unavailable"]:
+        if is_outdated and is_unpaid and absent >= (self.life.limit or self.count):
             self.laws.seen["law: an update that waits for money says so"] += 1
             assert not self._is_silent(), "nothing says that the update waits for money"
+
+    def _show_use_of_capacity(self):
+        """Judge what a good version has reached at the default pace, before capacity is added."""
+        self.run(NOTICE_S)
+        before, seen = [one for one in self.laws.replicas() if one.runs], self.laws.seen
+        self.run(WATCH_S)
+        running = [one for one in self.laws.replicas() if one.runs]
+        is_unfinished = any(one.version != self.latest for one in running)
+        if is_unfinished and running == before and all(one.is_ready for one in running):
+            seen["law: an update that does not go on says why"] += 1
+            assert not self._is_silent(), "the update does not go on, and nothing says why"
+        kinds = [move.kind for move in self.life.moves if move.kind != KILL]
+        slots = min(self.life.providers[0].slots, self.life.count)
+        if self.life.is_listed or self.life.first_bug or slots < 2:
+            return
+        if {*kinds} <= {"update", "undo", "crash"}:
+            seen["law: an update needs no more machines than it began with"] += 1
+            assert not is_unfinished, "the update waits for more machines than it began with"
+        if kinds == ["room", "update"]:
+            seen["law: an update loses at most one wave of machines"] += 1
+            assert len(running) >= slots - max(1, slots // 4), "the update eats the service up"
 
     def _show_warning(self, cause):
         """Whenever the service has not converged, its status must warn, also after a takeover."""
