@@ -104,6 +104,7 @@ def test_only_apply_gives_an_edit_to_a_service_with_default_settings(user, site,
     # given a service, and an edit that nobody has applied
     project = request.getfixturevalue(site)
     project.up()
+    assert user.json("status")["groups"][0]["restart_on"] != "same-machine"
     project.edit("two")
 
     # when a replica crashes, and another is added, then both get the applied code
