@@ -280,22 +280,12 @@ def test_new_code_that_crashes_soon_after_it_is_ready_reaches_one_replica(restar
     assert versions(stalled("code", restart_on=restart_on), "g-1") == ["good"]
 
 
-@pytest.mark.parametrize(
-    ("keys", "waits"),
-    [
-        ({"options": {"copy": "."}}, 5),
-        ({"options": {"workdir": "."}}, 5),
-        ({"image": "a"}, 5),
-        ({"image": ""}, 0),
-    ],
-)
-def test_a_restart_of_a_plain_service_waits_if_it_may_bring_new_code(keys, waits):
-    plain = replace(group("g", 2), max_unavailable=1)
-    world = World(replace(plain, shape=replace(plain.shape, **keys)))
+def test_a_restart_of_a_plain_service_waits_because_it_may_bring_new_code():
+    world = World(replace(group("g", 2), max_unavailable=1))
 
     world.order("restart", "g")
 
-    assert world.run_until(lambda: world.cluster.converged, HOUR) == waits
+    assert world.run_until(lambda: world.cluster.converged, HOUR) == 5
 
 
 def test_a_replica_that_is_evicted_during_a_code_update_gets_the_new_code():

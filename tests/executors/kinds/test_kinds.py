@@ -162,8 +162,9 @@ def test_each_group_setting_correctly_declares_whether_changing_it_replaces_node
     in_place.remove("requirements")  # Not its path counts, but the digest of its files.
     of_next = {name.removeprefix("rent_") for name in NEXT_RENTAL_OPTIONS}
 
-    # A file gives `providers` as a list under the key `provider`.
-    assert {*RunNodeGroupSpec.__struct_fields__} - GROUP_KEYS.keys() == {"providers"}
+    # A file gives `providers` as a list under the key `provider`, and implies `rolls_by_default`.
+    without_key = {*RunNodeGroupSpec.__struct_fields__} - GROUP_KEYS.keys()
+    assert without_key == {"providers", "rolls_by_default"}
     for key in (GROUP_KEYS | kinds.all_group_keys()).values():
         assert key.help
         is_of_nodes = key.path_in_spec[0] in LogicalNodeSpec.__struct_fields__

@@ -157,9 +157,9 @@ def test_validation_warns_when_more_nodes_must_run_at_once_than_the_ssh_hosts_al
     ("old", "new", "summary", "lines"),
     [
         (STAYS, STAYS.replace("go", "stay"), "2 restarted",
-            ["~ w-0..w-1: restarted on the same machine, all at once", 'command: "go" -> "stay"']),
+            ["~ w-0..w-1: restarted on the same machine, 1 at a time", 'command: "go" -> "stay"']),
         (STAYS, f'{STAYS}role = "r"', "2 replaced",
-            ["~ w-0..w-1: replaced, all at once", 'role: "w" -> "r"']),
+            ["~ w-0..w-1: replaced, 1 at a time", 'role: "w" -> "r"']),
         (JOB, f"{JOB}retries = 5", "1 kept", ["= w-0: kept, changed in place", "retries: 3 -> 5"]),
         (W, f'{W}restart_on = "same-machine"', "1 replaced",
             ["~ w-0: replaced", 'restart_on: "new-machine" -> "same-machine"']),
