@@ -37,9 +37,7 @@ CHECK = 'test "$VERSION" != broken || test -e fixed || mkdir checked 2>/dev/null
 def write(user, version, keys, *, count=2, command="exec sleep 300"):
     (user.folder / "cluster.toml").write_text(
         f'name = "api"\n[groups.w]\ncount = {count}\ncommand = {json.dumps(command)}\n'
-        f'env.VERSION = "{version}"\nmax_unavailable = 1\n{keys}\n'
-        + "slots = 2\n"
-        * ("providers.ssh" in keys)
+        f'env.VERSION = "{version}"\n{keys}\n' + "slots = 2\n" * ("providers.ssh" in keys)
     )
 
 
