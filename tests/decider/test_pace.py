@@ -224,6 +224,18 @@ def test_a_broken_version_is_named_as_the_cause_although_capacity_is_short(api):
     assert lab.serving == ["fixed"] * 2
 
 
+def test_a_further_version_begins_with_the_node_that_has_not_passed_its_trial(api):
+    lab = Lab(api("first", 2), slots=9)
+    lab.change(api("proven", 2))
+    lab.run(LONG)
+    lab.order("restart", "g-1")
+
+    lab.change(api("next", 2))
+
+    assert lab.node("g-0").record.desired.boot.start_swactor_command == "proven"
+    assert lab.serving == ["next", "proven"]
+
+
 # -- who gets a trial -----------------------------------------------------------------------------
 
 
