@@ -109,7 +109,10 @@ RARE_CASES = {3, 6, 20, 199, 278, 1010, 1320, 1341, 1438, 1612}
 
 SEEDS = [
     *((draw_updated, seed) for seed in sorted({seed for _, seed in FAULTS.values()} | RARE_CASES)),
-    *((draw_adverse, seed) for seed in sorted({seed for *_, seed in ADVERSE_FAULTS} | {499, 513, 649})),
+    *(
+        (draw_adverse, seed)
+        for seed in sorted({seed for *_, seed in ADVERSE_FAULTS} | {499, 513, 649})
+    ),
 ]
 PLANTED = [
     *((draw_updated, plant, *found) for plant, found in FAULTS.items()),
