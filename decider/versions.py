@@ -4,13 +4,14 @@ A node gets the applied version whenever it gets the latest spec.  A node whose 
 the applied one is outdated, exactly as if its spec differed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.plan import Amend, ExpandedShape, Insert, NodeDecision, Restart
-from cluster_reconciler.decider.state import ManagedNode
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.decider.state import ManagedNode, may_prove_ready
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, OrderNodes
+from cluster_reconciler.messages.service_version import Versions
 
 
 def has_old_version(node: ManagedNode, desired: ExpandedShape) -> bool:
@@ -30,6 +31,50 @@ def with_applied_version(decision: NodeDecision, shape: ClusterShape) -> NodeDec
         version = shape.version_of(action.desired.group_id)
         return replace(decision, action=replace(action, version=version))
     return decision
+
+
+def with_new_versions(shape: ClusterShape, versions: Versions) -> ClusterShape:
+    """Return the shape with the variables and inputs of `versions` applied."""
+    new = {g: replace(one, results=shape.version_of(g).results) for g, one in versions.items()}
+    return replace(shape, versions=shape.versions | new)
+
+
+def with_scanned_inputs(shape: ClusterShape, order: OrderNodes) -> ClusterShape:
+    """Return the shape with the fingerprints that a "scan" has found.
+
+    They replace the applied ones only in the groups that the order names.
+    """
+    versions = dict(shape.versions)
+    for group, found in order.versions.items():
+        applied = shape.version_of(group)
+        is_named = group in order.names
+        versions[group] = found.completed_by(applied) if is_named else applied.completed_by(found)
+    return replace(shape, versions=versions)
+
+
+def nodes_with_restored_inputs(
+    nodes: Mapping[LogicalNodeId, ManagedNode], desired: ExpandedShape, order: OrderNodes
+) -> tuple[LogicalNodeId, ...]:
+    """Return the nodes that already have the inputs to which `order` returns.  See `order.kept`."""
+    named = {*order.names} if order.new_machine else set()
+    return tuple(
+        name
+        for name, node in nodes.items()
+        if (new := order.versions.get(group := node.record.group_id)) and not {name, group} & named
+        if new.changed_inputs(desired.shape.version_of(group))
+        if not new.changed_inputs(node.version)
+    )
+
+
+def is_served_by_others(node: ManagedNode, nodes: Mapping[LogicalNodeId, ManagedNode]) -> bool:
+    """Return whether another replica serves, so that this one can wait for the applied inputs.
+
+    No old copy of inputs is kept.  If the user's files have changed, a new machine would get files
+    that nobody has applied.  That is accepted only to end an outage.
+    """
+    others = (other for other in nodes.values() if other.attempt != node.attempt)
+    replicas = (other for other in others if other.record.group_id == node.record.group_id)
+    return any(other.record.ready or may_prove_ready(other) for other in replicas)
 
 
 def complete_versions(nodes: Iterable[ManagedNode], shape: ClusterShape) -> Iterator[ManagedNode]:

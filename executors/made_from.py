@@ -412,6 +412,10 @@ class Fingerprinter:
             return scan
         return None
 
+    def is_reading(self, source: InputFiles) -> bool:
+        """Return whether `source` is being hashed, as after a timeout of `hash_input`."""
+        return source in self._inputs and self._inputs[source].is_reading
+
     def hash_task_files(self, files: InputFiles, wait_s: float | None) -> TaskFileHashes | None:
         """Hash the per-task input files of a group, which `files` or `row_files` selects.
 

@@ -63,6 +63,10 @@ class WaitKind(StrEnum):
     """The node waits for a provider call, such as its create, that the previous reconciler began
     before it was closed.  Repeating the call meanwhile could create a second machine.
     """
+    CHANGED_INPUTS = auto()
+    """The replica needs a new machine, but its `inputs` were changed and not applied.  Run `apply`,
+    or restore the files.
+    """
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})

@@ -8,7 +8,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.addresses import Addresses
-from cluster_reconciler.messages.boot import LITERAL
 from cluster_reconciler.messages.facts import DestroyHandle, Endpoint, LeaseFacts
 from cluster_reconciler.messages.ids import (
     BootstrapSessionId,
@@ -20,7 +19,7 @@ from cluster_reconciler.messages.ids import (
 )
 from cluster_reconciler.messages.lives import LifeSpec
 from cluster_reconciler.messages.pools import Place
-from cluster_reconciler.messages.service_version import PLAIN_ENV
+from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.shape import BootSpec, LogicalNodeSpec, SwarmJoinSpec
 
 
@@ -64,9 +63,7 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     @property
     def env_to_resolve(self) -> dict[str, str]:
         """Return the `env` of `boot_without_addresses`, with the `plain_values` filled in."""
-        env = self.boot_without_addresses.env
-        known = {PLAIN_ENV + name: LITERAL + value for name, value in self.plain_values.items()}
-        return {name: known.get(value, value) for name, value in env.items()}
+        return ServiceVersion(self.plain_values).filled_into(self.boot_without_addresses.env)
 
     @property
     def boot_without_addresses(self) -> BootSpec:

@@ -13,6 +13,7 @@ from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId, NodeGr
 from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.observations import NodeObservation
 from cluster_reconciler.messages.outcomes import ExecutorResult
+from cluster_reconciler.messages.service_version import Versions
 from cluster_reconciler.messages.shape import ClusterShape
 
 OutdatedSetups = tuple[tuple[str, str, str], ...]
@@ -51,6 +52,8 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     - "withdraw": cancel those of these jobs that have not begun.  The answer names them.
     - "close": stop waiting for more rows in the open matrices of these groups.
     - "spare": take `shape` and `code`, but let the jobs that have begun stay as they began.
+    - "scan": add the fingerprints in `versions` where the applied ones are unknown.  In the named
+      groups, they replace the applied ones.
     """
 
     verb: Literal[
@@ -72,6 +75,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
         "close",
         "remove",
         "displace",
+        "scan",
     ]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
@@ -108,6 +112,8 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Whether a "restart" of services also replaces their machines."""
     kept: tuple[LogicalNodeId, ...] = ()
     """The nodes whose pending replacement a "restart" cancels, unless they have old code."""
+    versions: Versions = {}
+    """The new version of each service whose version changes with this request."""
     outdated_setups: OutdatedSetups = ()
 
 

@@ -7,6 +7,9 @@ with.  No digest includes a version.  A part that is missing is unknown, and dif
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.messages.boot import LITERAL
+from cluster_reconciler.messages.ids import NodeGroupId
+
 PLAIN_ENV = "plain-env:"
 RESULTS = "outputs"
 """The name under which `LifeSpec.renewed` lists the results of the `after` steps."""
@@ -67,6 +70,11 @@ class ServiceVersion(Struct, frozen=True, gc=False, omit_defaults=True):
         )
         return self.changed_inputs(other) + ((RESULTS,) if has_other_results else ())
 
+    def filled_into(self, env: dict[str, str]) -> dict[str, str]:
+        """Return `env` with this version's values in place of their `plain-env:` references."""
+        known = {PLAIN_ENV + name: LITERAL + value for name, value in self.variables.items()}
+        return {name: known.get(value, value) for name, value in env.items()}
+
     def differs_from(self, other: ServiceVersion) -> bool:
         """Return whether a part that both versions know is different."""
         return self != other and bool(self.changed_variables(other) or self.changed_files(other))
@@ -82,6 +90,8 @@ class ServiceVersion(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 UNKNOWN_VERSION = ServiceVersion()
+
+Versions = dict[NodeGroupId, ServiceVersion]
 
 
 def _changed_keys(old: dict[str, str], new: dict[str, str]) -> tuple[str, ...]:

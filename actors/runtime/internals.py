@@ -16,9 +16,14 @@ from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.draining import ClusterDrainer
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import ClusterClosed
-from cluster_reconciler.actors.runtime.input_conflicts import InputConflict, find_input_conflicts
+from cluster_reconciler.actors.runtime.input_conflicts import (
+    ChangedByService,
+    InputConflict,
+    find_input_conflicts,
+)
 from cluster_reconciler.actors.runtime.orders import expects_jobs, raise_if_budget_spent
 from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
+from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.state import TrackRecord, life_of
@@ -29,8 +34,11 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     OrderNodes,
     ProviderKind,
+    ShapeError,
 )
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import Spend
+from cluster_reconciler.messages.service_version import Versions
 
 
 class ClusterHooks(Struct, frozen=True):
@@ -78,7 +86,7 @@ class ClusterInternals:
             assembly.machines.unfetched_output_folders,
         )
         self.recorder = assembly.jobs.recorder
-        self.service_inputs = assembly.jobs.service_inputs
+        self.versions = assembly.jobs.versions
         self.copies = assembly.jobs.copies
         self.background = assembly.background
         self.calls = calls
@@ -183,6 +191,26 @@ class ClusterInternals:
         This asks all machines at once, and may block for `CHECK_TIMEOUT_S`.
         """
         return find_input_conflicts(self.view, self.providers, renewals)
+
+    def refuse_input_conflicts(
+        self, versions: Versions, shape: ClusterShape, replaced: Collection[str] = ()
+    ) -> None:
+        """Raise ShapeError unless the machines that stay can get the inputs of `versions`."""
+        renewals = self.versions.renewals(versions, shape)
+        staying = {
+            name: files for name, files in renewals.items() if files and name not in replaced
+        }
+        conflicts = self.input_conflicts(staying) if staying else {}
+        for name, conflict in sorted(conflicts.items())[:1]:
+            if isinstance(conflict, ChangedByService):
+                cause = f"{name} has itself changed {short_name_list(conflict.paths)} in its inputs"
+            else:
+                cause = f"provider {conflict.provider} sends inputs only to a new machine"
+            raise ShapeError(
+                f"nothing was changed, because {printable(cause)}; `restart --new-machine "
+                f"{group_of(name)}` sends the new inputs, and the nodes lose their files, except "
+                "for `outputs`"
+            )
 
     def providers_that_avoid(self, host: str) -> list[str]:
         """Return the names of the providers that are keeping a group off `host`, because the

@@ -169,10 +169,8 @@ def _why_not_converged(observed: ClusterState, desired: ExpandedShape) -> str | 
         record = node.record
         if node_id not in desired.nodes:
             return f"{node_id}: not desired, and at stage {record.stage}"
-        if record.desired != desired.nodes[node_id]:
+        if record.desired != desired.nodes[node_id] or has_old_version(node, desired):
             return f"{node_id}: of another spec"
-        if has_old_version(node, desired):
-            return f"{node_id}: of another version"
         if node.intent is not NodeIntent.ACTIVE:
             return f"{node_id}: {node.intent}"
         if not record.ready:

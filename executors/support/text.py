@@ -19,6 +19,11 @@ class NotUtf8(ValueError):
         return type(self), (self.before, self.byte), vars(self)
 
 
+def is_utf8(text: str) -> bool:
+    """Return whether the text can be encoded as UTF-8, which an environment variable may not be."""
+    return not any("\ud800" <= character <= "\udfff" for character in text)
+
+
 def decode_file(content: bytes) -> str:
     """Return the text of a user's file.  Raises NotUtf8."""
     try:

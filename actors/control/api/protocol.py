@@ -53,6 +53,8 @@ class Status(_Message, frozen=True):
     """Whether to find out which results are stale, even without `details`."""
     short: bool = False
     """Whether the answer may be a `ShortStatus`.  An older reconciler always lists all nodes."""
+    variables: Variables | None = None
+    """The client's environment.  With `details`, the answer names services with other values."""
 
 
 class Plan(_Message, frozen=True):
@@ -119,6 +121,8 @@ class Restart(_Message, frozen=True):
     """Asks to restart these nodes or groups, a few nodes at a time."""
 
     names: tuple[str, ...]
+    variables: Variables | None = None
+    """The client's environment.  A group gets each new value that the reconciler has too."""
 
 
 class Replace(_Message, frozen=True):
@@ -128,6 +132,7 @@ class Replace(_Message, frozen=True):
     """
 
     names: tuple[str, ...]
+    variables: Variables | None = None
 
 
 class PriceReplace(_Message, frozen=True):

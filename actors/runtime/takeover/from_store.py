@@ -185,7 +185,9 @@ def take_over_from_store(
             *_incomplete_provider_warnings(providers),
         )
         store.notes = (stored.notes if stored else {}) | store.notes
-        resumed = ResumedRun(store, first, file.aside, warnings, left, code)
+        resumed = ResumedRun(
+            store, first, file.aside, warnings, left, code, stored.shape if stored else None
+        )
         is_new = stored.draining if stored else not first.attempts
         return TakeoverResult(
             first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact, is_new

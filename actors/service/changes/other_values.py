@@ -1,7 +1,7 @@
 """Tells the caller of `apply` about variables that have another value in its shell than in the run.
 
-Nodes get `env:NAME` and `plain-env:NAME` from the environment in which the reconciler was started,
-which no request changes.  The texts name variables, and never a value.
+Nodes get `env:NAME`, and jobs also `plain-env:NAME`, from the environment in which the reconciler
+was started, which no request changes.  The texts name variables, and never a value.
 """
 
 from cluster_reconciler.actors.control.api.variables import Variables
@@ -10,6 +10,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.executors.redaction.secret_references import referenced_variable
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages.service_version import PLAIN_ENV
 
 
 def env_mismatch_notices(
@@ -24,6 +25,8 @@ def env_mismatch_notices(
     groups = []
     for group in shape.groups:
         values = (value for alone in group.on_each_provider() for value in alone.boot.env.values())
+        if not group.boot.is_job:
+            values = (value for value in values if not value.startswith(PLAIN_ENV))
         passed_on = filter(None, map(referenced_variable, values))
         if different := {name for name in passed_on if caller.differs_in_this_process(name)}:
             names |= different

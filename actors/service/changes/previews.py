@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.decider.account import to_microdollars
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.service_version import Versions
 
 PREVIEWS_MAX = 16
 
@@ -24,6 +25,8 @@ class ApplyPreview(Struct, frozen=True):
     """A hash of the shape file, and of the code that was edited."""
     disturbed: frozenset[str]
     """The nodes that the plan stops or starts again."""
+    versions: Versions = {}
+    """The services' versions that the plan changes."""
 
     def approval_covers(self, later: ApplyPreview) -> bool:
         """Return whether the user's approval of this plan also holds for the recomputed plan

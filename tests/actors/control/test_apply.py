@@ -51,11 +51,11 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
 
     monkeypatch.setenv("MODEL", "large")
     monkeypatch.setenv("TOKEN", "second-secret")
-    said = user("apply") + user("apply --json")
+    said = user("apply --dry-run") + user("apply --dry-run --json")
     with logged("WARNING") as lines:
-        connect().apply("cluster.toml")
+        connect().apply("cluster.toml", restart=False)
 
-    notice = "the run has a different value of $MODEL, $TOKEN than this shell"
+    notice = "the run has a different value of $TOKEN than this shell"
     assert notice in said and notice in "".join(lines)
     stored = b"".join(file.read_bytes() for file in user.folder.rglob("*") if file.is_file())
     assert not re.search("(first|second)-secret", said + stored.decode(errors="replace"))

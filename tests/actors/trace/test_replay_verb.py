@@ -98,7 +98,7 @@ def test_replay_says_nothing_matches_for_an_unknown_node(log):
 
 def test_replay_handles_a_two_megabyte_line(log):
     lines = log.read_bytes().splitlines(keepends=True)
-    blown = lines[0].replace(b'"versions":{', b'"versions":{"more":"%b",' % (b"x" * 2_000_000))
+    blown = lines[0].replace(b'"versions":{"', b'"versions":{"more":"%b","' % (b"x" * 2_000_000))
     log.write_bytes(b"".join([blown, *lines[1:]]))
     assert (report(log).exit_code, report(log).altered_line) == (1, 1)
     log.write_bytes(b"".join(lines) + b"[" * 2_000_000)

@@ -1,0 +1,190 @@
+"""A service on SSH hosts runs the inputs and `plain-env:` values that were applied."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import connect
+from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+
+SHAPE = """
+[groups.api]
+count = 2
+setup = "cp model.pt loaded"
+command = '''echo "$(cat loaded) $M" >serves; echo $$ >pid
+grep -q broken loaded && exit 1; echo up; exec sleep 300'''
+ready.output = "up"
+env.M = "plain-env:MODE"
+inputs = { "model.pt" = "model.pt" }
+provider = "ssh"
+
+[providers.ssh]
+hosts = ["h0", "h1"]
+slots = 2
+ssh_config = "lab/config"
+state_dir = "~/n"
+"""
+
+
+@pytest.fixture
+def api(user, monkeypatch):
+    """Two replicas that serve "old fast", and have a file of their own."""
+    monkeypatch.setenv("HOME", str(user.folder))
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    monkeypatch.setenv("MODE", "fast")
+    Path("model.pt").write_text("old")
+    Path("cluster.toml").write_text(SHAPE)
+    with Lab(user.folder / "lab", QUICK) as lab:
+        lab.host()
+        lab.host()
+        user("up -d --trace trace.jsonl")
+        for node in "api-0", "api-1":
+            user(f"exec {node} -- touch cache")
+        yield
+        user("down")
+
+
+def served(user, *nodes):
+    return [read(user, node, "serves") for node in nodes or ("api-0", "api-1")]
+
+
+def read(user, node, file):
+    return user(f"exec {node} -- cat {file}").strip()
+
+
+def pids(user):
+    return [read(user, node, "pid") for node in ("api-0", "api-1")]
+
+
+def waiting(user):
+    nodes = user.json("status")["nodes"]
+    return [node["node"] for node in nodes if node["wait_kind"] == "changed_inputs"]
+
+
+def crash(user, node):
+    before = read(user, node, "pid")
+    user(f"exec {node} -- kill -9 {before}")
+    until(lambda: any(n["restarts"] for n in user.json("status")["nodes"] if n["node"] == node))
+    user("wait")
+    assert read(user, node, "pid") != before
+
+
+def test_apply_rolls_out_new_weights_and_the_service_keeps_its_files(user, api):
+    # given that rewriting the same weights is no change
+    Path("model.pt").write_text("old")
+    assert "no changes" in user("apply --dry-run")
+
+    # when the weights change, then the status says so, and nothing but `apply` deploys them
+    Path("model.pt").write_text("new")
+    assert "outdated inputs on api-0, api-1: model.pt changed" in user("status")
+    assert "`apply" in user.out
+    user("apply --no-restart --yes")
+    crash(user, "api-0")
+    assert served(user) == ["old fast"] * 2
+
+    assert user.json("apply --dry-run")["restarted"] == 2
+    assert "~ api: the input model.pt changed; that restarts 2 nodes" in user("apply --yes")
+
+    assert served(user) == ["new fast"] * 2
+    assert read(user, "api-0", "cache") == read(user, "api-1", "cache") == ""
+    assert "outdated" not in user("status") and "no changes" in user("apply")
+
+
+def test_apply_rolls_out_a_new_value_and_a_shell_without_it_keeps_it(user, api, monkeypatch):
+    monkeypatch.setenv("MODE", "exact")
+    assert "api has another value of $MODE than this shell; `apply" in user("status")
+
+    assert "~ api: $MODE changed; that restarts 2 nodes" in user("apply --yes")
+    assert served(user) == ["old exact"] * 2
+
+    monkeypatch.delenv("MODE")
+    assert "no changes" in user("apply")
+    # The reconciler still has the first value, which a restart must not bring back.
+    monkeypatch.setenv("MODE", "fast")
+    user("restart api")
+    assert served(user) == ["old exact"] * 2
+    user("down")
+    assert "EQUAL" in user("replay trace.jsonl")
+    user("up -d")
+
+
+@pytest.mark.parametrize("value", ["other", None])
+def test_a_crash_after_a_takeover_from_another_shell_keeps_the_value(user, api, monkeypatch, value):
+    before = pids(user)
+    user.kill()
+    monkeypatch.setenv("MODE", value) if value else monkeypatch.delenv("MODE")
+    Path("model.pt").write_text("new")
+
+    user("up -d")
+    assert pids(user) == before
+    crash(user, "api-0")
+
+    assert served(user) == ["old fast"] * 2
+    assert "outdated inputs" in user("status")
+
+
+@pytest.mark.parametrize(("weights", "applies"), [("old", False), ("new", True)])
+def test_a_drain_after_an_unapplied_change_never_gives_two_models(user, api, weights, applies):
+    # when a replica has to leave its host after the weights were changed
+    Path("model.pt").write_text("new")
+    host = user.json("status")["nodes"][0]["host"]
+    user(f"hosts drain {host} --no-wait")
+
+    # then it waits without a machine, while the other one serves
+    until(lambda: waiting(user) == ["api-0"])
+    assert "`apply`, because the input model.pt has changed" in user("status")
+    assert served(user, "api-1") == ["old fast"]
+
+    # when the weights are restored or applied, then both serve them
+    Path("model.pt").write_text(weights)
+    user("apply --yes" if applies else "wait")
+    assert served(user) == [f"{weights} fast"] * 2
+
+
+def test_a_replica_takes_the_present_weights_if_no_other_serves(user, api):
+    user("stop api")
+    Path("model.pt").write_text("new")
+
+    user("start api")
+
+    assert served(user) == ["new fast"] * 2
+    assert "outdated" not in user("status")
+
+
+def test_a_broken_model_stalls_and_is_rolled_back(user, api):
+    healthy = read(user, "api-1", "pid")
+    Path("model.pt").write_text("broken")
+
+    user("apply --yes", code=4)
+    assert user.json("status")["stalled"] and served(user, "api-1") == ["old fast"]
+
+    Path("model.pt").write_text("old")
+    assert "that restarts 1 node" in user("apply --yes")
+    assert served(user) == ["old fast"] * 2 and read(user, "api-1", "pid") == healthy
+
+
+def test_apply_is_refused_if_an_input_is_missing_or_the_service_has_changed_it(user, api):
+    before = pids(user)
+    os.rename("model.pt", "away.pt")
+    assert "model.pt" in user("apply --yes", code=2)
+
+    Path("model.pt").write_text("new")
+    user("exec api-1 -- sh -c 'echo tuned >>model.pt'")
+    shown = user("apply --yes", code=2)
+
+    assert "api-1 has itself changed model.pt" in shown and "`restart --new-machine api`" in shown
+    assert pids(user) == before
+    user("restart --new-machine api")
+    assert served(user) == ["new fast"] * 2
+
+
+def test_a_program_applies_the_values_of_its_own_process(user, api, monkeypatch):
+    monkeypatch.setenv("MODE", "exact")
+
+    connect().apply("cluster.toml")
+
+    assert served(user) == ["old exact"] * 2
