@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import connect
+from cluster_reconciler import Cluster, connect
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
 
+PASSES_MODE = 'env.M = "plain-env:MODE"'
 SHAPE = """
 [groups.api]
 count = 2
@@ -188,3 +189,20 @@ def test_a_program_applies_the_values_of_its_own_process(user, api, monkeypatch)
     connect().apply("cluster.toml")
 
     assert served(user) == ["old exact"] * 2
+
+
+def test_a_host_program_rolls_out_values_with_update_code_only(user, monkeypatch):
+    seen = user.folder / "seen"
+    user.write(count=1, command=f"echo $M >{seen}; echo up; exec sleep 300", more=PASSES_MODE)
+    monkeypatch.setenv("MODE", "fast")
+    with Cluster.from_file("cluster.toml") as cluster:
+        cluster.wait_converged(30)
+        monkeypatch.setenv("MODE", "exact")
+
+        cluster.restart("w")
+        cluster.wait_converged(30)
+        assert seen.read_text() == "fast\n"
+
+        cluster.update_code()
+        cluster.wait_converged(30)
+        assert seen.read_text() == "exact\n"
