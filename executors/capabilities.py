@@ -29,10 +29,10 @@ from cluster_reconciler.executors.provider import (
     LocksRuns,
     NotesTurns,
     Provider,
+    RenewsInputs,
     RunsLives,
     ShowsRoom,
 )
-from cluster_reconciler.executors.renewal import RenewsInputs
 from cluster_reconciler.executors.renting import (
     Diagnoses,
     FindsNamesakes,

@@ -14,8 +14,7 @@ from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.state import is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import capabilities_by_kind
-from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.renewal import CHECK_TIMEOUT_S, RenewsInputs
+from cluster_reconciler.executors.provider import CONFLICTS_TIMEOUT_S, Provider, RenewsInputs
 from cluster_reconciler.executors.sources.named_inputs import secret_files_of
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import LifeSpec, LogicalNodeId
@@ -82,7 +81,7 @@ def find_input_conflicts(
     for name, node in nodes.items():
         if provider := able.get(kind := node.record.desired.provider):
             call = partial(ask, provider, node, renewals[name])
-            limit = timedelta(seconds=CHECK_TIMEOUT_S)
+            limit = timedelta(seconds=CONFLICTS_TIMEOUT_S)
             answers[name] = start_call_in_thread(limit, name, "check its inputs", call)
         else:
             conflicts[name] = CannotRenew(kind)

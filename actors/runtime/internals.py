@@ -188,7 +188,7 @@ class ClusterInternals:
     ) -> dict[LogicalNodeId, InputConflict]:
         """Return the nodes whose machines cannot get the inputs that `renewals` names for them.
 
-        This asks all machines at once, and may block for `CHECK_TIMEOUT_S`.
+        This asks all machines at once, and may block for `CONFLICTS_TIMEOUT_S`.
         """
         return find_input_conflicts(self.view, self.providers, renewals)
 

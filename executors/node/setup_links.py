@@ -10,9 +10,7 @@ from __future__ import annotations
 import os
 
 from cluster_reconciler.executors.node.machine import read_json_object
-from cluster_reconciler.executors.node.trees.delivery import SENT_FILE
-
-LINKS_FILE = "inputs.links"
+from cluster_reconciler.executors.node.trees.delivery import LINKS_FILE, SENT_FILE
 
 
 def restore_links(folder: str) -> None:

@@ -12,13 +12,13 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.files import is_fetch_pending
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
 from cluster_reconciler.executors.node.machine import read_json_object, read_text
-from cluster_reconciler.executors.node.renewal import RENEWAL_FILE
 from cluster_reconciler.executors.node.trees.delivery import (
     INPUTS,
     path_and_parents,
     remove_paths,
     unchanged_files,
 )
+from cluster_reconciler.executors.node.trees.renewal import RENEWAL_FILE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

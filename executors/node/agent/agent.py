@@ -96,7 +96,6 @@ from cluster_reconciler.executors.node.machine import (
     read_json_object,
     workdir_of,
 )
-from cluster_reconciler.executors.node.renewal import RenewalScope, plan_renewal, unfinished_renewal
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     list_tags_and_idle_times,
@@ -114,6 +113,11 @@ from cluster_reconciler.executors.node.sync import decode_node_path, serve_copy_
 from cluster_reconciler.executors.node.task_directories import begin_task, machine_folder_of_task
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered_version
 from cluster_reconciler.executors.node.trees.listing import unpack_entries
+from cluster_reconciler.executors.node.trees.renewal import (
+    RenewalScope,
+    plan_renewal,
+    unfinished_renewal,
+)
 from cluster_reconciler.executors.node.trees.shared_code import (
     create_shared_code_folder,
     remove_shared_code,

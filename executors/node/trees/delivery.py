@@ -49,6 +49,8 @@ CODE, INPUTS = "code", "inputs"
 SENT_FILE = "sent.json"
 """The record of the delivered files as the command has found them.  See
 `files.mark_outputs_unfetched`."""
+LINKS_FILE = "inputs.links"
+"""See `node/setup_links.py`."""
 _FICLONE = 0x40049409
 _NO_LINKS = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EMLINK
 

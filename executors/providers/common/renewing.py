@@ -1,4 +1,4 @@
-"""Chooses and lists the inputs that a used machine gets again.  See `node/renewal.py`."""
+"""Lists the inputs that a used machine gets again.  See `node/trees/renewal.py`."""
 
 import os
 from collections.abc import Collection
@@ -7,8 +7,8 @@ from threading import Event
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.node.renewal import RenewalScope, without_hard_links
 from cluster_reconciler.executors.node.trees.listing import Tree
+from cluster_reconciler.executors.node.trees.renewal import RenewalScope, without_hard_links
 from cluster_reconciler.executors.sources.code import inputs_and_links
 from cluster_reconciler.messages import BootSpec, Lifecycle, LifeSpec
 from cluster_reconciler.messages.service_version import RESULTS

@@ -686,7 +686,7 @@ def test_a_machine_that_cannot_be_asked_has_no_input_conflicts(rig, method, faul
     rig.await_machines(1)
     internals = rig.cluster.internals
     until(lambda: all(node.record.lease for node in internals.view.nodes().values()))
-    monkeypatch.setattr(input_conflicts, "CHECK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(input_conflicts, "CONFLICTS_TIMEOUT_S", 0.05)
 
     # when
     rig.begin_fault(fault, CASES[method].thread)
@@ -695,6 +695,24 @@ def test_a_machine_that_cannot_be_asked_has_no_input_conflicts(rig, method, faul
     # then
     assert conflicts == {}
     until(lambda: rig.struck, "the fault strikes")
+
+
+@pytest.mark.parametrize("method", ["input_conflicts"])
+def test_a_provider_that_cannot_renew_inputs_differs_from_changed_files(rig, method):
+    # given
+    rig.start()
+    view = rig.cluster.internals.view
+    until(lambda: any(node.record.lease for node in view.nodes().values()))
+    [(name, node)] = view.nodes().items()
+    kind = node.record.desired.provider
+    able = SimpleNamespace(kind=kind, input_conflicts=lambda *_: ["data/model"])
+
+    def conflicts(provider):
+        return input_conflicts.find_input_conflicts(view, [provider], {name: ["data"]})
+
+    # then
+    assert conflicts(able) == {name: input_conflicts.ChangedByService(("data/model",))}
+    assert conflicts(SimpleNamespace(kind=kind)) == {name: input_conflicts.CannotRenew(kind)}
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.node.renewal import plan_renewal, renew, unfinished_renewal
 from cluster_reconciler.executors.node.spare_inputs import record_originals, spare_inputs
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, copy_file, deliver
+from cluster_reconciler.executors.node.trees.renewal import plan_renewal, renew, unfinished_renewal
 from cluster_reconciler.executors.providers.common.renewing import list_renewed_files
 from cluster_reconciler.executors.sources.code import inputs_tree
 from cluster_reconciler.messages import BootSpec, LifeSpec

@@ -39,7 +39,7 @@ from cluster_reconciler.executors.node.files import CACHES
 from cluster_reconciler.executors.node.globs import path_parts
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import silence_limit_message
-from cluster_reconciler.executors.node.setup_links import LINKS_FILE
+from cluster_reconciler.executors.node.trees.delivery import LINKS_FILE
 from cluster_reconciler.executors.providers.docker.scripts import silence
 from cluster_reconciler.executors.providers.docker.scripts.first_process import COMMON, FOLDER
 from cluster_reconciler.executors.providers.docker.scripts.node import (

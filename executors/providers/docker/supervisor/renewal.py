@@ -1,4 +1,4 @@
-"""Plans the renewal of a container's inputs, with shell code.  See `node/renewal.py`."""
+"""Plans the renewal of a container's inputs, with shell code.  See `node/trees/renewal.py`."""
 
 import json
 import os
@@ -7,17 +7,16 @@ import stat
 from collections.abc import Mapping
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.renewal import (
+from cluster_reconciler.executors.node.spare_inputs import ORIGINALS_FILE
+from cluster_reconciler.executors.node.trees.delivery import LINKS_FILE, path_and_parents
+from cluster_reconciler.executors.node.trees.listing import Entry, listing_digest
+from cluster_reconciler.executors.node.trees.renewal import (
     RENEWAL_FILE,
     DeliveredInputs,
     FoundFile,
     RenewalPlan,
     recorded_entries,
 )
-from cluster_reconciler.executors.node.setup_links import LINKS_FILE
-from cluster_reconciler.executors.node.spare_inputs import ORIGINALS_FILE
-from cluster_reconciler.executors.node.trees.delivery import path_and_parents
-from cluster_reconciler.executors.node.trees.listing import Entry, listing_digest
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.renewing import RenewedFiles
 from cluster_reconciler.executors.providers.docker.disk import ContainerDisk

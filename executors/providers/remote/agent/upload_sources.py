@@ -9,8 +9,8 @@ from hashlib import sha256
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.node.renewal import RenewalScope
 from cluster_reconciler.executors.node.spoiled import compress_json
+from cluster_reconciler.executors.node.trees.renewal import RenewalScope
 from cluster_reconciler.executors.providers.common.renewing import RenewedFiles
 from cluster_reconciler.executors.providers.common.restoring import copies_of_user_files
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec

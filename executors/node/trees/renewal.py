@@ -21,9 +21,9 @@ from cluster_reconciler.executors.node.globs import glob_covers
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, write_atomically
 from cluster_reconciler.executors.node.machine import read_file, read_json_object
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
-from cluster_reconciler.executors.node.setup_links import LINKS_FILE
 from cluster_reconciler.executors.node.trees.delivery import (
     INPUTS,
+    LINKS_FILE,
     copy_file,
     deliver,
     delivered_at,
