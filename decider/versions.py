@@ -34,8 +34,10 @@ def with_applied_version(decision: NodeDecision, shape: ClusterShape) -> NodeDec
 
 
 def with_new_versions(shape: ClusterShape, versions: Versions) -> ClusterShape:
-    """Return the shape with the variables and inputs of `versions` applied."""
-    new = {g: replace(one, results=shape.version_of(g).results) for g, one in versions.items()}
+    """Return the shape with `versions` applied.  A version without results keeps the old ones."""
+    new = {
+        g: replace(v, results=v.results or shape.version_of(g).results) for g, v in versions.items()
+    }
     return replace(shape, versions=shape.versions | new)
 
 

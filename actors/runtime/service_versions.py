@@ -249,7 +249,7 @@ class ServiceVersions:
             is_replaced = classify_spec_change(node.record.desired, spec) is SpecChange.NEW_MACHINE
             stays = spec.boot.lifecycle.restart_on == "same-machine" and not is_replaced
             if stays and not is_asked_to_move(node, self._view.desired.shape):
-                renewals[name] = node.version.changed_inputs(new)
+                renewals[name] = node.version.changed_files(new)
         return renewals
 
     def _refuse_unread_inputs(self, group: RunNodeGroupSpec, present: PresentInputs) -> None:

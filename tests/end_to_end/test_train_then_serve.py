@@ -216,7 +216,7 @@ def test_the_winner_of_a_sweep_is_served_until_a_newer_one_is_applied(user, proj
     assert models(project) == ["2"] * 4
 
     # then `apply` does
-    assert "serve: pick has a newer result" in user("apply --yes")
+    assert "serve: the result of pick changed; that restarts 2 nodes" in user("apply --yes")
     assert [project.starts()[f"serve-{n}"][-1] for n in (0, 1)] == ["3", "3"]
     assert "newer result" not in user("status")
     assert "no changes" in user("apply --yes")
@@ -284,6 +284,22 @@ def test_a_takeover_from_0_11_0_restarts_no_replica_until_apply(user, project):
     assert "train has a newer result" in user("status")
     user("apply --yes")
     assert project.starts() == {"serve-0": ["v1", "v2"]}
+    user("down")
+
+
+def test_one_apply_rolls_out_a_newer_result_and_a_new_variable(user, project, monkeypatch):
+    monkeypatch.setenv("TONE", "calm")
+    serve = project.service(**{"env.TONE": "plain-env:TONE"})
+    serve["command"] = serve["command"].replace("echo $(", "echo $TONE-$(")
+    project.write(train=project.train, serve=serve)
+    user("up -d")
+    user("wait")
+    project.retrain("v2")
+    monkeypatch.setenv("TONE", "loud")
+
+    user("apply --yes")
+
+    assert project.starts() == {"serve-0": ["calm-v1", "loud-v2"]}
     user("down")
 
 

@@ -12,7 +12,8 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import counted, printable, short_name_list
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.service_version import ServiceVersion, Versions
 
 
@@ -31,14 +32,17 @@ class VersionChange(Struct, frozen=True):
         return printable(f"~ {group}: {self.cause}; that {effect}")
 
 
-def version_changes(cluster: RunningCluster, versions: Versions) -> dict[str, VersionChange]:
-    """Return, by group, what it does to apply these versions."""
+def version_changes(
+    cluster: RunningCluster, versions: Versions, shape: ClusterShape
+) -> dict[str, VersionChange]:
+    """Return, by group, what it does to apply these versions together with `shape`."""
     desired, nodes = cluster.internals.view.desired, cluster.internals.view.nodes()
     changes: dict[str, VersionChange] = {}
     for group, new in versions.items():
         applied = desired.shape.version_of(group)
         if applied.differs_from(new):
-            running = (n for n in desired.members[group] if n in desired.nodes and n in nodes)
+            members = (n for g in shape.groups if g.group_id == group for n in shape.tasks_of(g))
+            running = (n for n in members if n in desired.nodes and n in nodes)
             outdated = tuple(name for name in running if nodes[name].version.differs_from(new))
             changes[group] = VersionChange(_describe_difference(applied, new), outdated)
     return changes
@@ -46,7 +50,9 @@ def version_changes(cluster: RunningCluster, versions: Versions) -> dict[str, Ve
 
 def _describe_difference(old: ServiceVersion, new: ServiceVersion) -> str:
     inputs = (f"the input {name}" for name in old.changed_inputs(new))
-    names = [*inputs, *(f"${name}" for name in old.changed_variables(new))]
+    jobs = old.results.changed_jobs(new.results) if old.results and new.results else ()
+    results = (f"the result of {step}" for step in sorted(set(map(group_of, jobs))))
+    names = [*results, *inputs, *(f"${name}" for name in old.changed_variables(new))]
     return f"{short_name_list(names)} changed"
 
 

@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.system.text import counted, printable, short_name_list
+from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.groups import Condition, GroupCounts
 from cluster_reconciler.decider.lives.overtaken import jobs_with_changed_inputs, mark_inputs_changed
@@ -24,9 +24,8 @@ class ResultsPlan(Struct, frozen=True):
 
     ready: dict[NodeGroupId, StepResults] = {}
     """The newer results that become the applied ones, by service."""
-    nodes: frozenset[str] = frozenset()
-    """The nodes that restart for newer results."""
     lines: tuple[str, ...] = ()
+    """The lines of the plan about the services that keep their results for now."""
 
 
 def plan_results(cluster: RunningCluster, shape: ClusterShape) -> ResultsPlan:
@@ -40,7 +39,7 @@ def plan_results(cluster: RunningCluster, shape: ClusterShape) -> ResultsPlan:
         nodes[job] = replace(nodes[job], life=mark_inputs_changed(nodes[job].life))
     groups = GroupCounts.of(replace(moment.state, nodes=nodes), new, moment.now)
     newer = newer_results(nodes, new, groups)
-    ready, restarted = {}, set[str]()
+    ready = {}
     lines = []
     for service in services:
         name, applied = service.group_id, shape.version_of(service.group_id).results
@@ -48,10 +47,7 @@ def plan_results(cluster: RunningCluster, shape: ClusterShape) -> ResultsPlan:
         if name in newer and newer[name].stale:
             lines.append(f"! {_held_back_text(name, newer[name])}")
         elif name in newer:
-            own = {node for node in new.members[name] if node in nodes and node in new.nodes}
-            ready[name], restarted = newer[name].results, restarted | own
-            effect = f"that restarts {counted(len(own), 'node')}"
-            lines.append(f"~ {_newer_text(name, newer[name])}; {effect}")
+            ready[name] = newer[name].results
         elif steps and applied and applied.after != service.after:
             lines.append(
                 f"~ {name} restarts with the results of {short_name_list(steps)}, once they exist"
@@ -63,7 +59,7 @@ def plan_results(cluster: RunningCluster, shape: ClusterShape) -> ResultsPlan:
                 f"! {name} keeps its results until {short_name_list(steps)} has run again; "
                 "a second `apply` then rolls out the new ones"
             )
-    return ResultsPlan(ready, frozenset(restarted), tuple(map(printable, lines)))
+    return ResultsPlan(ready, tuple(map(printable, lines)))
 
 
 def newer_result_lines(cluster: RunningCluster) -> Iterator[str]:
