@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import ClusterState, expand_shape, is_converged, reconcile
+from cluster_reconciler.decider.incremental import IncrementalReconciler
 from cluster_reconciler.decider.versions import is_served_by_others, nodes_with_restored_inputs
 from cluster_reconciler.messages import OrderNodes
 from cluster_reconciler.messages.service_version import ServiceVersion
@@ -113,3 +115,13 @@ def test_a_replica_is_served_by_others_only_while_one_is_ready():
 
     nodes = nodes_of(world)
     assert [is_served_by_others(node, nodes) for node in nodes.values()] == [False, True]
+
+
+def test_both_planners_count_a_ready_node_with_an_old_version_as_unconverged():
+    world, planner = world_with(OLD, is_plain=True), IncrementalReconciler()
+    state = ClusterState(nodes=nodes_of(world))
+    desired = expand_shape(replace(world.wanted.shape, versions={"g": NEW}))
+
+    assert planner.reconcile(state, desired, world.now) == reconcile(state, desired, world.now)
+
+    assert not planner.is_converged(state, desired) and not is_converged(state, desired)
