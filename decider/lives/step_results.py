@@ -29,7 +29,7 @@ from cluster_reconciler.messages.service_version import StepOutput, StepResults
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
-class NewerResults(Struct, frozen=True):
+class NewerResults(Struct, frozen=True, gc=False):
     """Results that differ from those that a service has."""
 
     results: StepResults

@@ -33,6 +33,10 @@ BREAKS = [
         "docs/upgrading.md#stricter-defaults-for-jobs",
     ),
     Break(
+        "Services roll, keep their applied version, and keep a pipeline's run up.",
+        "docs/upgrading.md#services-roll-and-keep-their-version",
+    ),
+    Break(
         "A cluster without a state file is drained when its program ends.",
         "docs/upgrading.md#programs-that-leave-a-cluster-open",
     ),

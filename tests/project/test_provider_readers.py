@@ -29,6 +29,7 @@ READERS = {
     "actors/control/run_dir/recorded:_status",
     "actors/records/groups:recorded_providers",
     # A run with a list is refused before this, or takes another branch.
+    "actors/runtime/snapshots:has_snapshots",
     "actors/service/changes/live_settings:_reconciler_sbatch_options",
     "actors/service/costs/needs:machine_needs_of",
     "actors/service/leaving_answer:_relocation_advice",
