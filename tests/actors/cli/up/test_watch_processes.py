@@ -63,7 +63,7 @@ def test_up_with_the_watch_flag_replaces_nodes_after_a_command_edit_and_ignores_
         "added": 0,
         "removed": 0,
         "replaced": 3,
-        "groups": ["~ w-0..w-2: replaced, all at once", why],
+        "groups": ["~ w-0..w-2: replaced, 1 at a time", why],
     }
     shapes = [line for line in lines if line["type"] == "shape"]
     assert [(line["accepted"], line["generation"], line["plan"]) for line in shapes] == [
