@@ -165,6 +165,32 @@ def test_an_update_that_loses_a_machine_gives_up_no_other(api):
     assert "there is no capacity for it" in str(lab.status().stalled[0])
 
 
+@pytest.mark.parametrize("is_drained_first", [False, True])
+def test_the_end_of_a_drain_leaves_a_requested_restart_pending(api, is_drained_first):
+    lab = Lab(api("old", 2), slots=9)
+    lab.order("restart", "g-0")
+    requests = [("move", "g-1"), ("restart", "g-1")][:: 1 if is_drained_first else -1]
+
+    for request in (*requests, ("move", "g-1"), ("move",)):
+        lab.order(*request)
+    lab.run(LONG)
+
+    assert [node.restarts for node in lab.status().nodes] == [1, 1]
+
+
+def test_a_repair_that_gets_no_machine_makes_way_for_the_next(api):
+    lab = Lab(api("old"), slots=2)
+    lab.slots = 1
+
+    for name in lab.ready:
+        lab.lose(name)
+    lab.run(LONG)
+
+    assert lab.serving == []
+    lab.run(LONG)
+    assert lab.serving == ["old"]
+
+
 def test_a_further_version_goes_through_on_the_machines_that_are_left(api):
     lab = sold_out(api)
     lab.slots = 3
@@ -234,6 +260,19 @@ def test_a_further_version_begins_with_the_node_that_has_not_passed_its_trial(ap
 
     assert lab.node("g-0").record.desired.boot.start_swactor_command == "proven"
     assert lab.serving == ["next", "proven"]
+
+
+def test_of_two_nodes_on_trial_the_one_that_has_served_longer_goes_last(api):
+    lab = Lab(api("first", 2), slots=9)
+    lab.change(api("second", 2, max_unavailable=2))
+    lab.run(1)
+    lab.crash("g-1")
+    lab.run_until(lambda: len(lab.ready) == 2, LONG)
+    assert trials(lab) == ["g-0", "g-1"]
+
+    lab.change(api("third", 2))
+
+    assert lab.node("g-0").record.desired.boot.start_swactor_command == "second"
 
 
 # -- who gets a trial -----------------------------------------------------------------------------

@@ -87,6 +87,20 @@ def test_a_waiting_node_that_crashes_keeps_its_version():
     assert len(world.commands("g-1")) == 2 and world.running["g-1"].plain_values == OLD.variables
 
 
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_lost_node_with_an_old_version_does_not_wait_for_its_repair(is_plain):
+    world = world_with(OLD, is_plain=is_plain, max_unavailable=1)
+    world.provider.auto_join = False
+    world.lose("g-0")
+    world.lose("g-1")
+    world.run(10)
+    waiting = world.node("g-1").attempt
+
+    order(world, "update", "g", version=NEW)
+
+    assert world.node("g-1").attempt != waiting and versions_of(world) == [NEW, NEW]
+
+
 def test_an_unknown_version_restarts_nothing_until_it_changes(monkeypatch):
     monkeypatch.setenv("MODE", "old")
     world = world_with(ServiceVersion())

@@ -1,10 +1,12 @@
 """A short form of the simulated rolling updates, and planted faults that its laws must find."""
 
+from datetime import timedelta
+
 import pytest
 
 from cluster_reconciler.actors.reports import changes as reports
 from cluster_reconciler.decider import changes, pace, transitions
-from cluster_reconciler.decider.folding import lives
+from cluster_reconciler.decider.folding import lives, results
 from cluster_reconciler.decider.lives import rules
 from cluster_reconciler.decider.policies.services import departures
 from tests.proofs.simulation.__main__ import replay_command
@@ -81,13 +83,17 @@ def say_nothing_of_a_lack_of_capacity(put):
     put(reports, "_lacks_capacity", lambda *_: False)
 
 
+def let_a_repair_without_a_machine_keep_its_turn(put):
+    put(results, "REPAIR_WAIT_MAX", timedelta.max)
+
+
 FAULTS = {
     give_a_crashed_replica_the_latest_version: ("has only failed", 9),
     give_new_code_no_trial: ("has yet to last", 22),
     give_the_new_code_of_a_plain_service_no_trial: ("has yet to last", 80),
     keep_the_version_of_a_replica_that_is_down: ("the fix is delayed", 2),
     cancel_an_update_by_a_restart_in_place: ("never finishes", 71),
-    never_move_an_outdated_replica_back: ("never finishes", 37),
+    never_move_an_outdated_replica_back: ("never finishes", 59),
     say_nothing_of_a_crash_loop: ("keeps failing, and nothing says so", 1),
     say_nothing_of_the_budget: ("waits for money", 59),
 }
@@ -100,10 +106,11 @@ ADVERSE_FAULTS = [
     (excuse_the_machines_that_an_update_has_lost, "eats the service up", 49),
     (excuse_no_replica_without_a_machine, "more machines than it began with", 32),
     (say_nothing_of_a_lack_of_capacity, "nothing says why", 49),
+    (let_a_repair_without_a_machine_keep_its_turn, "keeps its slot", 530),
 ]
 """The same for the updates with default settings, failing checks and too little capacity."""
 
-RARE_CASES = {3, 6, 20, 199, 278, 1010, 1320, 1341, 1438, 1612}
+RARE_CASES = {3, 6, 20, 37, 199, 278, 1010, 1320, 1341, 1438, 1612}
 """Seeds with rare combinations, such as a takeover while a new replica is starting."""
 
 
@@ -111,7 +118,7 @@ SEEDS = [
     *((draw_updated, seed) for seed in sorted({seed for _, seed in FAULTS.values()} | RARE_CASES)),
     *(
         (draw_adverse, seed)
-        for seed in sorted({seed for *_, seed in ADVERSE_FAULTS} | {499, 513, 649})
+        for seed in sorted({seed for *_, seed in ADVERSE_FAULTS} | {26, 499, 513, 577, 649})
     ),
 ]
 PLANTED = [

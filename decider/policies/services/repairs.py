@@ -1,7 +1,7 @@
 """Limits how long a node's repair holds its repair slot while it waits for capacity."""
 
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from msgspec.structs import replace
 
@@ -9,14 +9,14 @@ from cluster_reconciler.decider.lives.entries import is_in_scheduler_queue, lack
 from cluster_reconciler.decider.policies.services.arrivals import requested_at
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.revision import Situation
-from cluster_reconciler.decider.state import DESTROYED, ManagedNode, is_live, needs_repair
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    REPAIR_WAIT_MAX,
+    ManagedNode,
+    is_live,
+    needs_repair,
+)
 from cluster_reconciler.messages import NodeGroupId
-
-REPAIR_WAIT_MAX = timedelta(minutes=2)
-"""How long a repair may wait for capacity before it makes way for the next.
-
-After a false report of a loss, the node's own place is free, and is taken again much sooner.
-"""
 
 
 def keep_repair_slot(old: ManagedNode, new: ManagedNode) -> ManagedNode:

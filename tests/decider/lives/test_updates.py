@@ -383,7 +383,7 @@ def test_reverting_the_code_leaves_the_good_replica_running():
 # -- money ----------------------------------------------------------------------------------------
 
 
-def short_of_money(command):
+def short_of_money(command, per_hour=2.5):
     """Return four workers of which two have used up the budget, and then get a new command."""
 
     def group_with(command):
@@ -391,11 +391,11 @@ def short_of_money(command):
         keys = {"command": command, "restart_on": "same-machine", "max_unavailable": 1}
         return workers(4, *entries, **keys)
 
-    world = Workers(group_with("good"), budget=Budget(per_hour=2.5), spot=0)
+    world = Workers(group_with("good"), budget=Budget(per_hour=per_hour), spot=0)
     world.at["spot"].prices, world.at["demand"].prices = (0.35,), (1.2,)
     crash_broken_versions(world, providers=[world.at["spot"], world.at["demand"]])
     world.run(10 * MINUTE)
-    assert world.places == {"demand": 2}
+    assert world.places == {"demand": int(per_hour / 1.2)}
     world.change(group_with(command))
     world.run(MINUTE)
     return world
@@ -413,6 +413,29 @@ def test_outdated_workers_move_to_cheaper_machines_so_that_the_update_can_be_pai
 
     assert {version_of(life.session) for life in world.at["spot"].lives.running} == {"new"}
     assert (world.places, world.status().warnings) == ({"spot": 4}, ())
+
+
+def test_the_only_worker_does_not_move_to_a_version_that_has_had_no_trial():
+    world = short_of_money("new", per_hour=1.3)
+
+    world.at["spot"].slots = 4
+    world.run(HOUR)
+
+    (last,) = world.at["demand"].lives.running
+    assert version_of(last.session) == "good"
+    assert "budget.per_hour" in world.status().warnings[0]
+
+
+def test_a_repair_that_the_budget_holds_up_makes_way_for_the_next():
+    world = Workers(replace(api(count=2), provider="demand"), budget=Budget(per_hour=2.5))
+    world.run(MINUTE)
+    world.at["demand"].prices = (2.0,)
+
+    world.lose("g-0")
+    world.lose("g-1")
+    world.run(5 * MINUTE)
+
+    assert len(world.ready) == 1
 
 
 def test_the_last_good_worker_does_not_move_while_the_new_version_fails():

@@ -26,6 +26,7 @@ class LastingWorld(World):
     is_down = False
     code = None
     """The first snapshot of the group's code, as in `ClusterShape.code`."""
+    versions = None
 
     def __init__(self, life, keep=None, *, plans_alone=False):
         """`keep`: only faults of these names.  `plans_alone`: the invariants are off."""
@@ -37,9 +38,10 @@ class LastingWorld(World):
         self.command = "run"
         self.edited_at = -1.0
         self._plans_alone = plans_alone
+        first = replace(shape(self.group(life.count)), budget=life.budget)
         SteppingWorld.__init__(
             self,
-            replace(shape(self.group(life.count)), budget=life.budget, code=self.code or {}),
+            replace(first, code=self.code or {}, versions=self.versions or {}),
             retry=life.retry,
             providers=lambda now: [provider_at(site, now, self) for site in life.providers],
             membership="host" if self.host_judges else "nodes",

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tests.proofs.simulation.lasting.laws import INSTANT, Laws
-from tests.proofs.simulation.updates.schedule import Bug, Edition, Style
+from tests.proofs.simulation.updates.schedule import Bug, Edition, Part, Style
 
 DEFAULT_HEALTHY_S = 5
 SEEN = (
@@ -15,11 +15,13 @@ SEEN = (
     "exception: a new attempt takes the last healthy replica",
     "exception: the user leaves no other replica",
     "run: is taken over",
+    "inputs: are renewed on the same machine",
 )
 SEEN_IF_ADVERSE = (
     "law: an update that does not go on says why",
     "law: an update needs no more machines than it began with",
     "law: an update loses at most one wave of machines",
+    "law: lost replicas do not keep their slots",
     "trial: fails by its check",
 )
 
@@ -28,13 +30,14 @@ class Version(Struct, frozen=True):
     command: Edition
     code: Edition
     inputs: Edition
+    variable: Edition
 
     @property
     def bug(self):
-        return self.command.bug or self.code.bug or self.inputs.bug
+        return self.command.bug or self.code.bug or self.inputs.bug or self.variable.bug
 
     def __str__(self):
-        return f"(command {self.command.name}, code {self.code.name}, inputs {self.inputs.name})"
+        return f"({', '.join(f'{part} {getattr(self, part).name}' for part in Part)})"
 
 
 class Process(Struct, eq=False):
@@ -181,10 +184,8 @@ class UpdateLaws(Laws):
         if process.node in wanted and self._is_last_healthy(process):
             limit = self.world.life.limit
             if len(wanted) > (limit or 1):
-                # By default, a version needs a trial even if it could start nowhere else.  But
-                # the end of a `stay` moves any replica, and its new attempt gets the latest spec.
-                is_strict = not (limit or self.world.life.is_listed)
-                versions = {*self._tried, self.world.latest} if is_strict else self._tried
+                # A version needs a trial even if it could start nowhere else.
+                versions = {*self._tried, self.world.latest}
                 on_trial = versions - self._lasted if process.is_ready else ()
                 self._taken[process.node] = {
                     **dict.fromkeys(on_trial, "a version has yet to last for min_healthy_time"),

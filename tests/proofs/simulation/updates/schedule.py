@@ -9,7 +9,7 @@ from msgspec.structs import astuple, replace
 from cluster_reconciler.messages import Budget
 from tests.proofs.simulation.faults import Chance
 from tests.proofs.simulation.kills import KILL
-from tests.proofs.simulation.lasting.schedule import Lasting, Row, Site
+from tests.proofs.simulation.lasting.schedule import POLL_S, Lasting, Row, Site
 from tests.proofs.simulation.schedule import Move
 
 START_S = 2
@@ -37,6 +37,7 @@ class Part(StrEnum):
     COMMAND = auto()
     CODE = auto()
     INPUTS = auto()
+    VARIABLE = auto()
 
 
 class Bug(Enum):
@@ -58,7 +59,7 @@ CRASHES = tuple(bug for bug in Bug if bug is not Bug.FAILS_LATER_CHECKS)
 
 
 class Edition(Struct, frozen=True):
-    """One state of the command, the code or the inputs."""
+    """One state of the command, the code, the inputs or a `plain-env:` variable."""
 
     name: str
     bug: Bug | None = None
@@ -112,7 +113,7 @@ def draw_updated(seed):
 
 def draw_adverse(seed):
     chance, life = Chance(f"adverse updates {seed}"), draw_updated(seed)
-    moves = [_with_failing_checks(chance, move) for move in life.moves]
+    moves = [_made_adverse(chance, move) for move in life.moves]
     if chance.hit("has defaults", 800):
         keys = {"max_unavailable": None, "min_healthy_time": None, "rolls_by_default": True}
         life = replace(life, keys=keys)
@@ -124,14 +125,25 @@ def draw_adverse(seed):
             if chance.hit("is the only trouble", 400):
                 moves = [replace(moves[0], values=(Part.COMMAND, Edition("good")))]
             moves.insert(0, Move("sold out", moves[0].at, "room", ("lab", 0)))
+        elif chance.hit("falls silent", 60):
+            good = replace(moves[0], values=(Part.COMMAND, Edition("good")))
+            # A waiting replica asks for a machine while the first lost one backs off.
+            at = (good.at // POLL_S + 1) * POLL_S - 1
+            moves = [good, Move("silence", at, "silence", (0, count))]
     return Adverse(*astuple(replace(life, moves=tuple(moves))))
 
 
-def _with_failing_checks(chance, move):
-    if move.kind != "update" or not chance.hit(f"{move.name}/fails checks", 250):
+def _made_adverse(chance, move):
+    if move.kind == "crash" and chance.hit(f"{move.name}/has no exit code", 400):
+        return replace(move, kind="silence")
+    if move.kind != "update":
         return move
     part, edition = move.values
-    return replace(move, values=(part, replace(edition, bug=Bug.FAILS_LATER_CHECKS)))
+    if chance.hit(f"{move.name}/fails checks", 250):
+        edition = replace(edition, bug=Bug.FAILS_LATER_CHECKS)
+    if chance.hit(f"{move.name}/is a variable", 200):
+        part = Part.VARIABLE
+    return replace(move, values=(part, edition))
 
 
 def _site(kind, slots, boot=0, price=0.0):
@@ -168,7 +180,7 @@ def _values(chance, name, kind, style):
     def pick(what, *options):
         return chance.pick(f"{name}/{what}", options)
 
-    parts = (Part.COMMAND, Part.CODE) if style is Style.PLAIN else Part
+    parts = (Part.COMMAND, Part.CODE) + (Part.INPUTS,) * (style is not Style.PLAIN)
     nth = chance.below(f"{name}/nth", 12)
     return {
         "update": (pick("part", *parts), Edition(name, pick("bug", *CRASHES, None, None, None))),

@@ -5,8 +5,9 @@ from functools import partial
 
 from msgspec.structs import astuple, replace
 
-from cluster_reconciler.messages import CheckObserved, OrderNodes
-from cluster_reconciler.messages.shape import REPLACED
+from cluster_reconciler.decider.versions import nodes_with_restored_inputs
+from cluster_reconciler.messages import NEXT_GENERATION, CheckObserved, OrderNodes
+from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.spec_changes import COPY
 from tests.kits.decider.listed_services import entry, workers
 from tests.kits.decider.lives_kit import service
@@ -15,6 +16,7 @@ from tests.proofs.simulation.lasting.world import LastingWorld
 from tests.proofs.simulation.schedule import Move
 from tests.proofs.simulation.updates.laws import Process, UpdateLaws, Version
 from tests.proofs.simulation.updates.schedule import (
+    DEMAND_PRICE,
     SPOT_PRICE,
     START_S,
     Adverse,
@@ -32,25 +34,28 @@ READY_TIMEOUT_S = 60
 FINISH_S = 2400
 """Enough for a `stay`, and for each node to move back and to be updated."""
 FIRST = Edition("first")
+ENV = {"MODE": "plain-env:MODE"}
 
 
 class UpdateWorld(LastingWorld):
     laws_type = UpdateLaws
 
     def __init__(self, life, keep=None, *, plans_alone=False):
-        self.latest = Version(Edition("run", life.first_bug), FIRST, FIRST)
-        """What is in the user's shape file, folder and input file."""
+        self.life = life
+        self.latest = Version(Edition("run", life.first_bug), FIRST, FIRST, FIRST)
+        """What is in the user's shape file, folder, input file and environment."""
         self._editions = {one.name: one for one in (self.latest.command, FIRST)}
         self._undos = []
         self._copied_inputs = {}
-        self.code = {} if life.style is Style.PLAIN else {"g": FIRST.name}
+        self.code = {"g": FIRST.name}
+        self.versions = self._latest_versions()
         super().__init__(life, keep, plans_alone=plans_alone)
         for provider in self.providers:
             provider.auto_join = False
 
     def group(self, count):
         life = self.life
-        keys = {"command": self.command, "inputs": {"model": "/model"}}
+        keys = {"command": self.command, "inputs": {"model": "/model"}, "env": ENV}
         if life.style is not Style.PLAIN:
             keys["restart_on"] = life.style.value
         if life.is_listed:
@@ -73,8 +78,8 @@ class UpdateWorld(LastingWorld):
     def connected(self, provider, identity, session):
         process = self.laws.processes.get(identity.node)
         if process is None or process.identity != identity:
-            if session.life is None:  # A plain service gets the folder as it is now.
-                self._run(provider, identity, session, self.latest.code)
+            if session.life is None:  # A plain service gets its group's snapshot.
+                self._run(provider, identity, session, self._editions[self.wanted.shape.code["g"]])
         elif process.is_ready:
             self._report_check(process)
             provider.join(identity)
@@ -82,8 +87,12 @@ class UpdateWorld(LastingWorld):
             provider.end_session(identity, "exited with code 1")
 
     def _run(self, provider, identity, session, code):
+        if session.life and session.life.renewed and identity in self._copied_inputs:
+            self.laws.seen["inputs: are renewed on the same machine"] += 1
+            del self._copied_inputs[identity]
         inputs = self._copied_inputs.setdefault(identity, self.latest.inputs)
-        version = Version(self._editions[session.boot.start_swactor_command], code, inputs)
+        command = self._editions[session.boot.start_swactor_command]
+        version = Version(command, code, inputs, self._editions[session.plain_values["MODE"]])
         process = Process(identity, provider, version)
         if isinstance(self.life, Adverse):
             process.trial_time = session.trial_time
@@ -160,29 +169,29 @@ class UpdateWorld(LastingWorld):
         return tuple(one.node for one in replicas if getattr(one.version, part) != edition)
 
     def _send(self, part, edition, names):
-        """Send what `apply` sends for a command or code, or `restart --new-machine` for inputs."""
+        """Send what `apply` sends, or for inputs sometimes what `restart --new-machine` sends."""
         self._editions[edition.name] = edition
         self.latest = replace(self.latest, **{part: edition})
         self.laws.updated(part)
-        code = {"g": self.latest.code.name}
         if part is Part.COMMAND:
             self.do_command(edition.name)
-        elif part is Part.INPUTS:
-            self._order("restart", names, code=code, new_machine=True, kept=self._kept(names))
+            return
+        code = {"g": self.latest.code.name}
+        order = OrderNodes("update", ("g",), code=code, versions=self._latest_versions())
+        if part is Part.INPUTS and names and self.chance.hit(f"{edition.name}/new machine", 300):
+            order = replace(order, verb="restart", names=names, new_machine=True)
         elif self.life.style is Style.PLAIN:
-            self._order("restart", self._replicas_without(part, edition))
-        else:
-            self._order("update", ("g",), code=code)
+            order = replace(order, unfit=self._replicas_without(Part.CODE, self.latest.code))
+        kept = nodes_with_restored_inputs(self.cluster.state.nodes, self.wanted, order)
+        self.cluster._ask(replace(order, kept=kept))
 
-    def _kept(self, names):
-        """Return the replicas that await a new machine only because of inputs that were undone."""
-        waiting = (n for n, life in self.cluster.desired.restart_lives.items() if life == REPLACED)
-        restored = {one.node for one in self.laws.replicas()} - {*names}
-        return () if "g" in names else tuple(sorted(restored.intersection(waiting)))
+    def _latest_versions(self):
+        inputs = {} if self.life.style is Style.PLAIN else {"model": self.latest.inputs.name}
+        return {"g": ServiceVersion({"MODE": self.latest.variable.name}, inputs)}
 
-    def _order(self, verb, names, **more):
+    def _order(self, verb, names):
         if names:
-            self.cluster._ask(OrderNodes(verb, tuple(names), **more))
+            self.cluster._ask(OrderNodes(verb, tuple(names)))
 
     def _running(self, nth, nodes=1):
         """Return so many of the running replicas.  An even `nth` prefers those without a bug."""
@@ -195,6 +204,12 @@ class UpdateWorld(LastingWorld):
     def do_crash(self, nth, nodes):
         for process in self._running(nth, nodes):
             self._crash(process)
+
+    def do_silence(self, nth, nodes):
+        """Make replicas stop answering, while their machines keep their slots."""
+        for process in self._running(nth, nodes):
+            self.laws.lost(process.identity)
+            self.report_lost(process.identity)
 
     def do_evict(self, nth):
         for process in self._running(nth):
@@ -251,10 +266,25 @@ class UpdateWorld(LastingWorld):
                 self.settle()
         if not fits:
             self.do_scale(int(self._per_hour_max / SPOT_PRICE))
+        if self.life.budget:
+            self._pay_for_a_trial()
         found = self.reach(self._is_finished, FINISH_S, "a good update never finishes")
         self.reach(self._is_silent, NOTICE_S, "a warning outlasts its cause")
         self.show_drain()
         return found
+
+    def _pay_for_a_trial(self):
+        """Raise a budget that pays for only one replica, which the update must not take down."""
+        self.run(NOTICE_S)
+        running = [one for one in self.laws.replicas() if one.runs]
+        is_stuck = len(running) == 1 < len(self.wanted.nodes) and running[0].version != self.latest
+        if is_stuck and self.per_hour + SPOT_PRICE > self._per_hour_max:
+            assert not self._is_silent(), "nothing says that the update waits for money"
+            budget = replace(self.life.budget, per_hour=self._per_hour_max + DEMAND_PRICE)
+            self.life = replace(self.life, budget=budget)
+            shape = replace(self.cluster.desired, budget=budget, generation=NEXT_GENERATION)
+            self.cluster.update_desired(shape)
+            self.laws.edited()
 
     @property
     def _per_hour_max(self):
@@ -295,7 +325,9 @@ class UpdateWorld(LastingWorld):
         slots = min(self.life.providers[0].slots, self.life.count)
         if self.life.is_listed or self.life.first_bug or slots < 2:
             return
-        if {*kinds} <= {"update", "undo", "crash"}:
+        if {*kinds} <= {"update", "undo", "crash", "silence", "vanish"}:
+            seen["law: lost replicas do not keep their slots"] += "silence" in kinds
+            assert len(running) >= slots, "a lost replica keeps its slot for ever"
             seen["law: an update needs no more machines than it began with"] += 1
             assert not is_unfinished, "the update waits for more machines than it began with"
         if kinds == ["room", "update"]:
