@@ -71,6 +71,15 @@ def test_the_first_request_after_up_is_answered_by_a_replica(user, port):
     user("down")
 
 
+def test_the_proxy_of_an_empty_group_becomes_ready(user, port):
+    Path("cluster.toml").write_text(example(port, {"count = 2": "count = 0"}))
+
+    user("up -d")
+
+    assert node(user, "proxy-0")["state"] == "running"
+    user("down")
+
+
 def test_no_request_fails_while_the_replicas_are_scaled_and_updated(user, port, tmp_path):
     # Given the guide's commands, and replicas that keep loading while a file exists
     program("curl")
