@@ -4,16 +4,16 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 
-from msgspec import Struct
-
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import start_call_in_thread
+from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.state import is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import capabilities_by_kind
+from cluster_reconciler.executors.node.trees.renewal import UNRECORDED
 from cluster_reconciler.executors.provider import CONFLICTS_TIMEOUT_S, Provider, RenewsInputs
 from cluster_reconciler.executors.sources.named_inputs import secret_files_of
 from cluster_reconciler.executors.support.log import logger
@@ -22,27 +22,12 @@ from cluster_reconciler.messages.ids import attempt_identity
 from cluster_reconciler.messages.spec_changes import COPY
 
 
-class ChangedByService(Struct, frozen=True):
-    """Says that a renewal would replace or remove these files, which the service has changed."""
-
-    paths: tuple[str, ...]
-
-
-class CannotRenew(Struct, frozen=True):
-    """Says that this provider gives a machine its inputs only once."""
-
-    provider: str
-
-
-type InputConflict = ChangedByService | CannotRenew
-
-
 def find_input_conflicts(
     view: DriverView,
     providers: Sequence[Provider],
     renewals: Mapping[LogicalNodeId, Collection[str]],
-) -> dict[LogicalNodeId, InputConflict]:
-    """Return the nodes that cannot get their `renewals`, which are as in `LifeSpec.renewed`.
+) -> dict[LogicalNodeId, str]:
+    """Say why each node cannot get its `renewals`, which are as in `LifeSpec.renewed`.
 
     A machine that does not answer in time has no conflict, because its start checks again.
     """
@@ -76,19 +61,22 @@ def find_input_conflicts(
     }
     groups = {node.record.group_id for node in nodes.values()}
     results = {g: rules.input_folders(g) if g in desired.lives else () for g in groups}
-    conflicts: dict[LogicalNodeId, InputConflict] = {}
-    answers = {}
+    conflicts, answers = {}, {}
     for name, node in nodes.items():
         if provider := able.get(kind := node.record.desired.provider):
             call = partial(ask, provider, node, renewals[name])
             limit = timedelta(seconds=CONFLICTS_TIMEOUT_S)
             answers[name] = start_call_in_thread(limit, name, "check its inputs", call)
         else:
-            conflicts[name] = CannotRenew(kind)
+            conflicts[name] = f"provider {kind} sends inputs only to a new machine"
     for name, answer in answers.items():
         try:
-            if paths := answer():
-                conflicts[name] = ChangedByService(paths)
+            if UNRECORDED in (paths := answer()):
+                conflicts[name] = f"the machine of {name} has no record of its inputs"
+            elif paths:
+                conflicts[name] = (
+                    f"{name} has itself changed {short_name_list(paths)} in its inputs"
+                )
         except StartFailed as error:
             logger.debug("{}", error)
     return conflicts

@@ -16,14 +16,10 @@ from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.draining import ClusterDrainer
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import ClusterClosed
-from cluster_reconciler.actors.runtime.input_conflicts import (
-    ChangedByService,
-    InputConflict,
-    find_input_conflicts,
-)
+from cluster_reconciler.actors.runtime.input_conflicts import find_input_conflicts
 from cluster_reconciler.actors.runtime.orders import expects_jobs, raise_if_budget_spent
 from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
-from cluster_reconciler.actors.system.text import printable, short_name_list
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.state import TrackRecord, life_of
@@ -185,7 +181,7 @@ class ClusterInternals:
 
     def input_conflicts(
         self, renewals: Mapping[LogicalNodeId, Collection[str]]
-    ) -> dict[LogicalNodeId, InputConflict]:
+    ) -> dict[LogicalNodeId, str]:
         """Return the nodes whose machines cannot get the inputs that `renewals` names for them.
 
         This asks all machines at once, and may block for `CONFLICTS_TIMEOUT_S`.
@@ -201,11 +197,7 @@ class ClusterInternals:
             name: files for name, files in renewals.items() if files and name not in replaced
         }
         conflicts = self.input_conflicts(staying) if staying else {}
-        for name, conflict in sorted(conflicts.items())[:1]:
-            if isinstance(conflict, ChangedByService):
-                cause = f"{name} has itself changed {short_name_list(conflict.paths)} in its inputs"
-            else:
-                cause = f"provider {conflict.provider} sends inputs only to a new machine"
+        for name, cause in sorted(conflicts.items())[:1]:
             raise ShapeError(
                 f"nothing was changed, because {printable(cause)}; `restart --new-machine "
                 f"{group_of(name)}` sends the new inputs, and the nodes lose their files, except "

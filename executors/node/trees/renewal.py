@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.listing import FileSource
 
 RENEWAL_FILE = "inputs.renewal"
+UNRECORDED = "."
+"""The only conflict of a machine that has no record of its inputs, like a container of 0.11.0."""
 _RENEWED = "renewed"
 """The kind of tree in which the changed files are delivered."""
 _NAMED_MAX = 3
@@ -95,7 +97,7 @@ class FoundFile(NamedTuple):
     mtime_ns: int
     hard_links: int
     is_newer: bool
-    """Whether its ctime is after the last delivery, or the time of that delivery is unknown."""
+    """Whether its ctime is after the last delivery."""
 
 
 class DeliveredInputs(NamedTuple):
@@ -103,7 +105,6 @@ class DeliveredInputs(NamedTuple):
 
     paths: Collection[str]
     entries: Iterable[Entry]
-    """The entries of those `paths` that have a record.  An earlier release has kept fewer."""
     links: Mapping[str, str]
     """See `setup_links.py`."""
     renewal: Mapping[str, Any]
@@ -129,6 +130,7 @@ class RenewalPlan:
         self._old = {entry.path: entry for entry in without_hard_links([*delivered.entries])}
         self._unfinished = set(delivered.renewal.get("touched", ()))
         ours = {*delivered.paths, *self._unfinished}
+        self._is_unrecorded = not self._old and ours != self._unfinished
         self.found = survey({path.partition("/")[0] for path in (*ours, *new)})
         noted = set(delivered.renewal.get("altered", ()))
         self._altered = {path for path in ours if path in noted or self._looks_altered(path)}
@@ -158,15 +160,14 @@ class RenewalPlan:
 
     def _looks_altered(self, path: str) -> bool:
         """Return whether the node has changed or removed the delivered `path`."""
-        if (found := self.found.get(path)) is None:
+        found, old = self.found.get(path), self._old.get(path)
+        if found is None or old is None:
             return True
         # No command has run since an unfinished renewal began, so only that renewal can have
         # changed a ctime, as by removing a hard link.
         is_newer = found.is_newer and not self._delivered.renewal.get("names")
         if stat.S_ISLNK(found.mode) and path in self._delivered.links:
             return False
-        if (old := self._old.get(path)) is None:
-            return is_newer and not stat.S_ISDIR(found.mode)
         if stat.S_IFMT(old.mode) != stat.S_IFMT(found.mode):
             return True
         if not stat.S_ISREG(old.mode):
@@ -194,6 +195,8 @@ class RenewalPlan:
 
     def conflicts(self) -> list[str]:
         """Return the node's own files that the renewal would replace, remove or write through."""
+        if self._is_unrecorded:
+            return [UNRECORDED]
         files = {entry.path for entry in self.written if not stat.S_ISDIR(entry.mode)}
         at_risk = {above for path in self.touched for above in path_and_parents(path)}
         if replaced := {path for path in files if self.is_folder(path)}:
@@ -214,6 +217,8 @@ class RenewalPlan:
 
     def raise_for_conflicts(self) -> None:
         """Raise OSError if the renewal would destroy something that the node has written."""
+        if self._is_unrecorded:
+            raise OSError("the machine has no record of its inputs; use `restart --new-machine`")
         if paths := self.conflicts():
             more = f" and {len(paths) - _NAMED_MAX} more" if len(paths) > _NAMED_MAX else ""
             raise OSError(
@@ -286,7 +291,7 @@ def plan_renewal(
             # A running service may remove a file, and may have folders that we cannot read.
             with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 info = os.lstat(f"{work}/{path}")
-                is_newer = not since or (info.st_ctime_ns > since and not is_shared)
+                is_newer = info.st_ctime_ns > since and not is_shared
                 found[path] = FoundFile(
                     info.st_mode, info.st_size, info.st_mtime_ns, info.st_nlink, is_newer
                 )

@@ -706,13 +706,17 @@ def test_a_provider_that_cannot_renew_inputs_differs_from_changed_files(rig, met
     [(name, node)] = view.nodes().items()
     kind = node.record.desired.provider
     able = SimpleNamespace(kind=kind, input_conflicts=lambda *_: ["data/model"])
+    unrecorded = SimpleNamespace(kind=kind, input_conflicts=lambda *_: ["."])
 
     def conflicts(provider):
         return input_conflicts.find_input_conflicts(view, [provider], {name: ["data"]})
 
     # then
-    assert conflicts(able) == {name: input_conflicts.ChangedByService(("data/model",))}
-    assert conflicts(SimpleNamespace(kind=kind)) == {name: input_conflicts.CannotRenew(kind)}
+    assert conflicts(able) == {name: f"{name} has itself changed data/model in its inputs"}
+    assert conflicts(unrecorded) == {name: f"the machine of {name} has no record of its inputs"}
+    assert conflicts(SimpleNamespace(kind=kind)) == {
+        name: f"provider {kind} sends inputs only to a new machine"
+    }
 
 
 @pytest.mark.parametrize("fault", FAULTS)

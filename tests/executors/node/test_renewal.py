@@ -65,7 +65,7 @@ def test_without_a_record_of_the_entries_nothing_is_replaced(node):
     (node.folder / "inputs.entries").unlink()
     node.write(a="22", b="22", c="22", d="22")
 
-    with pytest.raises(OSError, match="has changed data/a, data/b, data/c on its machine"):
+    with pytest.raises(OSError, match="no record of its inputs; use `restart --new-machine`"):
         node.renew()
 
     assert node.files() == {"a": "1", "b": "1", "c": "1"}

@@ -396,7 +396,13 @@ def test_a_machine_of_0_11_0_is_renewed_or_refused_by_its_records(service, top, 
     (service.project / folder / "gone").unlink()
     service.write(below(folder, edited="22"))
 
-    # then
+    # then a container, which has no record of its inputs, keeps them all
+    if kind[0] == "DockerProvider":
+        assert service.conflicts(name) == ["."]
+        assert "use `restart --new-machine`" in service.start(":", name).reason
+        kept = below(folder, edited="1", gone="1", theirs="own", empty="")
+        assert service.run(":") == kept
+        return
     assert service.run(":", name) == below(folder, edited="22", theirs="own", empty="")
     service.write(below(folder, theirs="22"))
     assert service.conflicts(name) == [f"{folder}/theirs"]

@@ -3,13 +3,12 @@
 import json
 import os
 import shlex
-import stat
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
 from cluster_reconciler.executors.node.spare_inputs import ORIGINALS_FILE
 from cluster_reconciler.executors.node.trees.delivery import LINKS_FILE, path_and_parents
-from cluster_reconciler.executors.node.trees.listing import Entry, listing_digest
 from cluster_reconciler.executors.node.trees.renewal import (
     RENEWAL_FILE,
     DeliveredInputs,
@@ -25,7 +24,7 @@ from cluster_reconciler.executors.providers.docker.scripts.node import KEPT
 
 ENTRIES_FILE = "inputs.entries"
 """The entries of a service's delivered inputs.  It is written together with `ORIGINALS_FILE`, whose
-ctime is the time of the delivery.  Releases up to 0.11.0 wrote only the latter.
+ctime is the time of the delivery.
 """
 _RESTORE_LINK_SCRIPT = """cr_link() {
   [ ! -f "$1" ] || [ ! -e "${1%/*}/$2" ] || [ "$1" -ef "${1%/*}/$2" ] || ln -sf -- "$2" "$1"
@@ -51,21 +50,13 @@ def plan_container_renewal(disk: ContainerDisk, files: RenewedFiles, upload: Jso
     """Plan a renewal.  `upload` is the record of the inputs' upload.  Raises ProviderError."""
     mounts, listed = {*disk.mounts_in_folder()}, upload.get("paths", ())
     entries = [e for e in files.tree.entries if mounts.isdisjoint(path_and_parents(e.path))]
-    # For a container of 0.11.0, the record of the upload identifies the folders, and the files
-    # that the user has not changed.
-    digests = {*upload.get("files", ())}
-    known = [Entry(path[:-1], stat.S_IFDIR | 0o755) for path in listed if path.endswith("/")]
     paths = {path.removesuffix("/") for path in listed}
-    known += (e for e in entries if e.path in paths and listing_digest([e])[:16] in digests)
     recorded = recorded_entries(_read(disk, ENTRIES_FILE))
     script = os.fsdecode(_read(disk, LINKS_FILE)).removeprefix(_RESTORE_LINK_SCRIPT)
     words = shlex.split(script)
     links = {path[2:]: text for path, text in zip(words[1::3], words[2::3], strict=False)}
-    delivered = DeliveredInputs(paths, [*known, *recorded], links, read_renewal_record(disk))
-    sized = {entry.path for entry in recorded}
-    return RenewalPlan(
-        files.scope, entries, files.links, delivered, lambda tops: _survey(disk, tops, sized)
-    )
+    delivered = DeliveredInputs(paths, recorded, links, read_renewal_record(disk))
+    return RenewalPlan(files.scope, entries, files.links, delivered, partial(_survey, disk))
 
 
 def _read(disk: ContainerDisk, name: str) -> bytes:
@@ -73,8 +64,8 @@ def _read(disk: ContainerDisk, name: str) -> bytes:
     return note.data if note else b""
 
 
-def _survey(disk: ContainerDisk, tops: set[str], recorded: set[str]) -> dict[str, FoundFile]:
-    """List all that is at or below `tops`.  The paths in `recorded` have a known size and mtime."""
+def _survey(disk: ContainerDisk, tops: set[str]) -> dict[str, FoundFile]:
+    """List all that is at or below `tops`."""
     lines = ["export TZ=UTC", "{ command -v find && command -v stat; } >/dev/null && printf ok"]
     lines += [f"{_STAT} {KEPT}/{ORIGINALS_FILE}"]
     lines += (f"find {shlex.quote(f'./{top}')} -exec {_STAT} {{}} +" for top in tops)
@@ -83,17 +74,13 @@ def _survey(disk: ContainerDisk, tops: set[str], recorded: set[str]) -> dict[str
     if not printed.startswith(b"ok"):
         cause = "the image has no `find` or `stat`, so the service's changes cannot be known"
         raise ProviderError(cause, advice="use `restart --new-machine`")
-    found, delivered_at, delivered_second = {}, "", 0
+    found, delivered_at = {}, ""
     for line in os.fsdecode(printed[2:]).split(_END)[:-1]:
         ctime, mode, size, second, hard_links, name = line.split("|", 5)
         if not name.startswith("./"):
-            delivered_at, delivered_second = ctime, int(second)
+            delivered_at = ctime
             continue
-        # Some versions of `stat` print whole seconds only.  Without a recorded mtime, a write in
-        # the second of the delivery then cannot be ruled out.
-        is_doubtful = name[2:] not in recorded and int(second) >= delivered_second
-        is_newer = ctime > delivered_at or is_doubtful
         found[name[2:]] = FoundFile(
-            int(mode, 16), int(size), int(second) * 10**9, int(hard_links), is_newer
+            int(mode, 16), int(size), int(second) * 10**9, int(hard_links), ctime > delivered_at
         )
     return found
