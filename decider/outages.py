@@ -14,7 +14,6 @@ from cluster_reconciler.decider.changes import (
     has_crashed_early,
     is_unavailable,
     must_node_restart,
-    ready_long_enough_at,
 )
 from cluster_reconciler.decider.fallbacks import FallbackRules
 from cluster_reconciler.decider.notices import HealthyNodesLeave, OutageNotice, UnprovenUpdateGoesOn
@@ -24,7 +23,7 @@ from cluster_reconciler.decider.state import (
     Availability,
     ClusterState,
     ManagedNode,
-    healthy_until,
+    is_early_failure,
     is_fallback_down,
     life_of,
     lifecycle_of,
@@ -83,8 +82,9 @@ def _is_unstable(
     node: ManagedNode, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> bool:
     """Return whether the ready node has crashed early, and has not run stably since."""
-    end = ready_long_enough_at(node, node.trial_time, state, desired, healthy_until(node, now))
-    return end is not None and has_crashed_early(node)
+    if not has_crashed_early(node) or must_node_restart(node, state, desired):
+        return False
+    return is_early_failure(node, now, node.trial_time or timedelta(0))
 
 
 def unaffordable_price(

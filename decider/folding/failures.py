@@ -17,7 +17,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     ProgressDeadline,
     ProgressWait,
-    healthy_until,
+    is_early_failure,
     is_live,
     lifecycle_of,
     without_session,
@@ -179,7 +179,7 @@ def failures_in_a_row(node: ManagedNode, now: datetime, retry: RetryPolicy) -> i
     `retry.stable_after`.  Otherwise a command that always crashes soon after starting would never
     back off.
     """
-    if node.ready_at and healthy_until(node, now) < later(node.ready_at, retry.stable_after):
+    if node.ready_at and is_early_failure(node, now, retry.stable_after):
         return node.failures_before_ready
     return node.retry.consecutive_failures
 

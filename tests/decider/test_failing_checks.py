@@ -274,6 +274,20 @@ def test_a_replica_that_never_passes_a_second_check_backs_off_and_keeps_failing(
     assert pauses == [1, 2, 4]
 
 
+def test_a_replica_that_dies_before_the_check_of_its_trial_backs_off_however_long_it_ran(api):
+    world = stable(api())
+    world.change(api("2"))
+    pauses = []
+
+    for _ in range(3):
+        check(world, "g-0", None, due=HOUR)
+        world.run(2 * MINUTE)
+        fail(world, "g-0")
+        pauses.append(world.run_until(lambda: "g-0" in world.ready, MINUTE))
+
+    assert pauses == [1, 2, 4]
+
+
 @pytest.mark.parametrize("fails_after", [0, 5 * MINUTE])
 def test_the_next_node_moves_back_only_once_the_check_of_the_last_one_passes(fails_after):
     group = workers(2, "lab", entry("spot", 2, stay=HOUR))

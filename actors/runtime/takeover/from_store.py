@@ -160,7 +160,7 @@ def take_over_from_store(
         _announce_takeover(providers, announced)
 
         unasked = _standby_providers_to_skip(standby, announced, file)
-        with taking_first_snapshots(store.path, shape, stored) as code:
+        with taking_first_snapshots(store.path, providers, shape, stored) as code:
             listings = _list_machines_by_provider(
                 providers, shape, contact, announced, unasked, are_needed=not file.has_attempts
             )
