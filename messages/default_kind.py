@@ -52,6 +52,11 @@ def addressed_among(groups: Groups) -> set[str]:
     return {group_of(node) for env in envs for _, node in address_references_in(env)}
 
 
+def is_unedited(stored: Groups, groups: Groups) -> bool:
+    """Return whether `groups` equal the `stored` ones, which may lack today's defaults."""
+    return stored in (groups, tuple(group.without_new_defaults() for group in groups))
+
+
 def unedited_services(groups: Groups, earlier: Iterable[RunNodeGroupSpec]) -> frozenset[str]:
     """Return the groups that are services in `earlier`, and differ at most in kind and count."""
     services = {group.group_id: group for group in earlier if not group.boot.is_job}
@@ -59,8 +64,7 @@ def unedited_services(groups: Groups, earlier: Iterable[RunNodeGroupSpec]) -> fr
         group.group_id
         for group in groups
         if (was := services.get(group.group_id))
-        and replace(_as_service(group), count=was.count, run_id=was.run_id)
-        == was.with_default_pace()
+        and is_unedited((was,), (replace(_as_service(group), count=was.count, run_id=was.run_id),))
     )
 
 
@@ -70,7 +74,7 @@ def with_services(groups: Groups, names: Container[str]) -> Groups:
 
 
 def _as_service(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    return _with_restart(group.with_listed_outputs(), "always").with_default_pace()
+    return _with_restart(group.without_new_defaults(), "always").with_default_pace()
 
 
 def _with_restart(group: RunNodeGroupSpec, restart: RestartPolicy) -> RunNodeGroupSpec:

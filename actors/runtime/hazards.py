@@ -111,8 +111,7 @@ def _comparable(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
         boot, shape = replace(alone.boot, lifecycle=job), replace(alone.shape, options=options)
         return replace(alone, boot=boot, shape=shape)
 
-    group = group.with_listed_outputs().changed_on_each_provider(as_in_old_stores)
-    group = group.with_default_pace()
+    group = group.without_new_defaults().changed_on_each_provider(as_in_old_stores)
     return replace(
         group, count=0, run_id=RunId(0), matrix=() if group.open_matrix else group.matrix
     )

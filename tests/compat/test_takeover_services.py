@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.compat.runs import Place, until
+from tests.kits.releases import released_build
 
 pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
@@ -55,3 +56,44 @@ def test_a_takeover_restarts_no_replica_and_the_next_update_rolls(tmp_path, keys
 
         # then it reaches only one replica
         assert {*place.lines("started")[3:]} == {"w-0 new"}
+
+
+PROGRAM = """
+import os, time
+from datetime import timedelta
+from pathlib import Path
+from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider
+from cluster_reconciler.messages import BootSpec, RunNodeGroupSpec
+
+command = "echo $CLUSTER_RECONCILER_NODE >>@PLACE@/started; exec sleep 300"
+boot = BootSpec(start_swactor_command=command)
+shape = ClusterShape(7, 1, [@GROUP@])
+providers = [ProcessProvider(unattended=timedelta(hours=1))]
+is_first = not os.path.exists("store.json")
+cluster = Cluster.start(shape, providers=providers, store=Path("store.json"))
+cluster.wait_converged(100)
+cluster.update_desired(shape)
+if is_first:
+    while not any('"ready":true' in f.read_text() for f in Path().glob("store.json*") if f.is_file()):
+        time.sleep(0.1)
+    os._exit(0)
+print(cluster.shape.generation, cluster.shape.groups[0].rolls_by_default)
+cluster.drain()
+"""
+
+
+@pytest.mark.parametrize(
+    ("group", "rolls"),
+    [
+        ('RunNodeGroupSpec(7, "w", "w", 1, "process", boot=boot)', False),
+        ('Group("w", command=command, restart="always")', True),
+    ],
+    ids=["hand-built", "Group"],
+)
+def test_a_program_takes_over_at_its_generation_with_its_own_default(tmp_path, group, rolls):
+    with Place(tmp_path / "project") as place:
+        place.write("main.py", PROGRAM.replace("@GROUP@", group))
+        place.python("main.py", build=released_build("9686af60d"))
+
+        assert place.python("main.py").split() == ["1", str(rolls)]
+        assert place.lines("started") == ["w-0"]

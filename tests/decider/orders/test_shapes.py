@@ -55,6 +55,14 @@ def test_a_shape_that_cannot_follow_the_present_one_is_refused(wanted, error, sa
         offer(wanted)
 
 
+def test_a_changed_default_pace_needs_a_new_generation():
+    present = shape(group(), generation=2)
+    rolling = shape(replace(group(), rolls_by_default=True), generation=2)
+
+    with pytest.raises(ContentChanged):
+        shapes.propose_shape(empty(present), rolling, {"memory"}, {})
+
+
 def test_a_cluster_that_shuts_down_refuses_any_shape():
     with pytest.raises(ShapeRefused, match="the cluster is stopping"):
         offer(shape(generation=3), is_draining=True)
