@@ -116,9 +116,8 @@ def outage_notices(
     state: ClusterState, old: ExpandedShape, new: ExpandedShape, now: datetime
 ) -> Iterator[OutageNotice]:
     """Yield a notice for each service that the switch from `old` to `new` puts at risk."""
-    for group in new.shape.groups:
-        name = group.group_id
-        if not group.boot.is_job and (notice := _outage_notice(name, state, old, new, now)):
+    for group in new.shape.service_groups():
+        if notice := _outage_notice(group.group_id, state, old, new, now):
             yield notice
 
 

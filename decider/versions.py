@@ -54,20 +54,6 @@ def with_scanned_inputs(shape: ClusterShape, order: OrderNodes) -> ClusterShape:
     return replace(shape, versions=versions)
 
 
-def nodes_with_restored_inputs(
-    nodes: Mapping[LogicalNodeId, ManagedNode], desired: ExpandedShape, order: OrderNodes
-) -> tuple[LogicalNodeId, ...]:
-    """Return the nodes that already have the inputs to which `order` returns.  See `order.kept`."""
-    named = {*order.names} if order.new_machine else set()
-    return tuple(
-        name
-        for name, node in nodes.items()
-        if (new := order.versions.get(group := node.record.group_id)) and not {name, group} & named
-        if new.changed_inputs(desired.shape.version_of(group))
-        if not new.changed_inputs(node.version)
-    )
-
-
 def is_served_by_others(node: ManagedNode, nodes: Mapping[LogicalNodeId, ManagedNode]) -> bool:
     """Return whether another replica serves, so that this one can wait for the applied inputs.
 

@@ -110,8 +110,6 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The number of the life whose metrics caused the pruning."""
     new_machine: bool = False
     """Whether a "restart" of services also replaces their machines."""
-    kept: tuple[LogicalNodeId, ...] = ()
-    """The nodes whose pending replacement a "restart" cancels, unless they have old code."""
     versions: Versions = {}
     """The new version of each service whose version changes with this request."""
     outdated_setups: OutdatedSetups = ()

@@ -15,7 +15,7 @@ def lasting_services(shape: ClusterShape, skipped: Container[str] = ()) -> set[N
     A service comes after the jobs in its `after`, and after whatever precedes those jobs or the
     services whose addresses it needs.  It is left out if it depends on a `skipped` service.
     """
-    services = [g for g in shape.groups if g.count and not g.boot.is_job]
+    services = [g for g in shape.service_groups() if g.count]
     if not any(service.after for service in services):
         return set()
     jobs = {job.group_id for job in shape.job_groups() if job.count or job.open_matrix}

@@ -1,6 +1,6 @@
 """Exposes the internals of a running cluster that the rest of the package needs."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
@@ -16,10 +16,8 @@ from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.draining import ClusterDrainer
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import ClusterClosed
-from cluster_reconciler.actors.runtime.input_conflicts import find_input_conflicts
 from cluster_reconciler.actors.runtime.orders import expects_jobs, raise_if_budget_spent
 from cluster_reconciler.actors.runtime.snapshots import CodeOrImageChange
-from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.state import TrackRecord, life_of
@@ -30,11 +28,8 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     OrderNodes,
     ProviderKind,
-    ShapeError,
 )
-from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import Spend
-from cluster_reconciler.messages.service_version import Versions
 
 
 class ClusterHooks(Struct, frozen=True):
@@ -178,31 +173,6 @@ class ClusterInternals:
     def node(self, name: str) -> ManagedNode | None:
         """Return the node's last observed state, or None if there is no such node."""
         return self.view.node(LogicalNodeId(name))
-
-    def input_conflicts(
-        self, renewals: Mapping[LogicalNodeId, Collection[str]]
-    ) -> dict[LogicalNodeId, str]:
-        """Return the nodes whose machines cannot get the inputs that `renewals` names for them.
-
-        This asks all machines at once, and may block for `CONFLICTS_TIMEOUT_S`.
-        """
-        return find_input_conflicts(self.view, self.providers, renewals)
-
-    def refuse_input_conflicts(
-        self, versions: Versions, shape: ClusterShape, replaced: Collection[str] = ()
-    ) -> None:
-        """Raise ShapeError unless the machines that stay can get the inputs of `versions`."""
-        renewals = self.versions.renewals(versions, shape)
-        staying = {
-            name: files for name, files in renewals.items() if files and name not in replaced
-        }
-        conflicts = self.input_conflicts(staying) if staying else {}
-        for name, cause in sorted(conflicts.items())[:1]:
-            raise ShapeError(
-                f"nothing was changed, because {printable(cause)}; `restart --new-machine "
-                f"{group_of(name)}` sends the new inputs, and the nodes lose their files, except "
-                "for `outputs`"
-            )
 
     def providers_that_avoid(self, host: str) -> list[str]:
         """Return the names of the providers that are keeping a group off `host`, because the

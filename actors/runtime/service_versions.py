@@ -9,7 +9,7 @@ version later, and the files' change times then show whether a machine has got o
 same holds after a takeover from a release that stored no versions.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from math import inf
@@ -19,14 +19,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
+from cluster_reconciler.actors.runtime.input_conflicts import find_input_conflicts
 from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.lives.step_results import results_to_take
+from cluster_reconciler.decider.orders.nodes import nodes_to_replace
 from cluster_reconciler.decider.plan import expand_shape
-from cluster_reconciler.decider.state import is_asked_to_move, life_of
+from cluster_reconciler.decider.state import is_asked_to_move, life_of, lifecycle_of
 from cluster_reconciler.decider.steps import holds_nothing
 from cluster_reconciler.decider.versions import has_old_version, is_served_by_others
 from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.made_from import WAIT_S, Fingerprinter, sources_of
+from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.executors.provider import Provider, Wait
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_references import plain_variables
@@ -40,6 +44,8 @@ from cluster_reconciler.executors.support.background import NO_LIMIT, Background
 from cluster_reconciler.executors.support.text import is_utf8
 from cluster_reconciler.messages import (
     ClusterShape,
+    Disposition,
+    EffectError,
     LogicalNodeId,
     NodeAttemptId,
     NodeGroupId,
@@ -49,15 +55,12 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.codes import WaitKind
-from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.service_version import ServiceVersion, Versions
 from cluster_reconciler.messages.spec_changes import (
     SpecChange,
     classify_spec_change,
     groups_needing_restart,
 )
-
-Names = tuple[str, ...]
 
 OLDER_FILES = "older"
 """Stands for the fingerprint of files that were changed before they were first read."""
@@ -76,13 +79,17 @@ class PresentInputs(Struct, frozen=True):
     unreadable: tuple[str, ...] = ()
 
 
+def linking_providers(providers: Iterable[Provider]) -> set[str]:
+    """Return the providers whose nodes read the user's own `inputs`, and so have no copy."""
+    return {*capabilities_by_kind(providers, lambda can: can.links_inputs or None)}
+
+
 class InputReader:
     """Computes the fingerprints of services' inputs.  Files are read only if they have changed."""
 
     def __init__(self, fingerprinter: Fingerprinter, providers: Iterable[Provider]) -> None:
         self._fingerprinter = fingerprinter
-        self.linking = {*capabilities_by_kind(providers, lambda can: can.links_inputs or None)}
-        """The providers whose nodes read the user's own files, and so have no copy."""
+        self.linking = linking_providers(providers)
 
     def copied_inputs(self, group: RunNodeGroupSpec) -> dict[str, InputFiles]:
         """Return the inputs that are copied to a service's machines.  Other groups get {}."""
@@ -110,11 +117,12 @@ def with_first_versions(
 ) -> ClusterShape:
     """Return the shape with the versions that a new reconciler begins with.
 
-    The versions of the `stored` shape stay, except in groups that an edit restarts anyway.
+    The versions of the `stored` shape stay, except that a group that an edit restarts anyway takes
+    the present inputs and values.  No machine can be asked for conflicts yet, so each start checks.
     """
     edited = groups_needing_restart(stored, shape) if stored else set()
     versions = {}
-    for group in _services_of(shape):
+    for group in shape.service_groups():
         applied = stored.version_of(group.group_id) if stored else ServiceVersion()
         own = _values_for(group, environment())
         if group.group_id not in edited:
@@ -138,17 +146,18 @@ class ServiceVersions:
     def __init__(
         self,
         reader: InputReader,
+        providers: Sequence[Provider],
         view: DriverView,
         tell: Callable[[OrderNodes], None],
         to_wall_time: Callable[[datetime], datetime],
         background: BackgroundRunner,
     ) -> None:
         self._reader, self._view, self._tell = reader, view, tell
-        self._to_wall_time = to_wall_time
-        self._new_machines: dict[LogicalNodeId, NodeAttemptId] = {}
-        """The attempts that have requested a machine, and have not sent their inputs to it yet."""
-        self._superseded: dict[tuple[NodeGroupId, str], str] = {}
-        """This process's value of each variable for which a group has since got another value."""
+        self._providers, self._to_wall_time = providers, to_wall_time
+        self._new_machines: dict[LogicalNodeId, tuple[NodeAttemptId, bool]] = {}
+        """The attempts that have requested a machine, and have not sent their inputs to it yet.
+        The flag says whether that was part of the group's start, as at the first `up`.
+        """
         self._late_scans = WorkQueue[NodeGroupId](
             background,
             "the reading of services' inputs",
@@ -164,93 +173,94 @@ class ServiceVersions:
 
     # -- requests ---------------------------------------------------------------------------------
 
-    def own_values(self, group: RunNodeGroupSpec) -> dict[str, str]:
-        """Return this process's `plain-env:` values, except those that `apply` has replaced."""
-        own = _values_for(group, environment()).items()
-        return {n: value for n, value in own if self._superseded.get((group.group_id, n)) != value}
-
-    def note_applied_values(self) -> None:
-        """Keep this process's variables from undoing the values that `apply` has just brought."""
-        shape = self._view.desired.shape
-        for group in _services_of(shape):
-            applied = shape.version_of(group.group_id).variables
-            for name, value in self.own_values(group).items():
-                if applied.get(name, value) != value:
-                    self._superseded[group.group_id, name] = value
-
-    def present_versions(
+    def new_versions(
         self,
         shape: ClusterShape,
-        renewed: Collection[str] = (),
+        *,
+        applies: bool = False,
         values: Mapping[str, str] | None = None,
+        restart: OrderNodes | None = None,
     ) -> Versions:
-        """Return the versions that change if `shape` is applied, by group.
+        """Return, by group, the versions that change with a request that leads to `shape`.
 
-        The `renewed` groups take the present inputs and variables, and so do those that are new or
-        that `shape` restarts anyway.  `values` are the caller's variables, by default this
-        process's.  A variable that the caller lacks keeps its value.
+        A service takes the whole present version if the request `applies` it, or if `shape` adds
+        or restarts the service anyway.  A `restart` takes the present inputs only where it gives
+        nodes new machines, and with `new_machine` also the newer results.
 
-        Raises ShapeError if an input of a `renewed` group cannot be read.
+        `values` are the caller's variables, by default this process's.  A variable that the caller
+        lacks keeps its value.  Raises ShapeError if a node could not get its new version.
         """
-        running = self._view.desired.shape
-        if not (running.versions or any(map(self._has_version, _services_of(shape)))):
+        desired = self._view.desired
+        running = desired.shape
+        if not (running.versions or any(map(self._has_version, shape.service_groups()))):
             return {}
         shape = shape.canonical()
-        old_groups = {group.group_id: group for group in running.groups}
-        new = shape.group_ids() - {group.group_id for group in _services_of(running)}
-        taken = {*renewed, *new, *groups_needing_restart(running, shape)}
+        old_groups = {group.group_id: group for group in running.service_groups()}
+        whole = shape.group_ids() - old_groups.keys() | groups_needing_restart(running, shape)
+        leaving = self._nodes_leaving_machines(restart) if restart else set()
+        asked = shape.group_ids() if applies else {*map(group_of, leaving)}
+        taken = [group for group in shape.service_groups() if group.group_id in asked | whole]
+        results = {}
+        if taken and (restart is None or restart.new_machine):
+            results = results_to_take(self._view.state(), desired, shape, self._view.now)
+        own = environment()
+        given = {} if restart else own if values is None else values
         versions = {}
-        for group in (group for group in _services_of(shape) if group.group_id in taken):
-            name = group.group_id
-            applied, own = running.version_of(name), self.own_values(group)
-            given = own if values is None else values
-            variables = _values_for(group, {**environment(), **applied.variables, **given})
-            inputs = {}
-            if name not in new:
+        for group in taken:
+            name, inputs = group.group_id, {}
+            applied = running.version_of(name)
+            if name in old_groups:
                 if self._has_unknown_inputs(old_groups[name]):
                     applied = self._scan(old_groups[name], READ_TIMEOUT_S)[0]
                 present = self._reader.read(group, READ_TIMEOUT_S)
-                if name in renewed:
+                if name in asked:
                     self._refuse_unread_inputs(group, present)
                 known = applied.inputs | present.fingerprints
                 inputs = {n: known[n] for n in self._reader.copied_inputs(group) if n in known}
-            if (version := replace(applied, variables=variables, inputs=inputs)) != applied:
+            variables = _values_for(group, {**own, **applied.variables, **given})
+            version = ServiceVersion(variables, inputs, results.get(name, applied.results))
+            if version != applied:
                 versions[name] = version
+        if versions:
+            self._refuse_conflicts(versions, shape, leaving)
         return versions
 
     def _has_version(self, group: RunNodeGroupSpec) -> bool:
         passes_on = any(plain_variables(alone.boot.env) for alone in group.on_each_provider())
         return passes_on or bool(self._reader.copied_inputs(group))
 
-    def versions_for_restart(self, order: OrderNodes) -> Versions:
-        """Return `order.versions`, with the present inputs of the groups that get new machines.
+    def _nodes_leaving_machines(self, restart: OrderNodes) -> set[LogicalNodeId]:
+        """Return the nodes to which the request gives new machines.  Raises ShapeError."""
+        if restart.new_machine:
+            return nodes_to_replace(restart.names, self._view.desired)
+        named = {*restart.names}
+        return {
+            name
+            for name, node in self._view.nodes().items()
+            if name in named or node.record.group_id in named
+            if name in restart.unfit or lifecycle_of(node).restart_on == "new-machine"
+        }
 
-        Raises ShapeError if one of these inputs cannot be read.
-        """
-        shape, named = self._view.desired.shape, {*order.names, *map(group_of, order.names)}
-        moving = [
-            group.group_id
-            for group in shape.groups
-            if group.group_id in named and self._reader.copied_inputs(group)
-            if order.new_machine or lifecycle_of(group).restart_on == "new-machine"
-        ]
-        versions = dict(order.versions)
-        for name, present in self.present_versions(shape, moving, {}).items() if moving else ():
-            versions[name] = replace(versions.get(name, present), inputs=present.inputs)
-        return versions
-
-    def renewals(self, versions: Versions, shape: ClusterShape) -> dict[LogicalNodeId, Names]:
-        """Return the inputs that `versions` change on each machine that stays under `shape`."""
-        desired, renewals = expand_shape(shape) if versions else self._view.desired, {}
-        for name, node in self._view.nodes().items() if versions else ():
+    def _refuse_conflicts(
+        self, versions: Versions, shape: ClusterShape, leaving: Collection[LogicalNodeId]
+    ) -> None:
+        """Raise ShapeError unless the machines that stay can get the files of `versions`."""
+        desired, renewals = expand_shape(shape), {}
+        for name, node in self._view.nodes().items():
             new, spec = versions.get(node.record.group_id), desired.spec_for(name, node)
-            if not (new and spec and spec.boot.lifecycle) or spec.provider in self._reader.linking:
+            if not (new and spec and spec.boot.lifecycle) or name in leaving:
                 continue
             is_replaced = classify_spec_change(node.record.desired, spec) is SpecChange.NEW_MACHINE
             stays = spec.boot.lifecycle.restart_on == "same-machine" and not is_replaced
             if stays and not is_asked_to_move(node, self._view.desired.shape):
                 renewals[name] = node.version.changed_files(new)
-        return renewals
+        if conflicts := find_input_conflicts(self._view, self._providers, renewals):
+            name, cause = min(conflicts.items())
+            raise ShapeError(
+                f"nothing was changed, because {printable(cause)}; `restart --new-machine "
+                f"{group_of(name)}` sends the new inputs, and the nodes lose their files, except "
+                "for `outputs`"
+            )
 
     def _refuse_unread_inputs(self, group: RunNodeGroupSpec, present: PresentInputs) -> None:
         """Raise ShapeError unless all of the group's inputs were read."""
@@ -266,7 +276,7 @@ class ServiceVersions:
                 "read to see whether it has changed; repeat the command in a moment"
             )
 
-    def changed_inputs(self) -> dict[NodeGroupId, Names]:
+    def changed_inputs(self) -> dict[NodeGroupId, tuple[str, ...]]:
         """Return, by group, the inputs whose files are known to differ from the applied ones."""
         changed = {}
         for group in self._view.desired.shape.groups:
@@ -282,16 +292,13 @@ class ServiceVersions:
         node = self._view.node(name)
         if node is None or (group := self._group_with_copies(node)) is None:
             return None
-        self._new_machines[name] = node.attempt
+        is_served = is_served_by_others(node, self._view.nodes())
+        self._new_machines[name] = node.attempt, not (is_served or node.retry.last_error)
         applied, present = self._scan(group)
         changed = applied.changed_inputs(ServiceVersion(inputs=present.fingerprints))
         lost = [*changed, *applied.inputs.keys() & {*present.unreadable}]
-        if lost and is_served_by_others(node, self._view.nodes()):
-            what = (
-                f"`apply`, because the input {short_name_list(sorted(lost))} has changed since the "
-                "other replicas got it; or restore those files"
-            )
-            return Wait(printable(what), inf, kind=WaitKind.CHANGED_INPUTS)
+        if lost and is_served:
+            return Wait(_need_for_apply(lost), inf, kind=WaitKind.CHANGED_INPUTS)
         if changed:
             self._apply_present_inputs(group, present)
         if changed or applied.inputs.keys() & {*present.unread}:
@@ -299,18 +306,25 @@ class ServiceVersions:
         return None
 
     def check_before_start(self, node: ManagedNode) -> None:
-        """Apply the present inputs if this start sends them, although they have changed meanwhile.
+        """Raise CallFailed if this start would send unapplied inputs while another replica serves.
 
-        It is too late to wait, and otherwise the replicas would run with different files.
+        Otherwise such inputs become the applied ones, so that all replicas have the same files.
         """
-        is_first = self._new_machines.pop(node.record.logical_node_id, None) == node.attempt
+        attempt, starts_group = self._new_machines.pop(node.record.logical_node_id, (None, False))
+        is_first = attempt == node.attempt
         group = self._group_with_copies(node)
-        if group is None or has_old_version(node, self._view.desired):
+        sent = {*(node.version.inputs if is_first else life_of(node).still_to_renew)}
+        if group is None or not sent or has_old_version(node, self._view.desired):
             return
-        if renewed := node.version.inputs.keys() if is_first else life_of(node).still_to_renew:
-            applied, present = self._scan(group)
-            if {*renewed} & {*applied.changed_inputs(ServiceVersion(inputs=present.fingerprints))}:
-                self._apply_present_inputs(group, present)
+        applied, present = self._scan(group)
+        changed = sent & {*applied.changed_inputs(ServiceVersion(inputs=present.fingerprints))}
+        if not changed:
+            return
+        if is_served_by_others(node, self._view.nodes()) and not (is_first and starts_group):
+            # Release a new machine, so that the node waits without one.  A used one has its files.
+            how = Disposition.ATTEMPT_ENDING if is_first else Disposition.DEFINITE
+            raise CallFailed(EffectError(f"its start needs {_need_for_apply(changed)}", how))
+        self._apply_present_inputs(group, present)
 
     def _group_with_copies(self, node: ManagedNode) -> RunNodeGroupSpec | None:
         """Return the node's group, if the node is a service that gets a copy of some inputs."""
@@ -366,8 +380,11 @@ class ServiceVersions:
                 self._scan(group, None)
 
 
-def _services_of(shape: ClusterShape) -> list[RunNodeGroupSpec]:
-    return [group for group in shape.groups if not group.boot.is_job]
+def _need_for_apply(inputs: Collection[str]) -> str:
+    return printable(
+        f"`apply`, because the input {short_name_list(sorted(inputs))} has changed since the "
+        "other replicas got it; or restore those files"
+    )
 
 
 def _values_for(group: RunNodeGroupSpec, values: Mapping[str, str]) -> dict[str, str]:

@@ -58,7 +58,7 @@ class RunEnding:
             return [text] if stayed_up else []
         lines = [] if stayed_up else [f"~ the run will stay up for {_names(lasting)}, until `down`"]
         lasted = self._lasting_services(running) if has_jobs(running) else running.group_ids()
-        if ending := {g.group_id for g in new.groups if not g.boot.is_job} & lasted - lasting:
+        if ending := {g.group_id for g in new.service_groups()} & lasted - lasting:
             lines.append(f"! {_names(ending)} will end with the jobs, unless you add --keep")
         return lines
 
@@ -71,9 +71,7 @@ class RunEnding:
     ) -> None:
         """Stop the services that end with the jobs, or start them again for a job that has work."""
         shape = cluster.internals.shape
-        nodes = {
-            n: g.group_id for g in shape.groups if not g.boot.is_job for n in shape.tasks_of(g)
-        }
+        nodes = {n: g.group_id for g in shape.service_groups() for n in shape.tasks_of(g)}
         lasting = self._lasting_services(shape) if have_jobs_ended and not self.is_kept else set()
         unneeded = {node for node, group in nodes.items() if group not in lasting and lasting}
         ended = nodes.keys() & self.ended_services

@@ -6,14 +6,16 @@ newer ones.
 """
 
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import JobResult
 from cluster_reconciler.decider.lives.groups import GroupCounts
-from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.state import ManagedNode, life_of
+from cluster_reconciler.decider.lives.overtaken import jobs_with_changed_inputs, mark_inputs_changed
+from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
+from cluster_reconciler.decider.state import ClusterState, ManagedNode, life_of
 from cluster_reconciler.messages import (
     ClusterShape,
     Fetched,
@@ -50,8 +52,7 @@ def usable_jobs(
 
 def services_with_steps(shape: ClusterShape) -> list[RunNodeGroupSpec]:
     """Return the services that have an `after`, or still have the results of a former one."""
-    services = (group for group in shape.groups if not group.boot.is_job)
-    return [g for g in services if g.after or shape.version_of(g.group_id).results]
+    return [g for g in shape.service_groups() if g.after or shape.version_of(g.group_id).results]
 
 
 def results_due(
@@ -85,6 +86,28 @@ def newer_results(
             )
             newer[service.group_id] = NewerResults(latest, steps, tuple(stale))
     return newer
+
+
+def progress_under(
+    state: ClusterState, old: ExpandedShape, shape: ClusterShape, now: datetime
+) -> tuple[_Nodes, ExpandedShape, GroupCounts]:
+    """Return the arguments of `newer_results` as they would be if `shape` replaced `old`."""
+    new, nodes = expand_shape(shape, old), dict(state.nodes)
+    # A step between a changed sweep and the service runs again, so its result no longer counts.
+    for job in jobs_with_changed_inputs(nodes, old, new):
+        nodes[job] = replace(nodes[job], life=mark_inputs_changed(nodes[job].life))
+    return nodes, new, GroupCounts.of(replace(state, nodes=nodes), new, now)
+
+
+def results_to_take(
+    state: ClusterState, old: ExpandedShape, shape: ClusterShape, now: datetime
+) -> dict[NodeGroupId, StepResults]:
+    """Return the newer results that the services may take together with `shape`."""
+    shape = shape.with_orders_of(old.shape)
+    if not services_with_steps(shape):
+        return {}
+    newer = newer_results(*progress_under(state, old, shape, now))
+    return {name: one.results for name, one in newer.items() if not one.stale}
 
 
 def with_results(shape: ClusterShape, results: Mapping[NodeGroupId, StepResults]) -> ClusterShape:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import ClusterState, expand_shape, is_converged, reconcile
 from cluster_reconciler.decider.incremental import IncrementalReconciler
-from cluster_reconciler.decider.versions import is_served_by_others, nodes_with_restored_inputs
+from cluster_reconciler.decider.versions import is_served_by_others
 from cluster_reconciler.messages import OrderNodes
 from cluster_reconciler.messages.service_version import ServiceVersion
 from tests.kits.decider.lives_kit import World, service
@@ -68,8 +68,6 @@ def test_an_undone_version_restarts_only_the_node_that_got_it():
     world = world_with(OLD, max_unavailable=1)
     order(world, "update", "g", version=NEW)
     assert versions_of(world) == [NEW, OLD]
-    undo = OrderNodes("update", ("g",), versions={"g": OLD})
-    assert nodes_with_restored_inputs(nodes_of(world), world.wanted, undo) == ("g-1",)
 
     order(world, "update", "g", version=OLD)
 

@@ -183,6 +183,22 @@ def test_apply_is_refused_if_an_input_is_missing_or_the_service_has_changed_it(u
     assert served(user) == ["new fast"] * 2
 
 
+def test_inputs_that_change_during_a_rollout_stall_it_until_they_are_restored(user, api):
+    # given that the first replica changes the user's weights when it loads them
+    model = user.folder / "model.pt"
+    touch = f"[ -e {model}.seen ] || {{ touch {model}.seen; printf half >{model}; }}"
+    Path("cluster.toml").write_text(SHAPE.replace("echo up;", f"{touch}; echo up;"))
+    model.write_text("new")
+
+    user("apply --yes", code=4)
+
+    assert "its start needs `apply`, because the input model.pt has changed" in user("status")
+    assert served(user, "api-0") == ["new fast"]
+    model.write_text("new")
+    until(lambda: user.json("status")["converged"], lambda: user("status"))
+    assert served(user) == ["new fast"] * 2 and read(user, "api-1", "cache") == ""
+
+
 def test_a_program_applies_the_values_of_its_own_process(user, api, monkeypatch):
     monkeypatch.setenv("MODE", "exact")
 

@@ -13,6 +13,7 @@ from cluster_reconciler import connect, up
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.releases import build_of_process, released_build
 from tests.kits.ssh.fixtures import lab  # noqa: F401
+from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.ssh_kit import assert_clean
 from tests.kits.waiting import DEADLINE_S, until
@@ -349,7 +350,62 @@ def test_a_result_is_held_back_until_the_step_that_checks_it_has_run_again(user,
 
     project.retrain("v2", step="check")
     user("restart serve")
-    assert project.starts() == {"serve-0": ["v1", "v2"]}
+    assert project.starts() == {"serve-0": ["v1", "v1"]}
+    user("apply --yes")
+    assert project.starts() == {"serve-0": ["v1", "v1", "v2"]}
+    user("down")
+
+
+@pytest.mark.parametrize("is_remote", [False, pytest.param(True, marks=pytest.mark.server)])
+def test_only_a_new_machine_replaces_a_result_that_the_service_has_changed(
+    user, project, request, is_remote
+):
+    # given a replica that has changed its result, and a newer result
+    serve = project.service(restart_on="same-machine")
+    serve["command"] = serve["command"].replace(SLEEP, f"echo own >outputs/train-0/model; {SLEEP}")
+    project.write(train=project.train | {"provider": "process"}, serve=serve)
+    file = user.folder / "cluster.toml"
+    if is_remote:
+        file.write_text(f"{file.read_text()}\n{request.getfixturevalue('on_a_host')}")
+    user("up -d")
+    user("wait")
+    project.retrain("v2")
+
+    # then `apply` refuses, and `restart` leaves the result alone
+    assert "serve-0 has itself changed outputs/train-0/model" in user("apply --yes", code=2)
+    user("restart serve")
+    assert project.starts() == {"serve-0": ["v1", "own"]}
+
+    user("restart --new-machine serve")
+    assert project.starts() == {"serve-0": ["v1", "own", "v2"]}
+    user("down")
+
+
+@pytest.fixture
+def on_a_host(user, monkeypatch):
+    """The end of a shape file that puts its last group on an SSH host."""
+    monkeypatch.setenv("HOME", str(user.folder))
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    with Lab(user.folder / "lab", QUICK) as hosts:
+        hosts.host()
+        keys = 'hosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
+        yield f'provider = "ssh"\n[providers.ssh]\n{keys}'
+
+
+@pytest.mark.parametrize("before", [[], ["train"]])
+def test_an_edit_of_after_is_planned_as_a_restart_and_refused_without_one(user, project, before):
+    steps = {"train": project.train, "other": project.train}
+    serve = project.service(restart_on="same-machine")
+    project.write(**steps, serve=serve | {"after": before})
+    user("up -d --keep")
+    user("wait")
+    project.write(**steps, serve=serve | {"after": ["train", "other"]})
+
+    assert "the service serve would have to restart" in user("apply --yes --no-restart", code=2)
+
+    shown = user("apply --yes")
+    assert ("that restarts 1 node" if before else "serve restarts with the results of") in shown
+    until(lambda: (project.served / "serve-0").read_text().count("\n") == 2, project.starts)
     user("down")
 
 

@@ -121,8 +121,6 @@ class Restart(_Message, frozen=True):
     """Asks to restart these nodes or groups, a few nodes at a time."""
 
     names: tuple[str, ...]
-    variables: Variables | None = None
-    """The client's environment.  A group gets each new value that the reconciler has too."""
 
 
 class Replace(_Message, frozen=True):
@@ -132,7 +130,6 @@ class Replace(_Message, frozen=True):
     """
 
     names: tuple[str, ...]
-    variables: Variables | None = None
 
 
 class PriceReplace(_Message, frozen=True):

@@ -2,10 +2,9 @@
 `apply` does about that.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.actors.control.client.selection import hint
@@ -81,24 +80,6 @@ def other_plain_values(
                 f"{group} has another value of {short_name_list(names)} than this shell; "
                 f"{hint(folder, 'apply', anywhere=True)} rolls yours out"
             )
-
-
-def shared_new_values(
-    cluster: RunningCluster, names: Collection[str], caller: Variables | None
-) -> Versions:
-    """Return the named groups' versions with each new value that the caller and this process share.
-
-    So a restart of the reconciler and then of a group passes a value on, as it does for a secret.
-    """
-    versions = {}
-    for group in cluster.shape.groups:
-        if caller and group.group_id in names and group.group_id in cluster.shape.versions:
-            applied = cluster.shape.version_of(group.group_id)
-            own = cluster.internals.versions.own_values(group).items()
-            shared = {n: v for n, v in own if n in caller.digests and not caller.differs_from(n, v)}
-            if applied.differs_from(ServiceVersion(shared)):
-                versions[group.group_id] = replace(applied, variables=applied.variables | shared)
-    return versions
 
 
 def _command_to_renew(group: NodeGroupId, folder: RunFolder) -> str:

@@ -1,65 +1,43 @@
-"""Finds the newer results of `after` steps that `apply` rolls out, and describes them."""
+"""Describes the results of `after` steps that services do not have yet."""
 
 from collections.abc import Iterator
 
-from msgspec import Struct
-from msgspec.structs import replace
-
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import printable, short_name_list
-from cluster_reconciler.decider import expand_shape
-from cluster_reconciler.decider.lives.groups import Condition, GroupCounts
-from cluster_reconciler.decider.lives.overtaken import jobs_with_changed_inputs, mark_inputs_changed
+from cluster_reconciler.decider.lives.groups import Condition
 from cluster_reconciler.decider.lives.step_results import (
     NewerResults,
     newer_results,
+    progress_under,
     services_with_steps,
 )
-from cluster_reconciler.messages import ClusterShape, NodeGroupId
-from cluster_reconciler.messages.service_version import StepResults
+from cluster_reconciler.messages import ClusterShape
 
 
-class ResultsPlan(Struct, frozen=True):
-    """What `apply` does about the results that the services have."""
-
-    ready: dict[NodeGroupId, StepResults] = {}
-    """The newer results that become the applied ones, by service."""
-    lines: tuple[str, ...] = ()
-    """The lines of the plan about the services that keep their results for now."""
-
-
-def plan_results(cluster: RunningCluster, shape: ClusterShape) -> ResultsPlan:
-    """Return which results the services get if `shape` is applied."""
+def result_plan_lines(cluster: RunningCluster, shape: ClusterShape) -> Iterator[str]:
+    """Yield the plan's lines about the results that are not part of a new version."""
     if not (services := services_with_steps(shape)):
-        return ResultsPlan()
+        return
     moment = cluster.internals.take_snapshot()
-    new, nodes = expand_shape(shape, moment.desired), dict(moment.state.nodes)
-    # A step between a changed sweep and the service runs again, so its result no longer counts.
-    for job in jobs_with_changed_inputs(nodes, moment.desired, new):
-        nodes[job] = replace(nodes[job], life=mark_inputs_changed(nodes[job].life))
-    groups = GroupCounts.of(replace(moment.state, nodes=nodes), new, moment.now)
+    nodes, new, groups = progress_under(moment.state, moment.desired, shape, moment.now)
     newer = newer_results(nodes, new, groups)
-    ready = {}
-    lines = []
+    before = {group.group_id: group.after for group in moment.desired.shape.groups}
     for service in services:
         name, applied = service.group_id, shape.version_of(service.group_id).results
         steps = groups.unfinished_steps(service.after, new)
+        gains_steps = not applied and before.get(name) == ()
         if name in newer and newer[name].stale:
-            lines.append(f"! {_held_back_text(name, newer[name])}")
-        elif name in newer:
-            ready[name] = newer[name].results
-        elif steps and applied and applied.after != service.after:
-            lines.append(
-                f"~ {name} restarts with the results of {short_name_list(steps)}, once they exist"
-            )
+            yield f"! {_held_back_text(name, newer[name])}"
+        elif gains_steps or (steps and applied and applied.after != service.after):
+            when = ", once they exist" if steps else ""
+            yield f"~ {name} restarts with the results of {short_name_list(service.after)}{when}"
         elif applied and (failed := [s for s in steps if groups.count(s, Condition.FAILED)]):
-            lines.append(f"= {name} keeps its results, because {short_name_list(failed)} failed")
+            yield f"= {name} keeps its results, because {short_name_list(failed)} failed"
         elif applied and steps:
-            lines.append(
+            yield (
                 f"! {name} keeps its results until {short_name_list(steps)} has run again; "
                 "a second `apply` then rolls out the new ones"
             )
-    return ResultsPlan(ready, tuple(map(printable, lines)))
 
 
 def newer_result_lines(cluster: RunningCluster) -> Iterator[str]:

@@ -41,7 +41,7 @@ def test_an_edit_of_min_healthy_time_restarts_nothing_and_ends_the_wait_of_apply
 
 def test_apply_names_variables_with_another_value_and_its_advice_passes_them(user, monkeypatch):
     variables = 'env.M = "plain-env:MODEL"\nenv.T = "env:TOKEN"\nenv.H = "plain-env:HOME"'
-    user.write(count=1, command="echo up $M; exec sleep 300", more=variables)
+    user.write(count=1, command="echo up $M ${#T}; exec sleep 300", more=variables)
     monkeypatch.setenv("MODEL", "small")
     monkeypatch.setenv("TOKEN", "first-secret")
     user("up -d")
@@ -64,6 +64,8 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
     user("restart --reconciler -r job")
     user("restart -r job w")
 
+    assert f"up small {len('second-secret')}" in user("logs w-0")
+    user("apply --yes")
     assert "up large" in user("logs w-0")
     assert "different value" not in user("apply --dry-run")
 

@@ -690,7 +690,8 @@ def test_a_machine_that_cannot_be_asked_has_no_input_conflicts(rig, method, faul
 
     # when
     rig.begin_fault(fault, CASES[method].thread)
-    conflicts = internals.input_conflicts(dict.fromkeys(internals.view.nodes(), ("data",)))
+    renewals = dict.fromkeys(internals.view.nodes(), ("data",))
+    conflicts = input_conflicts.find_input_conflicts(internals.view, internals.providers, renewals)
 
     # then
     assert conflicts == {}

@@ -7,9 +7,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.lives.groups import GroupCounts
-from cluster_reconciler.decider.lives.step_results import newer_results
-from cluster_reconciler.messages import Fetched
-from cluster_reconciler.messages.service_version import UNKNOWN_VERSION
+from cluster_reconciler.decider.lives.step_results import newer_results, results_to_take
+from cluster_reconciler.messages import Fetched, OrderNodes
+from cluster_reconciler.messages.service_version import UNKNOWN_VERSION, ServiceVersion
 from tests.kits.decider.lives_kit import World, grid, job, service
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -51,6 +51,12 @@ class Pipeline(World):
         results = self.cluster._driver.state.nodes[node].version.results
         return [(output.content, output.fetch) for output in results.outputs]
 
+    def to_take(self, *groups):
+        """The results that a request may take if it changes the shape to these groups."""
+        state, desired = self.cluster._driver.state, self.cluster._driver.desired
+        shape = replace(desired.shape, groups=groups or desired.shape.groups)
+        return results_to_take(state, desired, shape, self.now)
+
     def newer(self):
         state, desired = self.cluster._driver.state, self.cluster._driver.desired
         found = newer_results(state.nodes, desired, GroupCounts.of(state, desired, self.now))
@@ -76,24 +82,27 @@ def test_a_further_replica_gets_the_applied_result_whatever_the_second_training_
     assert world.newer() == ({"web": (("train",), ())} if code == 0 else {})
 
 
-def test_a_restart_of_the_whole_service_takes_the_newer_result():
+def test_an_update_brings_the_newer_result():
     world = serving()
     world.repeat()
 
-    world.order("restart", "web")
+    versions = {"web": ServiceVersion(results=world.to_take()["web"])}
+    world.cluster.tell(OrderNodes("update", ("web",), versions=versions))
+    world.settle()
 
     assert world.has() == [("b", "fetch2")]
-    assert not world.newer()
+    assert not world.newer() and not world.to_take(TRAIN)
 
 
-def test_a_restart_of_one_replica_keeps_the_applied_result():
+@pytest.mark.parametrize("name", ["web", "web-0"])
+def test_a_restart_keeps_the_applied_result(name):
     world = serving(replace(WEB, count=2))
     world.repeat()
 
-    world.order("restart", "web-0")
+    world.order("restart", name)
 
     assert len(world.commands("web-0")) == 2
-    assert world.has("web-0") == world.has("web-1") == [("a", "fetch1")]
+    assert world.has("web-0") == [("a", "fetch1")]
 
 
 def test_a_repeat_with_the_same_content_restarts_nothing_and_supplies_later_replicas():
@@ -130,6 +139,7 @@ def test_a_step_between_a_sweep_and_the_service_must_run_again_before_its_result
     world = Pipeline(grid("a", outputs=("score",)), *later)
     world.finish("g-0"), world.finish(), world.repeat()
 
+    assert world.to_take() and not world.to_take(grid("a", "b", outputs=("score",)), *later)
     world.change(grid("a", "b", outputs=("score",)), *later)
     assert not world.newer()
 
@@ -142,7 +152,7 @@ def test_a_result_is_held_back_by_a_step_of_the_service_that_ran_before_it():
     world.finish("check-0")
 
     world.repeat()
-    world.order("restart", "web")
+    assert not world.to_take()
     assert world.newer() == {"web": (("train",), ("check",))}
     assert world.has() == [("a", "fetch1")]
 

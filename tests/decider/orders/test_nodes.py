@@ -13,6 +13,7 @@ from cluster_reconciler.decider.orders.nodes import (
 from cluster_reconciler.decider.revision import UNCHANGED
 from cluster_reconciler.decider.state import is_asked_to_move
 from cluster_reconciler.messages import OrderNodes, ShapeError
+from cluster_reconciler.messages.service_version import ServiceVersion
 from tests.kits.decider.lives_kit import World, grid, job, service
 from tests.kits.decider.situations import empty, revised, situation_of
 
@@ -118,15 +119,17 @@ def test_a_request_for_new_machines_outlasts_a_later_order(later):
 
 
 @pytest.mark.parametrize(("code", "is_replaced"), [("old", False), ("edited", True)])
-def test_a_kept_node_loses_its_pending_replacement_unless_its_code_is_old(code, is_replaced):
-    # given two nodes with the same code, which wait for new machines
+def test_an_undone_version_cancels_a_pending_replacement_unless_the_code_is_old(code, is_replaced):
+    # given two nodes with the same code, which wait for new machines with other inputs
+    good, broken = (ServiceVersion(inputs={"model": word}) for word in ("good", "broken"))
     situation = situation_of(World(service(count=2)))
     nodes = situation.state.nodes
     for name, node in nodes.items():
-        nodes[name] = replace(node, life=replace(node.life, code="old"))
-    asked = situation._replace(desired=apply_node_request(situation, NEW_MACHINES).offer.desired)
+        nodes[name] = replace(node, life=replace(node.life, code="old"), version=good)
+    order = replace(NEW_MACHINES, versions={"g": broken})
+    asked = situation._replace(desired=apply_node_request(situation, order).offer.desired)
 
-    order = OrderNodes("restart", ("g-0",), {"g": code}, new_machine=True, kept=("g-1",))
+    order = OrderNodes("restart", ("g-0",), {"g": code}, new_machine=True, versions={"g": good})
     desired = apply_node_request(asked, order).offer.desired
 
     assert [is_asked_to_move(node, desired.shape) for node in nodes.values()] == [True, is_replaced]

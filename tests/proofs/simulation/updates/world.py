@@ -5,7 +5,6 @@ from functools import partial
 
 from msgspec.structs import astuple, replace
 
-from cluster_reconciler.decider.versions import nodes_with_restored_inputs
 from cluster_reconciler.messages import NEXT_GENERATION, CheckObserved, OrderNodes
 from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.spec_changes import COPY
@@ -182,8 +181,7 @@ class UpdateWorld(LastingWorld):
             order = replace(order, verb="restart", names=names, new_machine=True)
         elif self.life.style is Style.PLAIN:
             order = replace(order, unfit=self._replicas_without(Part.CODE, self.latest.code))
-        kept = nodes_with_restored_inputs(self.cluster.state.nodes, self.wanted, order)
-        self.cluster._ask(replace(order, kept=kept))
+        self.cluster._ask(order)
 
     def _latest_versions(self):
         inputs = {} if self.life.style is Style.PLAIN else {"model": self.latest.inputs.name}
