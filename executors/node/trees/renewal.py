@@ -51,6 +51,7 @@ UNRECORDED = "."
 _RENEWED = "renewed"
 """The kind of tree in which the changed files are delivered."""
 _NAMED_MAX = 3
+_BYTECODE = "__pycache__"
 
 
 class RenewalScope(NamedTuple):
@@ -87,6 +88,11 @@ def _step_of(path: str) -> str:
     """Return STEP for a path in `outputs/STEP-N`, and "" for any other."""
     match = re.match(r"outputs/([^/]+)-\d+(/|$)", path)
     return match[1] if match else ""
+
+
+def _is_bytecode(path: str) -> bool:
+    """Return whether `path` is or lies in a folder in which Python caches its bytecode."""
+    return _BYTECODE in path.split("/")
 
 
 class FoundFile(NamedTuple):
@@ -126,12 +132,13 @@ class RenewalPlan:
         restore.  `survey` lists all that is at or below the given names, and follows no link.
         """
         self._scope, self._delivered = scope, delivered
+        entries = [entry for entry in entries if not _is_bytecode(entry.path)]
         self._new = new = {entry.path: entry for entry in entries}
         self._old = {entry.path: entry for entry in without_hard_links([*delivered.entries])}
         self._unfinished = set(delivered.renewal.get("touched", ()))
         ours = {*delivered.paths, *self._unfinished}
         self._is_unrecorded = not self._old and ours != self._unfinished
-        self.found = survey({path.partition("/")[0] for path in (*ours, *new)})
+        self.found = survey({path.partition("/")[0] for path in (*ours, *new, _BYTECODE)})
         noted = set(delivered.renewal.get("altered", ()))
         self._altered = {path for path in ours if path in noted or self._looks_altered(path)}
         self._altered -= self._unfinished
@@ -147,6 +154,14 @@ class RenewalPlan:
         ]
         """The entries to create.  Only the folders that the machine lacks are among them."""
         self._removed = {path for path in ours - new.keys() if scope.may_remove(path)}
+        # Python would use old bytecode if a renewed module has its former size and date.
+        modules = (path for path in written | self._removed if path.endswith(".py"))
+        caches = {os.path.join(os.path.dirname(path), _BYTECODE) for path in modules}
+        self._removed.update(
+            path
+            for path in filter(_is_bytecode, self.found)
+            if scope.covers(path) or not caches.isdisjoint(path_and_parents(path))
+        )
         self.touched = self._removed.union(entry.path for entry in self.written)
         """The paths to remove or to replace."""
         self.still_altered = self._altered.intersection(self.found) - self.touched
@@ -205,7 +220,7 @@ class RenewalPlan:
 
     def _is_in_the_way(self, path: str, files: set[str]) -> bool:
         """Return whether the machine has something at `path` that is not ours to remove."""
-        if (found := self.found.get(path)) is None:
+        if (found := self.found.get(path)) is None or _is_bytecode(path):
             return False
         if stat.S_ISDIR(found.mode):
             is_in_file = not files.isdisjoint(path_and_parents(os.path.dirname(path)))

@@ -93,3 +93,19 @@ def test_a_file_that_the_service_has_rewritten_is_no_spare_copy_after_a_renewal(
 
     # then
     assert spare_inputs(str(node.folder), str(node.work), str(node.folder)) == {"data/b", "data/c"}
+
+
+def test_the_bytecode_beside_an_input_that_is_one_module_is_removed_when_it_changes(node):
+    node.write(**{"lib.py": "1"})
+    inputs = {"lib.py": str(node.data / "lib.py")}
+    node.life = LifeSpec(2, named_inputs=inputs, renewed=("lib.py",))
+    node.renew()
+    (cache := node.work / "__pycache__").mkdir()
+    (cache / "lib.pyc").touch()
+    node.renew()
+    assert cache.exists()
+
+    node.write(**{"lib.py": "22"})
+    node.renew()
+
+    assert not cache.exists()

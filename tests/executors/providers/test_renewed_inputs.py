@@ -406,3 +406,21 @@ def test_a_machine_of_0_11_0_is_renewed_or_refused_by_its_records(service, top, 
     assert service.run(":", name) == below(folder, edited="22", theirs="own", empty="")
     service.write(below(folder, theirs="22"))
     assert service.conflicts(name) == [f"{folder}/theirs"]
+
+
+@every_kind
+def test_bytecode_is_no_conflict_and_cannot_hide_a_renewed_module(service, top):
+    # given bytecode that the user and the service have both written
+    folder, name = top
+    cached = f"{folder}/__pycache__/lib.pyc"
+    service.write({f"{folder}/lib.py": "1", f"{folder}/old/a.py": "1", cached: "user"})
+    own = f"mkdir {folder}/old/__pycache__; echo own >{folder}/old/__pycache__/a.pyc"
+    service.run(f"echo service >{cached}; {own}")
+
+    # when a module changes, but keeps its size and date, and a package is removed
+    service.write({f"{folder}/lib.py": "2", cached: "user again"})
+    shutil.rmtree(service.project / folder / "old")
+
+    # then
+    assert service.conflicts(name) == []
+    assert service.run(f"test -e {folder}/old && exit 1", name) == {f"{folder}/lib.py": "2"}
