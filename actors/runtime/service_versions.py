@@ -276,12 +276,17 @@ class ServiceVersions:
                 "read to see whether it has changed; repeat the command in a moment"
             )
 
-    def changed_inputs(self) -> dict[NodeGroupId, tuple[str, ...]]:
-        """Return, by group, the inputs whose files are known to differ from the applied ones."""
+    def changed_inputs(self, *, missing: bool = False) -> dict[NodeGroupId, tuple[str, ...]]:
+        """Return, by group, the inputs whose files are known to differ from the applied ones.
+
+        With `missing`, include the applied inputs that can no longer be read.
+        """
         changed = {}
         for group in self._view.desired.shape.groups:
             applied, present = self._scan(group)
-            if names := applied.changed_inputs(ServiceVersion(inputs=present.fingerprints)):
+            gone = (name for name in present.unreadable if missing and name in applied.inputs)
+            edited = applied.changed_inputs(ServiceVersion(inputs=present.fingerprints))
+            if names := (*edited, *gone):
                 changed[group.group_id] = names
         return changed
 

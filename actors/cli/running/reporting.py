@@ -138,7 +138,12 @@ def _print_rerun_hint(status: RunStatus, output: Output) -> None:
         output.inform_escaped(
             *results.fresh_start_hints(status, with_stale=can_restore, is_up=True)
         )
-        if can_restore:
+        if can_restore and results.has_running_service(status):
+            output.inform_escaped(
+                f"if an edit caused the failure, undo it, and use {hint(folder, 'apply')}, "
+                "which keeps the run up"
+            )
+        elif can_restore:
             again = rerun_instruction(folder, run.file, background=run.background, mode=mode)
             output.inform_escaped(
                 "to get the earlier results of the failed jobs back, undo your edit, "

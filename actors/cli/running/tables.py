@@ -332,11 +332,14 @@ def _reconciler_lines(status: RunStatus) -> Iterator[str]:
     They give the reconciler's pid.  If the reconciler runs as Slurm jobs, they name the next pass.
     """
     run = status.run
-    file = run.file or _PROGRAM
+    file, unattended = run.file or _PROGRAM, _unattended_text(run)
+    if unattended == FINISH and any(node.is_service for node in status.nodes):
+        limit = _unattended_text(replace(run, finishes_jobs=False))
+        unattended += f" for jobs, {limit} for services"
     if not run.next_pass:
-        yield f"file {file}, pid {run.pid or 'none'}, unattended {_unattended_text(run)}"
+        yield f"file {file}, pid {run.pid or 'none'}, unattended {unattended}"
         return
-    yield f"file {file}, unattended {_unattended_text(run)}"
+    yield f"file {file}, unattended {unattended}"
     if status.finished and not status.ends_with_jobs:
         down = hint(locate_run_files(run), "down")
         yield f"all jobs have ended, but the run stays up; {down} ends it"

@@ -11,8 +11,14 @@ from cluster_reconciler.actors.shapes.plans import ChangeCounts, PlanReport
 from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import JobResult, ManagedNode
 from cluster_reconciler.decider.lives.pins import has_job_begun
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId
-from cluster_reconciler.messages.spec_changes import needs_restart
+from cluster_reconciler.decider.plan import expand_shape
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeIntent
+from cluster_reconciler.messages.spec_changes import (
+    SpecChange,
+    classify_spec_change,
+    groups_needing_restart,
+    needs_restart,
+)
 
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
@@ -67,6 +73,21 @@ def no_restart_plan_lines(
             yield printable(
                 f"    `restart --failed` then runs {short_name_list(failed)} with the change"
             )
+
+
+def reverted_replicas(running: ClusterShape, new: ClusterShape, nodes: _Nodes) -> set[str]:
+    """Return the replicas that an update has not reached, if the shape `new` undoes that update."""
+    edited = groups_needing_restart(running, new) - {group.group_id for group in new.job_groups()}
+    if not edited:
+        return set()
+    desired = expand_shape(new)
+    return {
+        name
+        for name, node in nodes.items()
+        if node.record.group_id in edited and node.intent is NodeIntent.ACTIVE
+        if (spec := desired.spec_for(name, node))
+        if classify_spec_change(node.record.desired, spec) in {SpecChange.NONE, SpecChange.IN_PLACE}
+    }
 
 
 def reverted_jobs(running: ClusterShape, new: ClusterShape, nodes: _Nodes) -> set[str]:
