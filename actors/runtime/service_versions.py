@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.input_conflicts import find_input_conflicts
+from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.system.text import printable, short_name_list
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.lives.step_results import results_to_take
@@ -55,7 +56,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.codes import WaitKind
-from cluster_reconciler.messages.service_version import ServiceVersion, Versions
+from cluster_reconciler.messages.service_version import RESULTS, ServiceVersion, Versions
 from cluster_reconciler.messages.spec_changes import (
     SpecChange,
     classify_spec_change,
@@ -151,9 +152,12 @@ class ServiceVersions:
         tell: Callable[[OrderNodes], None],
         to_wall_time: Callable[[datetime], datetime],
         background: BackgroundRunner,
+        *,
+        provenance: Provenance,
     ) -> None:
         self._reader, self._view, self._tell = reader, view, tell
         self._providers, self._to_wall_time = providers, to_wall_time
+        self._provenance = provenance
         self._new_machines: dict[LogicalNodeId, tuple[NodeAttemptId, bool]] = {}
         """The attempts that have requested a machine, and have not sent their inputs to it yet.
         The flag says whether that was part of the group's start, as at the first `up`.
@@ -222,6 +226,7 @@ class ServiceVersions:
             if version != applied:
                 versions[name] = version
         if versions:
+            self._refuse_gone_results(versions)
             self._refuse_conflicts(versions, shape, leaving)
         return versions
 
@@ -240,6 +245,19 @@ class ServiceVersions:
             if name in named or node.record.group_id in named
             if name in restart.unfit or lifecycle_of(node).restart_on == "new-machine"
         }
+
+    def _refuse_gone_results(self, versions: Versions) -> None:
+        """Raise ShapeError if a node would be stopped for results whose files are gone."""
+        nodes = {node.record.group_id: node for node in self._view.nodes().values()}
+        for name, new in versions.items():
+            changed = self._view.desired.shape.version_of(name).changed_files(new)
+            for output in new.results.outputs if new.results and RESULTS in changed else ():
+                if name in nodes and self._provenance.is_result_gone(output, nodes[name]):
+                    raise ShapeError(
+                        f"nothing was changed, because the outputs of {output.node} are gone from "
+                        f"{printable(output.folder)}, and {name} needs them; put them back, or use "
+                        f"`restart {output.node}` first"
+                    )
 
     def _refuse_conflicts(
         self, versions: Versions, shape: ClusterShape, leaving: Collection[LogicalNodeId]
@@ -321,11 +339,15 @@ class ServiceVersions:
         sent = {*(node.version.inputs if is_first else life_of(node).still_to_renew)}
         if group is None or not sent or has_old_version(node, self._view.desired):
             return
-        applied, present = self._scan(group)
+        can_wait = is_served_by_others(node, self._view.nodes()) and not (is_first and starts_group)
+        applied, present = self._scan(group, READ_TIMEOUT_S if can_wait else WAIT_S)
         changed = sent & {*applied.changed_inputs(ServiceVersion(inputs=present.fingerprints))}
+        if can_wait:
+            # The applied files were read before, so a long scan means that they were rewritten.
+            changed |= sent & applied.inputs.keys() & {*present.unread}
         if not changed:
             return
-        if is_served_by_others(node, self._view.nodes()) and not (is_first and starts_group):
+        if can_wait:
             # Release a new machine, so that the node waits without one.  A used one has its files.
             how = Disposition.ATTEMPT_ENDING if is_first else Disposition.DEFINITE
             raise CallFailed(EffectError(f"its start needs {_need_for_apply(changed)}", how))
@@ -402,8 +424,9 @@ def _values_for(group: RunNodeGroupSpec, values: Mapping[str, str]) -> dict[str,
 
 
 def _fingerprint_of(scan: InputHashScan) -> str:
-    """Return the hash of an input's content, without files such as `.DS_Store`."""
-    listing = scan.listing or {}
+    """Return the hash of an input's content and executable bits, without `.DS_Store` and such."""
+    listing = dict(scan.listing or {})
+    listing |= {path: f"{listing[path]} executable" for path in scan.executables}
     return combine_input_hashes(
         {p: listing[p] for p in listing if not is_editor_or_desktop_file(p)}
     )
