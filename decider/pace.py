@@ -2,7 +2,7 @@
 
 An explicit `max_unavailable` counts every node that is down.  The default instead measures the
 update against the nodes that had machines when it began, which each outdated node remembers in
-`placed_at_change`.  With three nodes on two slots, one node without a machine is therefore
+`placed_at_change`.  With three nodes on two slots, one node that lacks capacity is therefore
 *excused*, whichever node that is.  If the update loses a further machine, as on a sold-out cloud,
 that node is not excused, and the update waits instead of giving up one machine after another.
 
@@ -17,7 +17,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.changes import must_node_restart
 from cluster_reconciler.decider.plan import ExpandedShape, Insert, NodeAction, default_limit
-from cluster_reconciler.decider.state import DESTROYED, ClusterState, ManagedNode, life_of
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    Availability,
+    ClusterState,
+    InQueue,
+    ManagedNode,
+    life_of,
+)
 from cluster_reconciler.decider.steps import due
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
@@ -27,7 +34,7 @@ class Pace(Struct, frozen=True, gc=False):
 
     limit: int
     excused: int = 0
-    """How many nodes without a machine may be down in addition."""
+    """How many nodes that lack capacity may be down in addition."""
 
 
 def pace_of(group: NodeGroupId, observed: ClusterState, desired: ExpandedShape) -> Pace:
@@ -47,8 +54,19 @@ def free_turns(
 ) -> int:
     """Return how many more of the group's nodes may be taken down.  It may be negative."""
     pace = pace_of(group, observed, desired)
-    unplaced = sum(is_unplaced(observed.nodes.get(name)) for name in down) if pace.excused else 0
-    return pace.limit + min(pace.excused, unplaced) - len(down)
+    nodes = filter(None, map(observed.nodes.get, down if pace.excused else ()))
+    waiting = sum(_awaits_capacity(node, observed) for node in nodes)
+    return pace.limit + min(pace.excused, waiting) - len(down)
+
+
+def _awaits_capacity(node: ManagedNode, observed: ClusterState) -> bool:
+    """Return whether the node is known to get no machine now.  Any other may be about to start."""
+    if backlog := observed.backlogs.get(node.record.group_id):
+        is_full = all(one.availability is not Availability.OPEN for one in backlog.entries.values())
+    else:
+        is_full = node.in_queue is InQueue.WAITING or node.quote is not None
+    has_error = node.record.lease is None and node.retry.last_error_attempt == node.attempt
+    return is_unplaced(node) and (is_full or has_error)
 
 
 def is_unplaced(node: ManagedNode | None) -> bool:
