@@ -208,3 +208,48 @@ def test_reverting_a_stalled_update_leaves_the_replicas_with_the_old_code_alone(
     user("wait")
     assert (local.starts(0)[-1], local.starts(1)) == ("one", ["one"])
     user("down")
+
+
+@pytest.mark.process
+@both_kinds
+def test_only_a_restart_of_all_replicas_takes_an_edit(user, local, keys):
+    local.up(keys)
+    local.edit("two")
+
+    shown = user("restart api-1")
+
+    assert "api keeps its applied code and image" in shown
+    assert (local.starts(1), local.crash(0)) == (["one", "one"], "one")
+
+    shown = user("restart api-0 api-1")
+
+    assert "keeps its applied" not in shown
+    assert (local.starts(0)[-1], local.starts(1)[-1]) == ("two", "two")
+    user("down")
+
+
+@pytest.mark.server
+def test_a_restart_of_one_replica_keeps_the_applied_image(user, docker, engine):
+    docker.up()
+    engine.derive_image("localhost/served:latest", Env=["LIBRARY=+rebuilt"])
+
+    assert "api keeps its applied code and image" in user("restart api-1")
+
+    assert docker.starts(1) == ["one", "one"]
+    user("down")
+
+
+@pytest.mark.process
+@both_kinds
+def test_one_crash_does_not_fail_the_restart_of_another_replica(user, local, keys):
+    local.write(keys)
+    shape = user.folder / "cluster.toml"
+    shape.write_text(shape.read_text().replace(', stable_after = "1s"', ""))
+    local.edit("one")
+    user("up -d")
+    local.crash(0)
+
+    assert "stalled" not in user("restart api-1")
+
+    assert local.starts(1) == ["one", "one"]
+    user("down")
