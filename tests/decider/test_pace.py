@@ -1,5 +1,7 @@
 """The default pace of a rolling update, also when there is too little capacity."""
 
+from datetime import timedelta
+
 import pytest
 from msgspec.structs import replace
 
@@ -134,6 +136,18 @@ def test_nodes_that_had_no_machine_do_not_hold_up_the_update(api, count, slots, 
     assert lab.serving.count("old") == fewest
     assert lab.fewest_serving_within(LONG) == fewest
     assert lab.serving == ["new"] * slots
+
+
+def test_a_node_that_is_about_to_get_a_machine_counts_against_the_pace(api):
+    lab = Lab(api("old", 2), slots=3)
+    lab.provider.endpoint_delay = timedelta(seconds=10)
+    lab.change(api("old", 3))
+
+    lab.change(api("new", 3))
+
+    assert lab.serving == ["old"] * 2
+    assert lab.fewest_serving_within(LONG) == 2
+    assert lab.serving == ["new"] * 3
 
 
 def test_an_explicit_limit_counts_the_nodes_without_a_machine(api):
@@ -308,3 +322,56 @@ def test_a_node_that_is_added_with_a_change_is_tried_before_the_old_one_goes(api
     assert lab.serving == ["new", "old"]
     lab.run(2)
     assert lab.serving == ["new", "new"]
+
+
+# -- a single crash -------------------------------------------------------------------------------
+
+
+def with_crashed_node(api, *, was_updated):
+    """Return a world in which g-0 has just crashed, 20 seconds or less after its start."""
+    lab = Lab(api("first" if was_updated else "good"), slots=9)
+    lab.change(api("good"))
+    if not was_updated:
+        lab.change(api("good", 0))
+        lab.run(5)
+        lab.change(api("good"))
+    lab.run(20)
+    lab.crash("g-0")
+    return lab
+
+
+@pytest.mark.parametrize("was_updated", [False, True])
+@pytest.mark.parametrize("pause", [0, 2, 10])
+def test_one_crash_does_not_stall_the_restart_of_another_node(api, was_updated, pause):
+    lab = with_crashed_node(api, was_updated=was_updated)
+    lab.run(pause)
+
+    lab.order("restart", "g-1")
+    lab.run(8)
+
+    assert not lab.told("warning") and not lab.status().warnings
+    assert lab.status().converged
+
+
+def test_a_second_crash_stalls_the_restart_of_another_node(api):
+    lab = with_crashed_node(api, was_updated=False)
+    lab.run(10)
+    lab.crash("g-0")
+    lab.run(10)
+
+    lab.order("restart", "g-1")
+    lab.run(20)
+
+    assert "stalled by g-0: it failed soon after" in str(lab.status().stalled[0])
+
+
+def test_one_crash_of_a_new_version_stalls_its_update(api):
+    lab = Lab(api("old"), slots=9)
+    lab.change(api("new"))
+    lab.run(2)
+
+    lab.crash("g-0")
+    lab.run(30)
+
+    assert lab.serving == ["new", "old", "old"]
+    assert "stalled by g-0: it failed soon after" in str(lab.status().stalled[0])
