@@ -4,14 +4,17 @@ A node gets the applied version whenever it gets the latest spec.  A node whose 
 the applied one is outdated, exactly as if its spec differed.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.plan import Amend, ExpandedShape, Insert, NodeDecision, Restart
 from cluster_reconciler.decider.state import ManagedNode, may_prove_ready
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, OrderNodes
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId, OrderNodes
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import is_pool_machine_holder
 from cluster_reconciler.messages.service_version import Versions
+from cluster_reconciler.messages.shape import with_their_gangs
 
 
 def has_old_version(node: ManagedNode, desired: ExpandedShape) -> bool:
@@ -52,6 +55,20 @@ def with_scanned_inputs(shape: ClusterShape, order: OrderNodes) -> ClusterShape:
         is_named = group in order.names
         versions[group] = found.completed_by(applied) if is_named else applied.completed_by(found)
     return replace(shape, versions=versions)
+
+
+def partly_named_services(names: Collection[str], desired: ExpandedShape) -> set[NodeGroupId]:
+    """Return the services that keep their code and image in a restart of `names`, because some of
+    their nodes keep running.  A gang restarts as a whole.
+    """
+    named = with_their_gangs({*map(LogicalNodeId, names)}, desired.shape)
+    groups = {*map(group_of, named & desired.nodes.keys())}.difference(names)
+    return {
+        spec.group_id
+        for name, spec in desired.nodes.items()
+        if spec.group_id in groups and name not in named
+        if not (spec.boot.is_job or is_pool_machine_holder(spec))
+    }
 
 
 def is_served_by_others(node: ManagedNode, nodes: Mapping[LogicalNodeId, ManagedNode]) -> bool:

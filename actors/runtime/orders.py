@@ -142,6 +142,8 @@ class ClusterRequests(ABC):
         code and a fresh retry count.  That includes jobs that have succeeded.  If the provider says
         that such a node's machine will never start, the machine is replaced.
 
+        A service gets the latest code and image only if all of its nodes restart.
+
         With `attempt`, the one named node gets a new attempt with the code that it has.  If that
         attempt is over, nothing changes and the result is False.  A node that restarts on its
         machine keeps its attempt, so pass its count of `restarts` too.  Its machine then stays.

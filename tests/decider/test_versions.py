@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import ClusterState, expand_shape, is_converged, reconcile
 from cluster_reconciler.decider.incremental import IncrementalReconciler
-from cluster_reconciler.decider.versions import is_served_by_others
+from cluster_reconciler.decider.versions import partly_named_services, is_served_by_others
 from cluster_reconciler.messages import OrderNodes
 from cluster_reconciler.messages.service_version import ServiceVersion
-from tests.kits.decider.lives_kit import World, service
+from tests.kits.decider.lives_kit import World, gang, job, service, shape
 
 OLD, NEW = (ServiceVersion({"MODE": word}, {"model": word}) for word in ("old", "new"))
 ENV = {"M": "plain-env:MODE"}
@@ -137,3 +137,17 @@ def test_both_planners_count_a_ready_node_with_an_old_version_as_unconverged():
     assert planner.reconcile(state, desired, world.now) == reconcile(state, desired, world.now)
 
     assert not planner.is_converged(state, desired) and not is_converged(state, desired)
+
+
+@pytest.mark.parametrize(
+    ("kind", "names", "kept"),
+    [
+        (service, ["g-1"], {"g"}),
+        (service, ["g-0", "g-1"], set()),
+        (service, ["g", "g-1"], set()),
+        (job, ["g-1"], set()),
+        (lambda count: service(count=count, together=True), ["g-1"], set()),
+    ],
+)
+def test_a_service_keeps_its_code_if_only_some_of_its_nodes_restart(kind, names, kept):
+    assert partly_named_services(names, expand_shape(shape(kind(count=2)))) == kept

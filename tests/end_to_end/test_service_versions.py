@@ -222,3 +222,18 @@ def test_a_host_program_rolls_out_values_with_update_code_only(user, monkeypatch
         cluster.update_code()
         cluster.wait_converged(30)
         assert seen.read_text() == "exact\n"
+
+
+def test_a_replica_that_waits_for_apply_is_the_only_one_to_try_broken_weights(user, api):
+    shape = Path("cluster.toml")
+    shape.write_text(SHAPE.replace("count = 2", "count = 3"))
+    user("apply --yes")
+    before = pids(user)
+    user("stop api-2")
+    Path("model.pt").write_text("broken")
+    user("start api-2 --no-wait")
+    until(lambda: waiting(user) == ["api-2"])
+
+    user("apply --yes", code=4)
+
+    assert pids(user) == before and served(user) == ["old fast"] * 2

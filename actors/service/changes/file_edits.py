@@ -33,6 +33,7 @@ from cluster_reconciler.actors.shapes.checks.uploaded_secrets import (
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import short_name_list
 from cluster_reconciler.decider.state import is_asked_to_restart
+from cluster_reconciler.decider.versions import partly_named_services
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ShapeError
@@ -54,6 +55,23 @@ def restart_ignores_edits_warning(desired: ShapeFileApplier, folder: RunFolder) 
     name = os.path.basename(desired.file.file)
     how = hint(folder, "apply", anywhere=True)
     return f"{name} {_CHANGED}, and a restart does not use that change; {how} does"
+
+
+def restart_keeps_code_warning(
+    names: Collection[str], cluster: RunningCluster, folder: RunFolder
+) -> str:
+    """Return a warning if a restart of only these nodes leaves out code edits, or else ""."""
+    groups = partly_named_services(names, cluster.internals.view.desired)
+    try:
+        edited = groups and sorted(groups & cluster.internals.edits(quick=True).keys())
+    except ShapeError:
+        return ""
+    if not edited:
+        return ""
+    return (
+        f"{short_name_list(edited)} keeps its applied code and image, because only some of its "
+        f"nodes restart; {hint(folder, 'apply', anywhere=True)} rolls out your edits"
+    )
 
 
 def refuse_exposed_secrets(desired: ShapeFileApplier, *, sends_code: bool = True) -> None:
