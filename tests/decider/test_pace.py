@@ -344,10 +344,11 @@ def with_crashed_node(api, *, was_updated):
 @pytest.mark.parametrize("pause", [0, 2, 10])
 def test_one_crash_does_not_stall_the_restart_of_another_node(api, was_updated, pause):
     lab = with_crashed_node(api, was_updated=was_updated)
+    lab.provider.endpoint_delay = timedelta(seconds=4)
     lab.run(pause)
 
     lab.order("restart", "g-1")
-    lab.run(8)
+    lab.run(15)
 
     assert not lab.told("warning") and not lab.status().warnings
     assert lab.status().converged

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import ClusterState, expand_shape, is_converged, reconcile
 from cluster_reconciler.decider.incremental import IncrementalReconciler
-from cluster_reconciler.decider.versions import partly_named_services, is_served_by_others
+from cluster_reconciler.decider.versions import is_served_by_others, partly_named_services
 from cluster_reconciler.messages import OrderNodes
 from cluster_reconciler.messages.service_version import ServiceVersion
-from tests.kits.decider.lives_kit import World, gang, job, service, shape
+from tests.kits.decider.lives_kit import World, job, service, shape
 
 OLD, NEW = (ServiceVersion({"MODE": word}, {"model": word}) for word in ("old", "new"))
 ENV = {"M": "plain-env:MODE"}
