@@ -6,6 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.pace import free_turns
+from cluster_reconciler.decider.state import Availability, Backlog, EntryState
 from cluster_reconciler.executors.machines import NoRoom
 from cluster_reconciler.messages import ContentChanged, NodeLost
 from tests.kits.decider.broken import shape_changes
@@ -100,15 +102,12 @@ def test_the_count_as_the_limit_replaces_all_at_once(api):
     assert lab.serving == ["new"] * 3
 
 
-def test_a_stored_shape_gains_the_default_without_a_new_generation(api):
+def test_gaining_the_default_pace_needs_a_new_generation(api):
     lab = Lab(replace(api("old"), rolls_by_default=False), slots=3)
     same_generation = replace(lab.cluster.desired, groups=(api("old"),))
 
-    lab.cluster.update_desired(same_generation)
-
-    assert lab.cluster.expanded.max_unavailable == {"g": 1}
     with pytest.raises(ContentChanged):
-        lab.cluster.update_desired(replace(same_generation, groups=(api("new"),)))
+        lab.cluster.update_desired(same_generation)
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
@@ -148,6 +147,17 @@ def test_a_node_that_is_about_to_get_a_machine_counts_against_the_pace(api):
     assert lab.serving == ["old"] * 2
     assert lab.fewest_serving_within(LONG) == 2
     assert lab.serving == ["new"] * 3
+
+
+@pytest.mark.parametrize(("entry", "free"), [(Availability.OPEN, 0), (Availability.FULL, 1)])
+def test_a_node_with_a_list_of_providers_is_excused_only_if_none_is_open(api, entry, free):
+    lab = Lab(api("old"), slots=2)
+    lab.change(api("new"))
+    backlog = Backlog(entries={"lab": EntryState(entry)})
+
+    state = replace(lab.cluster.state, backlogs={"g": backlog})
+
+    assert free_turns("g", ["g-2"], state, lab.cluster.expanded) == free
 
 
 def test_an_explicit_limit_counts_the_nodes_without_a_machine(api):
