@@ -157,7 +157,8 @@ def test_a_node_with_a_list_of_providers_is_excused_only_if_none_is_open(api, en
 
     state = replace(lab.cluster.state, backlogs={"g": backlog})
 
-    assert free_turns("g", ["g-2"], state, lab.cluster.expanded) == free
+    unplaced = [name for name in state.nodes if name not in lab.ready]
+    assert free_turns("g", unplaced, state, lab.cluster.expanded) == free
 
 
 def test_an_explicit_limit_counts_the_nodes_without_a_machine(api):
