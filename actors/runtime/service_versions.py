@@ -191,8 +191,10 @@ class ServiceVersions:
         or restarts the service anyway.  A `restart` takes the present inputs only where it gives
         nodes new machines, and with `new_machine` also the newer results.
 
-        `values` are the caller's variables, by default this process's.  A variable that the caller
-        lacks keeps its value.  Raises ShapeError if a node could not get its new version.
+        Only a request that `applies` changes variables, to the caller's `values`, by default this
+        process's.  A variable that the caller lacks keeps its value.
+
+        Raises ShapeError if a node could not get its new version.
         """
         desired = self._view.desired
         running = desired.shape
@@ -208,7 +210,7 @@ class ServiceVersions:
         if taken and (restart is None or restart.new_machine):
             results = results_to_take(self._view.state(), desired, shape, self._view.now)
         own = environment()
-        given = {} if restart else own if values is None else values
+        given = own if applies and values is None else values or {}
         versions = {}
         for group in taken:
             name, inputs = group.group_id, {}
