@@ -133,7 +133,7 @@ def test_a_drain_after_an_unapplied_change_never_gives_two_models(user, api, wei
     # when a replica has to leave its host after the weights were changed
     Path("model.pt").write_text("new")
     host = user.json("status")["nodes"][0]["host"]
-    user(f"hosts drain {host} --no-wait")
+    user(f"hosts drain --force {host} --no-wait")
 
     # then it waits without a machine, while the other one serves
     until(lambda: waiting(user) == ["api-0"])
