@@ -65,7 +65,7 @@ class WaitKind(StrEnum):
     """
     CHANGED_INPUTS = auto()
     """The replica needs a new machine, but its `inputs` were changed and not applied.  Run `apply`,
-    or restore the files.
+    or restore the files.  The run counts as `stalled` meanwhile.
     """
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from cluster_reconciler import Cluster
 from cluster_reconciler.actors.runtime.service_versions import InputReader, PresentInputs
-from tests.end_to_end.test_service_versions import SHAPE, api, served  # noqa: F401
-from tests.end_to_end.test_train_then_serve import project, states  # noqa: F401
+from tests.kits.control.pipeline_project import project, states  # noqa: F401
+from tests.kits.ssh.served_model import SHAPE, api, served  # noqa: F401
 from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `api` and `project` are fixtures

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.test_service_versions import api, pids, served  # noqa: F401
-from tests.end_to_end.test_train_then_serve import SLEEP, project, states  # noqa: F401
+from tests.kits.control.pipeline_project import SLEEP, project, states  # noqa: F401
+from tests.kits.ssh.served_model import api, pids, served  # noqa: F401
 
 # ruff: noqa: F811  # `api` and `project` are fixtures
 
