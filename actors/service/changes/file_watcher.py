@@ -194,8 +194,9 @@ class FileWatcher:
             return self._report_rejected_edit(why)
         # If the edit adds sweep rows, also take a new snapshot of the code.  The user might have
         # changed the code to support those rows.
-        renew = partial(desired.cluster.internals.update_with_code, only_jobs=True)
-        update = renew if self._adds_rows(new) else None
+        update = None
+        if self._adds_rows(new):
+            update = partial(desired.cluster.internals.update_with_code, only_jobs=True)
         desired.reuse_results_of_added_rows(new)
         if desired.apply_file(new, keeps_scales=True, update=update):
             applied()
