@@ -4,8 +4,10 @@ import os
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, connect
+from cluster_reconciler import Cluster, connect, load_shape
+from cluster_reconciler.messages import NEXT_GENERATION
 from tests.kits.ssh.served_model import SHAPE, api, pids, read, served  # noqa: F401
 from tests.kits.waiting import until
 
@@ -174,9 +176,18 @@ def test_a_host_program_rolls_out_values_with_update_code_only(user, monkeypatch
         cluster.wait_converged(30)
         assert seen.read_text() == "fast\n"
 
+        user.write(
+            count=1, command=f"echo $M $M >{seen}; echo up; exec sleep 300", more=PASSES_MODE
+        )
+        cluster.update_desired(
+            replace(load_shape("cluster.toml").shape, generation=NEXT_GENERATION)
+        )
+        cluster.wait_converged(30)
+        assert seen.read_text() == "fast fast\n"
+
         cluster.update_code()
         cluster.wait_converged(30)
-        assert seen.read_text() == "exact\n"
+        assert seen.read_text() == "exact exact\n"
 
 
 def test_a_replica_that_waits_for_apply_is_the_only_one_to_try_broken_weights(user, api):

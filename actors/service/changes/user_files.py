@@ -42,7 +42,7 @@ def in_place_lines(
 ) -> Iterator[str]:
     """Yield a plan's line for each of the `kept` services that reads the user's files in place."""
     linking = linking_providers(cluster.internals.providers)
-    for group in (g for g in shape.groups if g.group_id in kept and not g.boot.is_job):
+    for group in (g for g in shape.service_groups() if g.group_id in kept):
         files = []
         for alone in group.on_each_provider():
             if workdir := alone.shape.options.get("workdir"):

@@ -264,3 +264,20 @@ def test_a_hazard_that_only_the_laptop_can_see_refuses_up_and_apply(laptop):
     assert "missing-files" in laptop("apply", "--yes", code=2).said
     laptop("status")
     laptop("down")
+
+
+def test_apply_takes_a_services_plain_value_from_the_laptop(laptop, tmp_path):
+    seen = tmp_path / "seen"
+    laptop.write(
+        "cluster.toml",
+        f'controller = "h0"\n[groups.api]\nprovider = "process"\nenv.M = "plain-env:MODE"\n'
+        f'command = "echo $M >{seen}; echo up; exec sleep 300"\nready.output = "up"',
+    )
+    laptop.env["MODE"] = "fast"
+    laptop("up", "-d")
+    laptop.env["MODE"] = "exact"
+
+    laptop("apply", "--yes")
+
+    assert seen.read_text() == "exact\n"
+    laptop("down")
