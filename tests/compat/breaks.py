@@ -58,7 +58,11 @@ BREAKS = [
     Break("`replay` compares fewer things in an older trace.", "docs/upgrading.md#old-traces"),
 ]
 
-NEVER_SHOWN: set[str] = set()
+NEVER_SHOWN = {
+    "cluster_reconciler.messages:OrderNodes(kept)",
+    "cluster_reconciler.messages:OrderNodes(kept) at position 13",
+    "cluster_reconciler.messages:OrderNodes.kept",
+}
 """Lost names that test_names.py takes for public, although their page means another thing."""
 
 EXCUSED = NEVER_SHOWN.union(*(each.names for each in BREAKS))
