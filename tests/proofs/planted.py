@@ -13,7 +13,7 @@ from cluster_reconciler.actors.driver.outputs import Tell, WakeAt
 from cluster_reconciler.decider import Insert, Restart, expire
 from cluster_reconciler.decider.addresses import nodes_awaited_for_address
 from cluster_reconciler.decider.folding.failures import count_failure_and_back_off
-from cluster_reconciler.decider.limits import ConcurrencyLimitKey, ConcurrencyLimitKind
+from cluster_reconciler.decider.limits import ConcurrencyLimitKind
 from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.messages import EffectError, NodeLost, NodeMissing, RunPass
 from cluster_reconciler.messages import OperationKind as Kind
@@ -41,13 +41,9 @@ def _answers(value):
     return lambda _right, *_values, **_options: value
 
 
-def _one_place_more(right, gate, *values):
+def _one_place_more(right, group, *values):
     """The invariant checks nothing, so the simulation's own law must find it."""
-    return (
-        right(gate, *values) + (gate.limit is ConcurrencyLimitKind.CHANGES)
-        if isinstance(gate, ConcurrencyLimitKey)
-        else None
-    )
+    return right(group, *values) + 1 if isinstance(group, str) else None
 
 
 def _keep_old_backoff(right, node, now, retry):
@@ -201,7 +197,7 @@ FAULTS = {
     ),
     "a change has one place more": (
         (
-            "decider.reconcile:slot_limit decider.incremental:slot_limit "
+            "decider.reconcile:free_turns decider.incremental:free_turns "
             "decider.invariants.paced:RollingUpdateChecker.check"
         ),
         _one_place_more,
