@@ -3,6 +3,7 @@
 import gc
 import itertools
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -223,6 +224,8 @@ def test_starting_a_cluster_fails_when_a_provider_cannot_list_its_machines(answe
     provider, baseline = Provider(), Baseline()
     with pytest.raises(StartFailed) as raised:
         start(provider)
+    if isinstance(answer, Exception):
+        why += f" ({__file__}, line {traceback.extract_tb(answer.__traceback__)[-1].lineno})"
     assert str(raised.value) == f"provider memory could not list its machines: {why}"
     assert (provider.locked, baseline.new_threads()) == (False, [])
 
