@@ -61,6 +61,11 @@ def test_the_suggested_port_step_setting_resolves_a_port_conflict_between_replic
     assert "of run api on the same machine; set ready.port_step = 1" in " ".join(user.out.split())
 
     (user.folder / "cluster.toml").write_text(f"name = 'api'\n{text}ready.port_step = 1\n")
-    user("apply --yes --timeout 1h")
-    assert user("exec w-1 -- printenv CLUSTER_RECONCILER_PORT").split() == [str(port + 1)]
+    # w-1 may hold the port of w-0, and an update keeps the last running replica.
+    user("apply --yes --no-wait")
+    user("stop w-1 --no-wait")
+    user("start w-1 --timeout 1h")
+    for index in 0, 1:
+        shown = user(f"exec w-{index} -- printenv CLUSTER_RECONCILER_PORT")
+        assert shown.split() == [str(port + index)]
     user("down")
