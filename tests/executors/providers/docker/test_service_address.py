@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, DockerProvider, ReadyCheck, RetryPolicy
-from cluster_reconciler.executors.providers.docker.containers import ports_open_at
+from cluster_reconciler.executors.providers.docker.containers import ports_open_at, published_ports
 from cluster_reconciler.messages import Lifecycle
 from tests.kits.docker.docker_kit import seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine
@@ -134,3 +134,12 @@ def test_only_tcp_ports_that_listen_at_the_host_are_open(network, published, hos
     container = {"HostConfig": {"NetworkMode": network}, "NetworkSettings": {"Ports": ports}}
 
     assert ports_open_at(container, host) == expected
+
+
+@pytest.mark.parametrize("unbound", [{"HostIp": "", "HostPort": ""}, {"HostPort": None}, {}])
+def test_a_binding_without_a_host_port_is_skipped(unbound):
+    ports = {"80/tcp": [unbound, {"HostIp": "", "HostPort": "1"}], "81/tcp": [unbound]}
+    container = {"HostConfig": {"NetworkMode": "default"}, "NetworkSettings": {"Ports": ports}}
+
+    assert ports_open_at(container, "gpu1") == ((80, 1),)
+    assert published_ports(container) == ("0.0.0.0:1->80/tcp",)
