@@ -26,6 +26,7 @@ from cluster_reconciler.executors.providers.common.first_process import (
 )
 from cluster_reconciler.executors.providers.common.node_spec import is_job, max_seconds_to_finish
 from cluster_reconciler.executors.providers.kubernetes import states
+from cluster_reconciler.executors.providers.kubernetes.departures import DepartedHosts
 from cluster_reconciler.executors.providers.kubernetes.jobs import JobPodTracker, job_manifest
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import (
     KubernetesTarget,
@@ -40,6 +41,7 @@ from cluster_reconciler.executors.providers.kubernetes.kubectl import (
 )
 from cluster_reconciler.executors.providers.kubernetes.manifest import (
     DISK,
+    EXCLUDED,
     POD_GROUP,
     PRODUCT,
     RETRIABLE,
@@ -171,6 +173,7 @@ class KubernetesMachines:
         self._jobs = JobPodTracker(self._kubectl, file_of)
         self._starts = PodStartMonitor(self._kubectl, start_timeout, self._delete_with_short_grace)
         self._scale_ups = ScaleUpMonitor(self._kubectl)
+        self._has_left = DepartedHosts(self._kubectl).has_left
         self._known: dict[str, _KnownMachine] = {}
         self._has_seen_all = False
         self._lock = threading.Lock()
@@ -237,8 +240,9 @@ class KubernetesMachines:
         pod["metadata"]["annotations"][UNATTENDED_ANNOTATION] = str(
             round(self._unattended_seconds(tags))
         )
-        last_resorts = self.last_resorts_of(tags)
-        exclude_hosts(pod, (host for host in hosts if host not in last_resorts))
+        present = {host for host in hosts if not self._has_left(host)}
+        last_resorts = present.intersection(self.last_resorts_of(tags))
+        exclude_hosts(pod, sorted(present - last_resorts))
         prefer_other_hosts(pod, sorted(last_resorts))
         if is_job(boot):
             protect_from_autoscalers(pod, has_owner=self._wraps)
@@ -324,6 +328,7 @@ class KubernetesMachines:
             machine = self._starts.check_start(pod, self._machine_from_pod(pod))
             if machine.is_queued and self.may_move(machine.tags):
                 machine = self._scale_ups.mark_if_scaling_up(pod, machine)
+            machine = self._end_if_exclusion_is_obsolete(pod, machine)
         elif job is not None and not known.first_pod:
             machine = self._jobs.machine_without_pod(job)
         else:
@@ -335,6 +340,18 @@ class KubernetesMachines:
             machine = replace(machine, is_over=is_over)
         known.machine = machine
         return machine
+
+    def _end_if_exclusion_is_obsolete(self, pod: Json, machine: Machine) -> Machine:
+        """Report an unschedulable pod as ended once all hosts that it excludes have left.
+
+        Its affinity cannot be edited, so only a new pod can get a host from Karpenter.
+        """
+        hosts = pod["metadata"].get("annotations", {}).get(EXCLUDED, "").split()
+        is_stuck = machine.is_queued and not machine.is_placed and states.is_unschedulable(pod)
+        if not (hosts and is_stuck and all(map(self._has_left, hosts))):
+            return machine
+        cause = f"its pod is replaced, because excluded host {join_first_few(hosts)} is gone"
+        return Machine(machine.id, machine.name, machine.tags, alive=False, cause=cause)
 
     def with_image_id(self, name: str, end: LifeEnd) -> LifeEnd:
         """Return `end`, the report of how a command ended, with its pod's image id if known."""

@@ -13,7 +13,7 @@ from cluster_reconciler import DesiredNodeShape, Group, ProviderError
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.common.ownership import NODE
-from cluster_reconciler.executors.providers.kubernetes import scale_ups, states
+from cluster_reconciler.executors.providers.kubernetes import departures, scale_ups, states
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import resolve_target
 from cluster_reconciler.executors.providers.kubernetes.machines import (
     KubernetesMachines,
@@ -30,11 +30,11 @@ NO_SECRET = 'MountVolume.SetUp failed for volume "s" : secret "hub" not found'
 
 
 class Server:
-    """Stands in for kubectl.  `events = None`: they may not be listed."""
+    """Stands in for kubectl.  `events = None` or `hosts = None`: they may not be listed."""
 
     def __init__(self, file):
         self.file, self.pods, self.events, self.calls = file, {}, [], []
-        self.error, self.now, self.boot = "", 0.0, None
+        self.error, self.now, self.boot, self.hosts = "", 0.0, None, None
         self.moves_to("https://one.invalid")
 
     def moves_to(self, server):
@@ -52,7 +52,10 @@ class Server:
     def run(self, words, input, **_):  # noqa: A002
         self.calls.append(words)
         path = next(word for word in words if word.startswith("--raw="))
-        if self.error or ("events" in path and self.events is None):
+        is_forbidden = ("events" in path and self.events is None) or (
+            "/nodes" in path and self.hosts is None
+        )
+        if self.error or is_forbidden:
             return ProgramResult(
                 1, "", self.error or "Error from server (Forbidden): it is forbidden"
             )
@@ -62,6 +65,8 @@ class Server:
             answer["spec"]["nodeName"], self.pods[name] = "host", answer
         elif "delete" in words:
             answer = self.pods.pop(path.rpartition("/")[2])
+        elif "/nodes" in path:
+            answer = {"items": [{} for host in self.hosts if path.endswith(f"%3D{host}")]}
         elif "events" in path:
             answer = {"items": self.events}
         else:
@@ -476,3 +481,34 @@ def test_only_a_job_with_a_list_of_providers_reads_the_events_of_a_pending_pod(s
 
     has_read = any("events" in word for words in server.calls for word in words)
     assert machine.is_placed == has_read == (entries == 2)
+
+
+def exclude_and_wait(server, reason):
+    """Return the machines, whose pod `p` excludes the hosts `a` and `b` and is not scheduled."""
+    server.hosts, machines = ["a", "b"], server.machines()
+    machines.create_avoiding("p", TAGS, SHAPE, ["a", "b"])
+    del server.pods["p"]["spec"]["nodeName"]
+    condition = {"type": "PodScheduled", "status": "False", "reason": reason}
+    server.pods["p"]["status"] = {"phase": "Pending", "conditions": [condition]}
+    return machines
+
+
+@pytest.mark.parametrize(
+    ("hosts", "reason", "stays"),
+    [
+        (["c"], "Unschedulable", False),
+        (["b"], "Unschedulable", True),
+        (None, "Unschedulable", True),
+        (["c"], "SchedulingGated", True),
+    ],
+    ids=["both have left", "one remains", "nodes may not be listed", "a queue holds it"],
+)
+def test_a_pending_pod_is_replaced_only_if_the_new_one_would_exclude_no_host(
+    server, monkeypatch, hosts, reason, stays
+):
+    monkeypatch.setattr(departures, "monotonic", lambda: server.now)
+    machines = exclude_and_wait(server, reason)
+
+    server.hosts = hosts
+
+    assert server.after(60, machines).alive == stays

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from http.client import HTTPConnection
 from pathlib import Path
@@ -25,8 +25,9 @@ from cluster_reconciler import (
     ProviderError,
 )
 from cluster_reconciler.executors.conformance import Subject, check
-from cluster_reconciler.executors.providers.kubernetes import kubeconfig, states
+from cluster_reconciler.executors.providers.kubernetes import departures, kubeconfig, states
 from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
+from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import RecentlyFailedHosts
 from tests.kits.conformance.hung_agent import check_destroy_beside_hung_calls
 from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.ports import free_port
@@ -680,6 +681,40 @@ def test_a_pod_reports_its_host_and_is_not_scheduled_on_avoided_hosts(kubernetes
         assert host == kubernetes.pods()["a"]["spec"]["nodeName"]
         kubernetes.until(lambda: "affinity" in str(kubernetes.pods()["b"]["status"]))
         assert "nodeName" not in kubernetes.pods()["b"]["spec"]
+
+
+def test_a_pending_pod_stops_excluding_a_host_that_has_left(kubernetes, monkeypatch):
+    # given a user who may list nodes, and a job that avoids `bad` and finds no other host
+    monkeypatch.setattr(departures, "ASK_MAX_S", 0)
+    monkeypatch.setattr(RecentlyFailedHosts, "hosts_to_avoid", lambda *_: {"bad", "long-gone"})
+    job = Group("w", provider="kubernetes", image=IMAGE, command="true", restart="never")
+    bad = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "bad"}}
+
+    def affinities():
+        return [json.dumps(pod["spec"].get("affinity")) for pod in kubernetes.pods().values()]
+
+    with ExitStack() as undo:
+        kubernetes.admin("create", "clusterrole", "nodes", "--verb=list", "--resource=nodes")
+        kubernetes.admin(
+            "create", "clusterrolebinding", "nodes", "--clusterrole=nodes", "--user=alice"
+        )
+        undo.callback(kubernetes.admin, "delete", "clusterrole,clusterrolebinding", "nodes")
+        kubernetes.admin("create", "-f-", stdin=json.dumps(bad))
+        undo.callback(kubernetes.admin, "delete", "node", "bad", "--ignore-not-found")
+        kubernetes.admin("cordon", "box")
+        undo.callback(kubernetes.admin, "uncordon", "box")
+        with Cluster.start(ClusterShape(groups=[job]), providers=[KubernetesProvider()]) as cluster:
+            [first] = kubernetes.until(affinities)
+            assert '"bad"' in first and "long-gone" not in first
+
+            # when
+            kubernetes.admin("delete", "node", "bad")
+
+            # then it gets a pod that Karpenter would not ignore, at no cost of a try
+            kubernetes.until(lambda: affinities() == ["null"])
+            kubernetes.admin("uncordon", "box")
+            cluster.wait_finished(DEADLINE_S)
+            assert cluster.status().counts.succeeded == 1
 
 
 @proof
