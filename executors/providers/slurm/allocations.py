@@ -10,7 +10,7 @@ import posixpath
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -48,8 +48,7 @@ _SCRIPT = r"""#!/bin/sh
 {exit_if_requeued}
 cd 2>/dev/null
 trap : TERM
-export CLUSTER_RECONCILER_JWT="$SLURM_JWT"
-unset SLURM_JWT SLURM_EXPORT_ENV
+{hide}unset SLURM_EXPORT_ENV
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST") || exit {no_scontrol}
 index=0 folders=
 {alone}
@@ -82,8 +81,10 @@ Each init process runs as a job step, so that it gets Slurm's SIGTERM.  The job'
 show that a single step has ended.  So the script lists the ended steps, and the first error with
 its host, in the job's comment.
 
-SLURM_JWT is renamed, because `srun` refuses to start with a token in its environment.
+The user's settings are renamed while our `srun` runs, which would obey or overwrite them.  So is
+SLURM_JWT, because `srun` refuses to start with a token in its environment.
 """
+_RENAME = '[ -z "${{{old}+set}}" ] || export {new}="${old}"; unset {old}\n'
 _RESTORE = '[ "$why" ] || scontrol update JobId="$SLURM_JOB_ID" Comment='
 """The start of the script line that restores the user's comment, for the site's accounting."""
 _UNATTENDED_SETUP = """root={root} folders="{names}" addresses=
@@ -112,7 +113,7 @@ _STEP = (
 )
 _SINGLE_HOST_WRAPPER = r"""unset SRUN_DEBUG SLURMD_DEBUG $(env | sed -nE \
   's/^(SLURM_(STEP|SRUN|..._BIND|DIST|LAUNCH|EXTERNAL|OVERLAP|NTASKS|NPROCS)[A-Z_]*)=.*/\1/p')
-export SLURM_NNODES=1 SLURM_NODELIST="$SLURMD_NODENAME" SLURM_JOB_NAME="$1"
+{reveal}export SLURM_NNODES=1 SLURM_NODELIST="$SLURMD_NODENAME" SLURM_JOB_NAME="$1"
 export SLURM_JOB_NUM_NODES=1 SLURM_JOB_NODELIST="$SLURMD_NODENAME"
 if file=$(mktemp || mktemp -p /tmp); then
   echo "$SLURMD_NODENAME" >"$file"
@@ -121,8 +122,6 @@ if file=$(mktemp || mktemp -p /tmp); then
   export SLURM_HOSTFILE=/proc/$$/fd/9
 fi
 shift
-[ -z "$CLUSTER_RECONCILER_JWT" ] || export SLURM_JWT="$CLUSTER_RECONCILER_JWT"
-unset CLUSTER_RECONCILER_JWT
 exec "$@"
 """
 """A wrapper script that makes a node in a multi-host Slurm job see the environment of a single-host
@@ -151,17 +150,25 @@ class GangTooLarge(Exception):
 
 
 def batch_script(
-    first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str
+    first: Sequence[str],
+    comment: str,
+    starters: Sequence[Starter],
+    begins: str,
+    settings: Iterable[str],
 ) -> str:
     """Build the batch script for a Slurm job that spans several hosts.  The script runs the command
     `first` on each host.
 
     `comment` is the job's comment field, to which the script appends the reason for a failure.
+    `settings` names the user's Slurm variables.
 
     To let the nodes start without a reconciler, pass one entry per host in `starters`.  Each host
     then runs the shell code `begins` beforehand, with `$folder` set to its node's directory.
     """
-    task = f'{shlex.join(("/bin/sh", "-c", _SINGLE_HOST_WRAPPER, "sh"))} "$SLURM_JOB_NAME"'
+    hidden = {name: f"CLUSTER_RECONCILER_{name}" for name in ("SLURM_JWT", *settings)}
+    reveal = "".join(_RENAME.format(old=alias, new=name) for name, alias in hidden.items())
+    wrapper = _SINGLE_HOST_WRAPPER.format(reveal=reveal)
+    task = f'{shlex.join(("/bin/sh", "-c", wrapper, "sh"))} "$SLURM_JOB_NAME"'
     alone = ""
     if starters:
         root = shlex.quote(posixpath.dirname(starters[0].folder))
@@ -176,6 +183,7 @@ def batch_script(
         )
     return _SCRIPT.format(
         exit_if_requeued=EXIT_IF_REQUEUED,
+        hide="".join(_RENAME.format(old=name, new=alias) for name, alias in hidden.items()),
         alone=alone,
         step=f"{' '.join(_STEP)} {task} {shlex.join(first)}",
         has_failed=HAS_FAILED,

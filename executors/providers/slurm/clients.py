@@ -4,6 +4,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Sequence
+from functools import cache, partial
 from hashlib import sha256
 
 from cluster_reconciler.executors.machines import CommandAddress, SshAddress, Throttled
@@ -15,9 +16,11 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     ProgramResult,
     ProgramRunner,
 )
-from cluster_reconciler.executors.providers.slurm.jobs import SPENT
+from cluster_reconciler.executors.providers.slurm.jobs import ONE_HOST, SPENT
 from cluster_reconciler.executors.providers.slurm.peers import HostAddressResolver
+from cluster_reconciler.executors.providers.slurm.settings import UserSettings
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
+from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import Disposition
 
 Variable = tuple[str, str]
@@ -36,16 +39,21 @@ PASS_JOB = "SLURM_JOB_OF_PASS"  # noqa: S105
 _ENV = "env", "SLURM_TIME_FORMAT=%s"
 _CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
 _KEPT = f"{_CLUSTER}|SLURM_JWT|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
-"""Matches the user's Slurm environment variables that are passed on to commands like `sbatch`.
+"""Matches the user's Slurm environment variables that every command and every pass gets.
 They select the cluster (SLURM_CONF), authenticate (SLURM_JWT), or set defaults (SBATCH_ACCOUNT).
 """
 _UNSET = (
-    rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"
+    rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL|SACCT)_.*"
     "|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK"
 )
 """A regex for the environment variables to remove before running Slurm commands.  They would change
-those commands' behaviour, or describe a Slurm job in which this process itself runs.
+those commands' behaviour, or describe a Slurm job in which this process itself runs.  Only `sbatch`
+also gets the `UserSettings`.
 """
+_BOTH_ENVIRONMENTS = "env; echo; echo =; bash -lc 'echo; env'"
+"""A script that prints its own environment, a line with "=", and a login shell's environment."""
+_WITH_CLUSTERS = 'exec "$@" ${SLURM_CLUSTERS:+"--clusters=$SLURM_CLUSTERS"}'
+"""A wrapper script for `sacct`, which ignores SLURM_CLUSTERS, unlike `squeue` and `sbatch`."""
 _EXTERNAL_LAUNCHER = "SLURM_EXTERNAL_LAUNCHER=1"
 """The environment setting that keeps our `srun` connection from blocking the user's own `srun` in
 the same job.  Since Slurm 23.11, `--overlap` is not enough for that.  It is a variable because
@@ -120,6 +128,8 @@ _KEYS = {
 match wins.
 """
 _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
+_SPANS_HOSTS = re.compile(r"--(ntasks=(?!1$)|gpus=|nodelist=)|SBATCH_GPUS$")
+"""Matches the options and settings for which plain `sbatch` takes as many hosts as it needs."""
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
 
 
@@ -153,6 +163,11 @@ class SlurmCommands:
             login, python=python, ssh_config=ssh_config, unset=self._unset
         )
         self._env: tuple[str, ...] = _ENV
+        self._only, self._withheld = only, withheld
+        self._settings: UserSettings | None = None
+        self._of_login_shell: dict[str, str] = {}
+        """The variables that only a login shell has."""
+        self._reading = threading.Lock()
         # Allow one `sbatch` fewer than the limit on concurrent commands, so that slow submissions
         # cannot block `squeue`.
         self._submitting = threading.Semaphore(AT_ONCE - 1)
@@ -179,12 +194,18 @@ class SlurmCommands:
         The command is set up to print times as Unix timestamps.  `within` is an optional wrapper
         script that gets the command as its arguments.
         """
-        env = self._env
+        env, unset = self._env, self._unset
+        within = _WITH_CLUSTERS if words[0] == "sacct" else within
         line = ("/bin/sh", "-c", within, "sh", *words) if within else words
-        done = self._programs.run((*env, *line), input=script, name=_program_name(words))
+        if words[0] == "sbatch":
+            names, added = self.user_settings().beside(words), self._of_login_shell
+            unset = f"(?!(?:{'|'.join(names)})$)(?:{unset})"
+            line = *(f"{name}={added[name]}" for name in names if name in added), *line
+        run = partial(self._programs.run, input=script, name=_program_name(words), unset=unset)
+        done = run((*env, *line))
         is_over_ssh = self.login or is_controller()
         if done.code == 127 and is_over_ssh and self._load_login_shell_env() != env:
-            done = self._programs.run((*self._env, *line), input=script, name=_program_name(words))
+            done = run((*self._env, *line))
         if done.code == 127:
             advice = (
                 f"check `{'login' if self.login else 'controller'}`, "
@@ -203,10 +224,37 @@ class SlurmCommands:
 
         Many sites add Slurm to the PATH in login scripts, which ssh skips when it runs a command.
         """
-        done = self._programs.run(("env", "bash", "-lc", "echo; env"), name="bash -l")
-        lines = done.stdout.splitlines()
+        lines = map("=".join, self._read_environments()[1].items())
         self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
         return self._env
+
+    def _read_environments(self) -> list[dict[str, str]]:
+        """Return the environments of a plain command and of a login shell, where Slurm runs."""
+        done = self._programs.run(("/bin/sh", "-c", _BOTH_ENVIRONMENTS), name="bash -l", unset="")
+        plain, _, login = done.stdout.partition("\n=\n")
+        return [dict(re.findall(r"(?m)^(\w+)=(.*)", text)) for text in (plain, login)]
+
+    def user_settings(self) -> UserSettings:
+        """Return the settings that `sbatch` would find in the user's shell.  They are read once.
+
+        Over SSH, that is a login shell.  A temporary failure raises Throttled.
+        """
+        with self._reading:
+            if self._settings is None:
+                env = dict(os.environ)
+                if self.login or is_controller():
+                    try:
+                        env, login = self._read_environments()
+                    except ProviderError as error:
+                        raise _throttled_unless_needs_user(error) from None
+                    self._of_login_shell = dict(login.items() - env.items())
+                    env |= login
+                if self._only:
+                    env = {name: env[name] for name in env if re.fullmatch(_KEPT, name)}
+                self._settings = UserSettings.from_environment(env, self._withheld)
+                if self._settings.ignored and PASS_JOB not in os.environ:
+                    _warn_of_ignored(", ".join(self._settings.ignored))
+            return self._settings
 
     def output(self, *words: str) -> str:
         """Run a command that is safe to repeat, and return its output.  Raises if the command
@@ -241,7 +289,12 @@ class SlurmCommands:
             raise _throttled_unless_needs_user(error) from None
         if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):
             return str(ids[-1])
-        raise failure_of_sbatch(done, self.partitions)
+        raise self.sbatch_failure(done, options)
+
+    def sbatch_failure(self, done: ProgramResult, options: Sequence[str]) -> ProviderError:
+        """Build the exception for an `sbatch` with these options that has failed."""
+        settings = [n for n in self.user_settings().beside(options) if n.startswith("SBATCH_")]
+        return failure_of_sbatch(done, self.partitions, options, settings)
 
     def partitions(self) -> Sequence[str]:
         """Return the names of the cluster's partitions, or an empty list if `sinfo` fails."""
@@ -278,6 +331,13 @@ class SlurmCommands:
         )
 
 
+@cache
+def _warn_of_ignored(names: str) -> None:
+    """Name the Slurm variables that we remove, once in this process."""
+    text = "ignoring {}, because the reconciler must control how Slurm jobs are submitted and run"
+    logger.warning(text + "; set SLURM_CLUSTERS to choose a cluster" * ("CLUSTERS" in names), names)
+
+
 def _program_name(words: Sequence[str]) -> str:
     """Return the program that a command line runs, skipping a prefix of `env NAME=VALUE`."""
     return next((word for word in words if word != "env" and "=" not in word), words[0])
@@ -299,13 +359,16 @@ def error_text(done: ProgramResult) -> str:
 
 
 def failure_of_sbatch(
-    done: ProgramResult, partitions: Callable[[], Sequence[str]] = list
+    done: ProgramResult,
+    partitions: Callable[[], Sequence[str]] = list,
+    options: Sequence[str] = (),
+    settings: Sequence[str] = (),
 ) -> ProviderError:
     """Build the exception for a failed `sbatch` command from its exit code and output.
 
     Slurm may have queued the job despite the failure.  So the error is marked as ambiguous, unless
     the output shows that the job was rejected or never sent.  `partitions` returns the names to
-    suggest if the partition was wrong.
+    suggest if the partition was wrong.  `options`, and the variables `settings`, made the request.
     """
     text = error_text(done)
     if _CONTROLLER_DOWN.search(text):
@@ -332,4 +395,9 @@ def failure_of_sbatch(
     )
     if keys == "`partition`" and (names := partitions()):
         keys += f" (Slurm lists {', '.join(names)})"
-    return ProviderError(f"Slurm refuses the job: {text}", needs_user=True, advice=f"check {keys}")
+    advice = f"check {keys}" + (f", and your shell's {', '.join(settings)}" if settings else "")
+    is_ours = [word for word in options if word.startswith("--nodes=")] == ["--nodes=1"]
+    may_span = "Node count" in text or any(map(_SPANS_HOSTS.match, (*options, *settings)))
+    if is_ours and may_span and re.search(r"(?i)node (configuration|count)|processors", text):
+        advice = f"{ONE_HOST}, or {advice}"
+    return ProviderError(f"Slurm refuses the job: {text}", needs_user=True, advice=advice)

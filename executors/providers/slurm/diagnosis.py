@@ -18,7 +18,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
 )
 from cluster_reconciler.executors.providers.remote.transport.channel import masked_last_line
 from cluster_reconciler.executors.providers.slurm import partitions, quotas, request
-from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands, failure_of_sbatch
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions
 from cluster_reconciler.executors.renting import Finding, failed_check
@@ -266,7 +266,7 @@ def _dry_run_sbatch(
     """Return the partitions that a job would get, and Slurm's estimate of its start, if any."""
     done = clients.run("sbatch", "--test-only", *words, script=_EMPTY)
     if done.code:
-        raise failure_of_sbatch(done, clients.partitions)
+        raise clients.sbatch_failure(done, words)
     estimate = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
     names = options.partition.split(",")
     # If Slurm names a partition that we did not ask for, return that one.  It is the default
@@ -392,7 +392,7 @@ def _partition_access_findings(
 
 def _default_from_env(clients: SlurmCommands, key: str) -> str:
     """Return the default for an option from its `SBATCH_` environment variable."""
-    return clients.output("/bin/sh", "-c", f'echo "$SBATCH_{key.upper()}"').strip()
+    return clients.user_settings().variables.get(f"SBATCH_{key.upper()}", "")
 
 
 def _is_in_access_list(clients: SlurmCommands, key: str, given: str, listed: str) -> bool:

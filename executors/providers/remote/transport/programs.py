@@ -115,16 +115,18 @@ class ProgramRunner:
         input: str = "",  # noqa: A002
         seconds: float = 60.0,
         name: str = "",
+        unset: str | None = None,
     ) -> ProgramResult:
         """Run a program and return its result, whatever its exit code.  Raises NotRun or
         NoProgramAnswer.
 
         `name` names the program in errors, which helps if the first word is only a wrapper.
+        `unset` replaces the runner's own regex for this program.
 
         A program that asks for a login gets all its `seconds`, so that the user can answer.  No
         other program starts meanwhile, nor during a pause afterwards.
         """
-        name = name or words[0]
+        name, unset = name or words[0], self._unset if unset is None else unset
         data = input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
             raise NotRun(f"an argument of `{name}` has a NUL byte; remove it", needs_user=True)
@@ -135,7 +137,7 @@ class ProgramRunner:
                 runner = opened.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
             except OSError as error:
                 raise NotRun(program_start_fault(name, error.errno or 0).text) from error
-            return runner.run(self._run_to_completion(words, name, data, seconds))
+            return runner.run(self._run_to_completion(words, name, data, seconds, unset))
 
     def kill(self, *names: str) -> None:
         """Kill the local programs with these names, which would otherwise outlive this process."""
@@ -151,18 +153,20 @@ class ProgramRunner:
         if host is not None:
             host.release()
 
-    def _start_local_or_remote(self, words: Sequence[str]) -> AbstractAsyncContextManager[Running]:
+    def _start_local_or_remote(
+        self, words: Sequence[str], unset: str
+    ) -> AbstractAsyncContextManager[Running]:
         """Return a context manager that runs the command `words` on the login host, or on this
         computer if no login host is set.
         """
         if self._login is None:
-            return start_program(words, environment_without(self._unset))
+            return start_program(words, environment_without(unset))
         with self._lock:
             self._host = self._host or LoginHost.acquire(self._login)
-            return self._host.start_program(words, self._unset)
+            return self._host.start_program(words, unset)
 
     async def _run_to_completion(
-        self, words: Sequence[str], name: str, data: bytes, seconds: float
+        self, words: Sequence[str], name: str, data: bytes, seconds: float, unset: str
     ) -> ProgramResult:
         """Run the command `words` with `data` as its stdin, and return its exit code and output.
 
@@ -182,7 +186,7 @@ class ProgramRunner:
                 ON_PROMPT.get()(needed.text)
 
         try:
-            async with self._start_local_or_remote(words) as program:
+            async with self._start_local_or_remote(words, unset) as program:
                 self._names[program] = name
                 try:
                     done = await _communicate(program, name, data, seconds, check_for_prompt)

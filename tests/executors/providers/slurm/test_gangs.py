@@ -74,6 +74,18 @@ def test_a_gang_runs_as_a_single_slurm_job_under_a_per_user_job_limit(project, s
     assert (submitted(), slurm.jobs()) == ([2], {})
 
 
+@pytest.mark.parametrize(("gpus", "jobs"), [("GPUS_PER_NODE", [2]), ("GPUS", [1, 1])])
+def test_each_gang_member_gets_the_settings_of_the_shell(project, submitted, gpus, jobs):
+    project.write(
+        gang("srun sh -c 'echo $RANK $PMI_SIZE $SLURM_GPUS_ON_NODE $SLURM_CPU_BIND_TYPE' >result")
+    )
+    shell = {"SLURM_MPI_TYPE": "pmi2", "SLURM_CPU_BIND": "none", f"SBATCH_{gpus}": "2"}
+
+    project.run("up", **shell)
+
+    assert (results(project), submitted()) == (["0 1 2 none", "1 1 2 none"], jobs)
+
+
 @proof
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
 def test_the_logs_and_exec_commands_reach_the_named_gang_member_within_a_shared_slurm_job(

@@ -98,3 +98,12 @@ def test_slurm_jobs_run_for_a_user_with_a_jwt_token(site, tmp_path, gang):
     project.run("up", "--timeout", "40s", SLURM_JWT=token)
 
     assert (project.folder / "outputs/w-0/result.txt").read_text() == "ran\n"
+
+
+def test_a_failed_prolog_names_the_host_and_its_drain_reason(site):
+    project = site("Prolog=/bin/false")
+    project.write(f'command = "touch result.txt"\n{RESULT}')
+
+    project.start("up")
+
+    assert "Slurm ended it and drained the host box: Prolog error" in project.until_failure()
