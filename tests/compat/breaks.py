@@ -37,6 +37,10 @@ BREAKS = [
         "docs/upgrading.md#services-roll-and-keep-their-version",
     ),
     Break(
+        "Slurm jobs inherit the user's Slurm settings, such as SBATCH_GRES.",
+        "docs/upgrading.md#slurm-jobs-keep-your-settings",
+    ),
+    Break(
         "A cluster without a state file is drained when its program ends.",
         "docs/upgrading.md#programs-that-leave-a-cluster-open",
     ),
