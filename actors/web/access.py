@@ -4,6 +4,7 @@ Other users of the machine, other servers on its ports, and any site in the owne
 reach a port on loopback.  Only the token distinguishes the owner's requests from theirs.
 
 The token is in a header and in no cookie, because all ports of a host share their cookies.
+`assets/api.js` says how a new browser tab gets it.
 """
 
 import asyncio

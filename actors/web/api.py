@@ -60,6 +60,7 @@ class _QueryParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
     node: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
     tail: Annotated[int, Meta(ge=1, le=TAIL_MAX)] | None = None
+    offset: Annotated[int, Meta(ge=0, lt=10**9)] | None = None
     search: Annotated[str, Meta(max_length=1000)] = ""
     after: Annotated[str, Meta(max_length=100)] = ""
     previous: bool = False
@@ -147,7 +148,7 @@ class DashboardApi:
     async def _logs(self, request: web.Request) -> web.Response:
         """Respond with the requested nodes' log lines, filtered as the query asks."""
         asked, run = _parse_query(request), await self._find_run(request)
-        query = LogRequest(asked.node, asked.search, asked.previous, asked.tail)
+        query = LogRequest(asked.node, asked.search, asked.previous, asked.tail, asked.offset)
         return as_json_response(await run.logs(query, asked.after))
 
     async def _restart(self, request: web.Request) -> web.Response:

@@ -4,9 +4,10 @@ Secrets are masked before a line is stored, so a search cannot tell anything abo
 """
 
 import heapq
+import itertools
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from time import monotonic
 
@@ -38,6 +39,8 @@ class LogRequest(Struct, frozen=True):
     """The maximum number of log lines to return.  If it is set, the request is one-off: the
     response's cursor cannot be used to get later lines.
     """
+    offset: int | None = None
+    """If it is set, a one-off request for the page that begins after this many lines."""
 
 
 class LogLines(Struct, frozen=True):
@@ -49,7 +52,7 @@ class LogLines(Struct, frozen=True):
     lines: list[LogLine]
     cursor: str
     skipped: int
-    """The number of earlier lines that did not fit into the response."""
+    """The number of lines that did not fit into the response."""
     unread: int
     """The number of nodes whose logs are not read yet.  Later responses have their lines."""
     reset: bool
@@ -84,9 +87,18 @@ class _LogReader:
             kept += new[-LINES_MAX:]
             if monotonic() > deadline:
                 break
-        kept = _newest_lines_within_limits(kept, self.query.tail or LINES_MAX)
+        newest = heapq.nlargest(self.query.tail or LINES_MAX, kept[::-1], key=lambda line: line.at)
+        kept = [*_within_text_limit(newest)][::-1]
         unread = sum(node not in self._starts for node in self._round)
         return LogLines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
+
+    def read_page(self, nodes: Sequence[str], offset: int) -> LogLines:
+        """Return the lines that follow the first `offset` lines of all these nodes' logs."""
+        counter = itertools.count()
+        lines = (line for node in nodes for line, _ in zip(self._new_lines(node), counter))  # noqa: B905
+        oldest = heapq.nsmallest(offset + LINES_MAX, lines, key=lambda line: line.at)
+        page = [*_within_text_limit(oldest[offset:])]
+        return LogLines(page, "", next(counter) - len(page), unread=0, reset=True)
 
     def _new_lines(self, node: str) -> list[LogLine]:
         """Return the node's log lines that match the query and have not been read before."""
@@ -106,18 +118,14 @@ class _LogReader:
         return lines
 
 
-def _newest_lines_within_limits(lines: list[LogLine], most: int) -> list[LogLine]:
-    """Return the newest log lines, sorted oldest first.
-
-    The result is limited to `most` lines, and to `TEXT_MAX` characters in total.
-    """
-    latest, size = [], 0
-    for index in heapq.nlargest(most, range(len(lines)), key=lambda n: (lines[n].at, n)):
-        size += len(lines[index].text)
+def _within_text_limit(lines: Iterable[LogLine]) -> Iterator[LogLine]:
+    """Yield as many of the first lines as fit into `TEXT_MAX` characters."""
+    size = 0
+    for line in lines:
+        size += len(line.text)
         if size > TEXT_MAX:
-            break
-        latest.append(lines[index])
-    return latest[::-1]
+            return
+        yield line
 
 
 class DashboardLogs:
@@ -144,6 +152,8 @@ class DashboardLogs:
         reader = (
             known if known and known.query == query else _LogReader(query, folder, self._kept())
         )
+        if query.offset is not None:
+            return reader.read_page(nodes, query.offset)
         lines = reader.read(folder, nodes, reset=reader is not known)
         if query.tail is None:
             self._readers[lines.cursor] = reader

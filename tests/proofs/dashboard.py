@@ -2,8 +2,9 @@
 
 python -m tests.proofs.dashboard [--pictures FOLDER] [--age SECONDS] [--nodes N]
 
-The pictures show a training run on a stand-in for rented GPUs, a failing run and a sweep of 500
-jobs: light, dark and narrow.  All their nodes are processes of this machine.
+The pictures show a training run on simulated rented GPUs, a failing run, a sweep of 500 jobs, and the
+results of a search that has run twice.  Each is taken at 1 280 px, light and dark, and at 375 px.
+All the nodes are processes of this machine.
 """
 
 import os
@@ -21,13 +22,13 @@ from tests.proofs.command_line import parser_of
 
 AIM_S, ROUNDS = 2.0, 5
 LOOKS = {
-    "light": {"color_scheme": "light"},
-    "dark": {"color_scheme": "dark"},
-    "narrow": {"viewport": {"width": 375, "height": 1100}},
+    "1280": {"color_scheme": "light"},
+    "1280-dark": {"color_scheme": "dark"},
+    "375": {"viewport": {"width": 375, "height": 1100}},
 }
 TRAINING = """budget = { per_hour = 15.00, total = 20.00 }
 [providers.cloud]
-kind = "tests.proofs.dashboard_cloud:rented"
+kind = "tests.kits.clouds.measured_gpus:rented"
 folder = "FOLDER"
 [groups.prepare]
 count = 2
@@ -81,9 +82,32 @@ command = "sh trial.sh"
 restart = "on-failure"
 retries = 0
 """
+SEARCH = """[groups.trial]
+matrix = { seed = [1, 2], learning_rate = [0.1, 0.01, 0.001], batch_size = [32, 256] }
+copy = "."
+command = "sh train.sh $learning_rate $seed $batch_size"
+restart = "never"
+outputs = ["model"]
+scalars = { tokens_per_second = "speed {}", gradient_norm = "norm {}", val_loss = "loss {}" }
+"""
+SEARCH_TRIAL = r"""echo FLOOR > model
+awk -v lr=$1 -v seed=$2 -v size=$3 'BEGIN { for (n = 1; n <= 20; n++) {
+  printf "speed %d norm %.3f loss %.4f\n", 97 * size + n, seed / n, FLOOR + seed / 9 + 2 / (1 + n * sqrt(lr))
+  if (n == 8 && lr == 0.1 && size == 256) exit 1 } }' ||
+  { echo 'OutOfMemoryError: CUDA out of memory. Tried to allocate 2.50 GiB' >&2; exit 1; }
+"""
+
+
+def run_search_twice(desk):
+    for floor in "0.9", "0.4":
+        desk.up(
+            "search", SEARCH, files={"train.sh": SEARCH_TRIAL.replace("FLOOR", floor)}, check=False
+        )
+        desk.run("search", "wait", check=False)
 
 
 def start_scenes(desk):
+    run_search_twice(desk)
     (shop := desk.folder / "shop").mkdir()
     (shop / "knobs").write_text('{"price": 1.89}')
     desk.env["PYTHONPATH"] = str(Path(__file__).parents[2])
@@ -99,7 +123,10 @@ def take_pictures(browser, address, folder):
 
             def shoot(name, page=page, look=look):
                 expect(page.get_by_text("Loading…")).to_have_count(0)
-                page.screenshot(path=folder / f"{name}-{look}.png")
+                is_whole = (
+                    name.startswith(("search", "finetune")) and not page.locator(".panel").count()
+                )
+                page.screenshot(path=folder / f"{name}-{look}.png", full_page=is_whole)
 
             page.goto(address)
             expect(page.locator(".runs")).to_be_visible()
@@ -118,6 +145,22 @@ def take_pictures(browser, address, folder):
                     expect(page.locator(shown).first).to_be_visible()
                     shoot(f"{name}-{view}")
                 page.keyboard.press("r")
+            shoot_search(page, shoot)
+
+
+def shoot_search(page, shoot):
+    page.get_by_role("link", name="search").click()
+    expect(page.locator(".problem .excerpt")).to_be_visible()
+    shoot("search")
+    page.get_by_role("link", name="Results").click()
+    expect(page.locator(".curves")).to_be_visible()
+    shoot("search-results")
+    page.get_by_label("Runs to compare").select_option(label="All runs of the project")
+    expect(page.get_by_role("grid", name="24 jobs")).to_be_visible()
+    shoot("search-history")
+    page.get_by_role("row").filter(has_text="stale").first.click()
+    expect(page.locator(".panel")).to_contain_text("Folder")
+    shoot("search-history-row")
 
 
 def time_until_usable(browser, desk, count):

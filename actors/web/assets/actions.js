@@ -15,7 +15,7 @@ const MOST_NODES = 1_000_000;
 const TOAST_MS = 5000;
 let toast = { text: "", until: 0 };
 
-export const acceptedToast = () => h("div.toast", { role: "status" }, Date.now() < toast.until && toast.text);
+export const acceptedToast = (run) => h("div.toast", { role: "status" }, run === toast.run && Date.now() < toast.until && toast.text);
 
 export const actionButton = (text, action, label) =>
   h("button.action", { "aria-label": label, onclick: () => confirm(action) }, text);
@@ -31,7 +31,7 @@ function confirm(action) {
       redraw();
       try {
         await post(runPath(status.run.id, question.path), question.request);
-        toast = { text: question.accepted, until: Date.now() + TOAST_MS };
+        toast = { run: status.run.id, text: question.accepted, until: Date.now() + TOAST_MS };
         closeDialog();
       } catch (refusal) {
         error = refusal.message;

@@ -1,6 +1,7 @@
 // Requests to the dashboard's server, with the token of this tab.
 
 const TIME_LIMIT_MS = 30_000;
+let channel = null;
 
 export class ApiError extends Error {
   /** `status` is 0 if the server has not answered. */
@@ -12,8 +13,31 @@ export class ApiError extends Error {
 
 export const hasToken = () => Boolean(sessionStorage.getItem("token"));
 
+/** The random name of the channel on which the tabs pass the token on.  Every link has it. */
+export const channelName = () => sessionStorage.getItem("channel");
+
 /** What no header can carry is no token. */
-export const keepToken = (token) => sessionStorage.setItem("token", token.replace(/[^!-~]/g, "?"));
+export function keepToken(token, name = crypto.randomUUID()) {
+  sessionStorage.setItem("token", token.replace(/[^!-~]/g, "?"));
+  sessionStorage.setItem("channel", name);
+}
+
+/** Gives the token to new tabs that ask for it, or asks the open tabs for it and then calls `onReceived`.
+ *
+ * Only pages of this port and browser profile can use the channel, and they must know its name.  That keeps
+ * out a page that another server has left open on this port, which could read localStorage or a cookie. */
+export function shareToken(name, onReceived) {
+  channel?.close();
+  if (!name) return;
+  channel = new BroadcastChannel(name);
+  channel.onmessage = ({ data: token }) => {
+    if (hasToken() && !token) channel.postMessage(sessionStorage.getItem("token"));
+    if (hasToken() || !token) return;
+    keepToken(token, name);
+    onReceived();
+  };
+  if (!hasToken()) channel.postMessage(null);
+}
 
 export const runPath = (run, part = "") => `runs/${encodeURIComponent(run)}${part && `/${part}`}`;
 

@@ -10,6 +10,7 @@ import { judged } from "./health.js";
 import { onKey, showKeys } from "./keys.js";
 import { panel } from "./panel.js";
 import { go, href, route, takeToken } from "./route.js";
+import { clearSelection } from "./rows.js";
 import { runPage } from "./run.js";
 import { runsPage } from "./runs.js";
 import { themeButton } from "./theme.js";
@@ -17,6 +18,7 @@ import { badge, empty, notice, prose } from "./widgets.js";
 
 const REPEATED_MS = 5000;
 let hasJustArrived = takeToken();
+let shownRun;
 
 async function loadRuns() {
   const { runs, chosen, troubles } = await get("runs");
@@ -49,7 +51,7 @@ function page() {
       h("main", { key: run ?? "" }, feed.data ? (run ? runPage(status, !isStale) : runsPage(feed.data)) : !feed.error && empty("Loading…")),
       status && node && panel(status, node)),
     dialog(status),
-    acceptedToast(),
+    acceptedToast(run),
   ];
 }
 
@@ -88,6 +90,9 @@ const locked = (title) => [
 ];
 
 onRedraw(() => {
+  // Other runs have nodes of the same names, which a leftover selection would offer to cancel.
+  if (route().run !== shownRun) clearSelection();
+  shownRun = route().run;
   render(document.body, page());
   sweepFeeds();
 });

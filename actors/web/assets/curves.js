@@ -39,7 +39,7 @@ export function useCurves(status, table, rows) {
   return useFeed(["curves", status.run.id], load, { every: status.isLive ? 3000 : 10_000, wants: `${status.isLive} ${route().number} ${node}` });
 }
 
-const numberAmong = (names) =>
+export const numberAmong = (names) =>
   names.find((name) => name === route().number) ?? GOALS.flatMap((goal) => names.filter((name) => goal.test(name)))[0] ??
   names.find((name) => !/step|epoch|iter/i.test(name)) ?? names[0];
 

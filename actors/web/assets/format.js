@@ -20,10 +20,11 @@ export function dollars(amount) {
   return `$${amount.toLocaleString("en-US", { minimumFractionDigits: 2, maximumFractionDigits })}`;
 }
 
+/** In decimal units, as `status` prints them. */
 export function bytes(size) {
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, size)) / 10));
-  const value = size / 1024 ** power;
-  return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, size)) / 3));
+  const value = size / 1000 ** power;
+  return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
 }
 
 export const cores = (count) => count.toFixed(count < 10 ? 2 : 0);

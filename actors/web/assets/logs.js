@@ -9,8 +9,10 @@ import { pieces } from "./terminal.js";
 import { choice, empty, placeholder, searchBox, toggle } from "./widgets.js";
 
 const MOST_LINES = 3000;
+/** logs.py sends at most so many lines at once. */
+const PAGE_LINES = 1000;
 const MOST_LISTED = 100;
-/** What a paused view goes on showing, by its feed. */
+/** What a paused view goes on showing, by its feed: the lines that it had, or a page of earlier lines. */
 const held = new WeakMap();
 let serial = 0;
 
@@ -36,8 +38,17 @@ function coloured(text, search = "") {
 
 export function logs(status) {
   const { of = "", search = "", previous } = route();
-  const load = async (before) =>
-    extended(before, await get(runPath(status.run.id, "logs"), { node: of, search, previous, after: before?.cursor }), search);
+  const ask = (query) => get(runPath(status.run.id, "logs"), { node: of, search, previous, ...query });
+  const load = async (before) => extended(before, await ask({ after: before?.cursor }), search, showPage);
+  const showPage = async (offset, { atEnd = false } = {}) => {
+    try {
+      held.set(feed, pageOf(await ask({ offset: String(offset) }), offset, search, showPage));
+      requestAnimationFrame(() => document.querySelector(".log")?.scrollTo(0, atEnd ? 1e9 : 0));
+    } catch (error) {
+      feed.error = error;
+    }
+    redraw();
+  };
   const feed = useFeed(["logs", status.run.id, of, search, previous], load, { isTyped: Boolean(search) });
   const isPaused = held.has(feed);
   const pause = (wanted) => {
@@ -53,12 +64,13 @@ export function logs(status) {
       choice("Output of", sources(status, of), of, (name) => go({ of: name })),
       toggle("Before the last restart", Boolean(previous), (isOn) => go({ previous: isOn && 1 })),
       h("span.note", extent(feed, shown)),
+      h("button", { onclick: () => showPage(0) }, "Go to the start"),
       h("button.follow", { class: isPaused && "paused", onclick: () => pause(!isPaused) }, isPaused ? "Resume" : "Pause")),
     h("div.output.log", {
       role: "log", "aria-label": "Output", "aria-live": "off", tabindex: 0,
       class: status.nodes.some((node) => node.node === of) && "single",
       style: { "--name": `${Math.min(24, shown?.widest ?? 0)}ch` },
-      onscroll: ({ target }) => pause(target.scrollHeight - target.scrollTop - target.clientHeight > 24),
+      onscroll: ({ target }) => shown?.range || pause(target.scrollHeight - target.scrollTop - target.clientHeight > 24),
       after: (element) => {
         if (!isPaused) element.scrollTop = element.scrollHeight;
       },
@@ -68,24 +80,34 @@ export function logs(status) {
 
 function extent({ data, error }, shown) {
   if (error || !data) return error?.message;
+  if (shown.range) return shown.range;
   if (data.count > shown.count) return `paused, ${counted(data.count - shown.count, "new line")}`;
   const lines = shown.rows.length === MOST_LINES ? `the last ${number(MOST_LINES)} lines` : counted(shown.count, "line");
   return data.unread ? `${lines}, ${counted(data.unread, "node")} still to read` : lines;
 }
 
 /** Each line is described once, so that an update costs only the new ones. */
-function extended(earlier, { lines, cursor, skipped, unread, reset }, search) {
-  const before = reset ? { rows: [], count: 0, widest: 0 } : earlier;
-  const gap = skipped > 0 ? [h("div.gap", { key: serial++ }, `${counted(skipped, "line")} not shown`)] : [];
+function extended(earlier, { lines, cursor, skipped, unread, reset }, search, showPage) {
+  const before = reset ? { rows: [], count: 0, total: 0, widest: 0 } : earlier;
+  const showEarlier = () => showPage(Math.max(0, before.total + skipped - PAGE_LINES), { atEnd: before.total + skipped >= PAGE_LINES });
+  const gap = skipped > 0 ? [gapButton(skipped, "earlier line", showEarlier)] : [];
   const added = lines.map((line) =>
     h("div.line", { key: serial++ },
       h("time", clock(line.at)), h("span.source", line.node), h("span.text", coloured(line.text, search))));
   return {
-    cursor, unread, count: before.count + lines.length,
+    cursor, unread, count: before.count + lines.length, total: before.total + skipped + lines.length,
     widest: lines.reduce((most, line) => Math.max(most, line.node.length), before.widest),
     rows: [...before.rows, ...gap, ...added].slice(-MOST_LINES),
   };
 }
+
+function pageOf(answer, offset, search, showPage) {
+  const page = extended(null, { ...answer, skipped: offset }, search, showPage), later = answer.skipped - offset;
+  if (later > 0) page.rows.push(gapButton(later, "later line", () => showPage(page.total)));
+  return { ...page, range: `${counted(page.count, "line")} from line ${number(offset + 1)}` };
+}
+
+const gapButton = (count, noun, onclick) => h("div", { key: serial++ }, h("button.link", { onclick }, counted(count, noun)));
 
 function sources({ groups, nodes }, chosen) {
   const listed = nodes.length <= MOST_LISTED ? nodes.map((node) => node.node) : [];

@@ -1,4 +1,4 @@
-// All about one node, beside the run.
+// All about one node, or about a recorded job of any run, beside the run.
 
 import { actionButton, cancelButton, restart } from "./actions.js";
 import { h } from "./dom.js";
@@ -6,7 +6,8 @@ import { bytes, cores, dollars, secondsBetween, span, valuesOf } from "./format.
 import { oldCodeOf, staleOf, waitOf } from "./health.js";
 import { excerpt, useLastLines } from "./logs.js";
 import { checkpointAge, timeOf } from "./nodes.js";
-import { go, href } from "./route.js";
+import { recordedJob } from "./results.js";
+import { go, href, route } from "./route.js";
 import { plain } from "./terminal.js";
 import { history } from "./timeline.js";
 import { empty, icon, nodeBadge } from "./widgets.js";
@@ -28,15 +29,16 @@ function takeFocus(element, isNew) {
 
 export function panel(status, name) {
   const node = status.nodes.find((each) => each.node === name);
+  const recorded = !node && route().all && recordedJob(status, name);
   return h("aside.panel", { "aria-label": `Node ${name}`, tabindex: -1, after: takeFocus },
     h("header",
-      h("h2", name),
-      node && nodeBadge(node),
+      h("h2", recorded?.title ?? name),
+      node ? nodeBadge(node) : recorded?.state,
       h("span.buttons",
         node && status.run.state === "running" && node.result !== "cancelled" && actionButton(node.result ? "Run again" : "Restart", restart(name)),
         node && cancelButton(status, node),
         h("button", { onclick: closePanel }, "Close"))),
-    node ? about(status, node) : empty("The run has no such node now."));
+    node ? about(status, node) : recorded ? listOf(recorded.facts) : empty(route().all ? "The table has no such job now." : "The run has no such node now."));
 }
 
 function about(status, node) {
@@ -50,10 +52,11 @@ function about(status, node) {
     h("h3", "Timeline"),
     history(status, node.node),
     h("h3", "Details"),
-    h("dl", facts(status, node).filter(([, value]) => value || value === 0).map(([title, value]) =>
-      h("div", { key: title }, h("dt", title), h("dd", value)))),
+    listOf(facts(status, node)),
   ];
 }
+
+const listOf = (pairs) => h("dl", pairs.map(([title, value]) => (value || value === 0) && h("div", h("dt", title), h("dd", value))));
 
 function facts(status, node) {
   const known = (value, format) => value != null && format(value);

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { counted, figure, sum } from "./format.js";
 import { go, route } from "./route.js";
-import { FOREIGN, keyOf as rowKey } from "./rows.js";
+import { keyOf as rowKey } from "./rows.js";
 import { NUMBER } from "./settings.js";
 import { choice, empty, percent } from "./widgets.js";
 
@@ -74,7 +74,7 @@ function draw({ rows, settings, leading, numbers }, titleOf, textOf) {
         grid(left, up, titleOf(x), titleOf(y)),
         lines,
         [...spots.values()].map((row) =>
-          h("circle", { key: rowKey(row), class: `${colourOf(row[colour])}${row.state === "succeeded" ? "" : " hollow"}`, cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => row[FOREIGN] || go({ node: row.node }) },
+          h("circle", { key: rowKey(row), class: `${colourOf(row[colour])}${row.state === "succeeded" ? "" : " hollow"}`, cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => go({ node: rowKey(row) }) },
             h("title", about(row)))))),
   ];
 }

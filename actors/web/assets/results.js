@@ -1,14 +1,14 @@
 // The table of results.  The server builds and sorts it, as it does for `results`.
 
 import { get, runPath } from "./api.js";
-import { curves, useCurves } from "./curves.js";
+import { curves, numberAmong, useCurves } from "./curves.js";
 import { h, redraw } from "./dom.js";
 import { useFeed } from "./feeds.js";
 import { counted, dollars, figure, span, sum } from "./format.js";
 import { NAME } from "./nodes.js";
-import { plot } from "./plot.js";
+import { plot, REPEAT } from "./plot.js";
 import { go, route } from "./route.js";
-import { FOREIGN, MOST_ROWS, rows } from "./rows.js";
+import { FOREIGN, MOST_ROWS, rows, showRows } from "./rows.js";
 import { labelsOf, NUMBER, variedOf } from "./settings.js";
 import { plain } from "./terminal.js";
 import { badge, choice, empty, notice, placeholder, prose, toggle } from "./widgets.js";
@@ -26,8 +26,8 @@ let beyond = 0;
 let room = Infinity;
 /** These widths in pixels are those of style.css. */
 const GAP = 14, STATE_WIDTH = 104, NAME_PADDING = 22, BORDERS = 2;
-/** So many characters of a note stay, which show that a result is stale or how a job failed. */
-const NOTE_MIN = 8;
+/** In a narrower table, style.css reduces the state to its icon. */
+const NARROW = 598, ICON_WIDTH = 14;
 
 const ruler = new OffscreenCanvas(0, 0).getContext("2d");
 const { fontSize, fontFamily } = getComputedStyle(document.body);
@@ -60,7 +60,6 @@ async function load(run, order) {
     let [head, tail, whole] = [0, 0, 0];
     for (const row of table.rows) {
       const value = row[name];
-      if (name === "note" && !hasNumbers(table, row)) continue; // It has the room of the numbers.
       // `dollars` and `plain` are too slow for thousands of cells.
       if (typeof value !== "number") whole = Math.max(whole, String(value ?? "").length);
       else if (Object.hasOwn(FIXED, name)) whole = 7;
@@ -72,7 +71,7 @@ async function load(run, order) {
     }
     return { width: Math.min(WIDTH_MAX, Math.max(whole, head + tail)), tail };
   };
-  if (order.all) table.rows.forEach((row, index) => { row[FOREIGN] = `all-${index}`; });
+  if (order.all) giveKeys(table.rows);
   // Run, date and commit are shown like settings, so the plot can also use them.
   const leading = table.columns.slice(0, table.columns.indexOf("node")).filter((name) => sizeOf(name).width);
   // The extremes of a number stand next to it.
@@ -82,11 +81,40 @@ async function load(run, order) {
   return { ...table, numbers, settings: [...leading, ...table.settings], leading, varied, labels, order, sizes };
 }
 
-export function results(status) {
-  const { sort, descending, all, extremes, plot: chosen } = route();
-  const feed = useFeed(["results", status.run.id, all], () => load(status.run.id, { sort, descending, all, extremes }), {
+/** A key must survive sorting, and a job that its run has repeated has several rows. */
+function giveKeys(all) {
+  const taken = new Set();
+  for (const row of all) {
+    row[FOREIGN] = `${row.run}/${row.node}${row.state === "superseded" ? `/${row.duration}` : ""}`;
+    while (taken.has(row[FOREIGN])) row[FOREIGN] += "+";
+    taken.add(row[FOREIGN]);
+  }
+}
+
+const stateOf = (table, row) => (table.pruned?.[row[FOREIGN] ?? row.node] ? "pruned" : row.state);
+
+/** Returns the title, state and facts of a row of the table of all runs, or null if there is no such row. */
+export function recordedJob(status, key) {
+  const table = useTable(status).data, row = table?.rows.find((each) => each[FOREIGN] === key);
+  if (!row) return null;
+  const names = [...table.settings, ...table.numbers, table.provider, "duration", "cost"];
+  const exactOf = (name) => (Object.hasOwn(FIXED, name) ? textOf(table, name, row[name]) : plain(String(row[name] ?? "")));
+  return {
+    title: row.node, state: badge(TONES[row.state] ?? "unknown", stateOf(table, row)),
+    facts: [["Folder", row[table.folder] ?? "none"], ["Note", exactOf("note")], ...names.filter(Boolean).map((name) => [titleOf(name), exactOf(name)])],
+  };
+}
+
+function useTable(status) {
+  const { sort, descending, all, extremes } = route();
+  return useFeed(["results", status.run.id, all], () => load(status.run.id, { sort, descending, all, extremes }), {
     every: status.isLive && !all ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${extremes} ${sort}`,
   });
+}
+
+export function results(status) {
+  const { all, extremes, plot: chosen } = route();
+  const feed = useTable(status);
   const reporting = (!all && feed.data?.rows.filter((row) => hasNumbers(feed.data, row))) || [];
   const series = reporting.length > 0 && chosen !== "points" && useCurves(status, feed.data, reporting);
   const hasCurves = series.data?.names.length > 0;
@@ -110,14 +138,16 @@ function comparison(status, feed, series, showsCurves) {
   const stale = new Set(table.stale);
   const noteOf = (row) => {
     const note = (["failed", "skipped"].includes(row.state) && nodes.get(row.node)?.why) || row.note;
-    // A narrow column shows only how a note begins.
+    // A phone shows only how a note begins.
     const lacksMark = stale.has(all ? `${row.run}/${row.node}` : row.node) && !note?.startsWith("stale");
     return lacksMark ? `stale; ${note ?? ""}` : note;
   };
   const isUsed = (name) => (name === "note" ? table.rows.some(noteOf) : table.sizes.get(name).width);
-  const isPlotted = (name) => showsCurves && seriesOf(name) === series.data.number;
+  const isPlotted = (name) => seriesOf(name) === (showsCurves ? series.data.number : route().y ?? numberAmong(table.numbers));
   const numbers = table.numbers.toSorted((a, b) => isPlotted(b) - isPlotted(a));
   const names = ["node", ...table.settings, "state", ...(table.provider ? [table.provider] : []), ...["duration", "cost", "note"].filter(isUsed), ...(table.age ? [table.age] : []), ...numbers];
+  // On a phone, the age follows the first number, because only one of them is in view.
+  if (room < NARROW && table.age) names.splice(names.indexOf(table.age), 2, ...numbers.slice(0, 1), table.age);
   const layout = fitted(table, names);
   const hint = status.groups.some((group) => group.summary || Object.keys(group.scalars ?? {}).length)
     ? "No job has reported a number yet."
@@ -137,32 +167,33 @@ function comparison(status, feed, series, showsCurves) {
   ];
 }
 
-/** Chooses the columns that leave room for the numbers, and the widths of the note in pixels. */
+/** Chooses the columns that leave room for the numbers.  The note needs none, because it is on a second line. */
 function fitted(table, names) {
+  const isNarrow = room < NARROW;
   const nameLength = table.rows.reduce((most, row) => Math.max(most, row.node.length), 0);
-  const fixed = new Map([["node", nameLength * CH + NAME_PADDING], ["state", STATE_WIDTH], ["note", NOTE_MIN * CH]]);
+  const fixed = new Map([["node", nameLength * CH + NAME_PADDING], ["state", isNarrow ? ICON_WIDTH : STATE_WIDTH], ["note", -GAP]]);
   const pixelsOf = (name) => (fixed.get(name) ?? widthOf(table, name) * CH) + GAP;
   const optional = names.filter((name) => name !== table.order.sort && (table.settings.includes(name) || [table.provider, "duration", "cost"].includes(name)));
   const varied = optional.filter((name) => table.varied.includes(name));
   const same = optional.filter((name) => table.settings.includes(name) && !varied.includes(name));
+  const isMinor = (name) => table.leading.includes(name) || REPEAT.test(name);
   const extras = optional.filter((name) => !table.settings.includes(name));
-  const wide = varied.filter((name) => name !== table.leading[0]).sort((a, b) => pixelsOf(a) - pixelsOf(b));
+  const wide = varied.filter((name) => isNarrow || name !== table.leading[0]).sort((a, b) => (isNarrow ? isMinor(a) - isMinor(b) : pixelsOf(a) - pixelsOf(b)));
   const hidden = [];
   const without = (some) => some.filter((name) => !hidden.includes(name));
   const spareOf = (some) => room - GAP - BORDERS - sum(some, pixelsOf);
-  for (const name of [...same, ...extras, ...wide.toReversed()]) {
+  const firstNumber = names.filter((name) => table.numbers.includes(name)).slice(0, 1);
+  const settingsRoom = isNarrow ? spareOf(["node", "state", ...firstNumber]) : room / 4;
+  for (const name of [...same, ...extras, ...wide.slice(1).toReversed()]) {
     // Even beside more numbers than fit, the settings that tell the jobs apart keep some room.
-    if (spareOf(without(names)) >= 0 || (wide.includes(name) && sum(without(varied), pixelsOf) <= room / 4)) break;
+    if (spareOf(without(names)) >= 0 || (wide.includes(name) && sum(without(varied), pixelsOf) <= settingsRoom)) break;
     hidden.push(name);
   }
   // A wide setting may have left room for narrower columns.
   for (const name of hidden.toReversed().filter((each) => !same.includes(each))) {
     if (spareOf(without(names)) >= pixelsOf(name)) hidden.splice(hidden.indexOf(name), 1);
   }
-  const shown = route().wide ? names : without(names);
-  const noteStart = GAP + sum(shown.slice(0, shown.indexOf("note")), pixelsOf);
-  const noteWidth = Math.min(widthOf(table, "note") * CH + GAP, fixed.get("note") + Math.max(0, spareOf(shown)));
-  return { shown, hidden: names.filter((name) => hidden.includes(name)), same, noteWidth, longNoteWidth: Math.max(noteWidth, room - noteStart - 2 * GAP) };
+  return { shown: route().wide ? names : without(names), hidden: names.filter((name) => hidden.includes(name)), same };
 }
 
 /** The line above the table that names the hidden columns, and counts those out of view. */
@@ -200,23 +231,21 @@ function scrollOn(event) {
 }
 
 const headOf = (table, name) => (name === table.age ? "Reported" : name === table.provider ? "Provider" : titleOf(name));
-const widthOf = (table, name) => Math.max(table.sizes.get(name).width + 0.5, Math.min(WIDTH_MAX, charactersOf(`${headOf(table, name)} ↑`) + 0.2));
+const fullWidthOf = (table, name) => Math.max(table.sizes.get(name).width + 0.5, Math.min(WIDTH_MAX, charactersOf(`${headOf(table, name)} ↑`) + 0.2));
+const widthOf = (table, name) => Math.min(fullWidthOf(table, name), room < NARROW ? room / 3.5 / CH : Infinity);
 
 function column(table, layout, name, nodes, noteOf) {
   const direction = table.order.sort === name && (table.order.descending ? "descending" : "ascending");
-  const onclick = () => go({ sort: name, descending: direction === "ascending" && "true" }, { replace: true });
+  const onclick = () => {
+    go({ sort: name, descending: direction === "ascending" && "true" }, { replace: true });
+    showRows();
+  };
   const title = h("button.sorts", { onclick, title: `Sort by ${titleOf(name)}` }, headOf(table, name));
   const common = { key: name, title, sort: direction, style: { width: `${widthOf(table, name)}ch` } };
-  const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(table, name, value));
+  const text = (value) => h("span", { title: plain(String(value ?? "")) }, textOf(table, name, value));
   if (name === "node") return { ...NAME, ...common, style: null };
-  if (name === "state") {
-    const wordOf = (row) => (table.pruned?.[route().all ? `${row.run}/${row.node}` : row.node] ? "pruned" : row.state);
-    return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", wordOf(row)) };
-  }
-  if (name === "note") {
-    const long = { class: "long", style: { "max-width": `${layout.longNoteWidth}px` } };
-    return { ...common, name, style: { width: `${layout.noteWidth}px` }, cell: (row) => text(noteOf(row), hasNumbers(table, row) ? {} : long) };
-  }
+  if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", stateOf(table, row)) };
+  if (name === "note") return { ...common, name, style: null, cell: (row) => noteOf(row) && text(noteOf(row)) };
   if (name === table.provider) return { ...common, name: "provider", cell: (row) => text(row[name]) };
   if (name === table.age) return { ...common, name: "amount faint", cell: (row) => row[name] != null && `${span(row[name])} ago` };
   if (table.settings.includes(name)) {

@@ -8,7 +8,7 @@ const ROW = 34;
 const OVERSCAN = 6;
 /** Browsers cannot lay out much taller elements.  The filter reaches the rest. */
 export const MOST_ROWS = 400_000;
-/** Holds the key of a row that may be of another run.  Such a row opens no panel. */
+/** Holds the key of a row that may be of another run.  It begins with RUN/NODE, so it is no node's name. */
 export const FOREIGN = Symbol();
 export const keyOf = (row) => row[FOREIGN] ?? row.node;
 let top = 0;
@@ -16,6 +16,10 @@ let current = null, hovered = null;
 
 export const currentRow = () => current;
 export const hoveredRow = () => hovered;
+
+export function clearSelection() {
+  current = hovered = null;
+}
 
 export function hoverRow(key = null) {
   if (key !== hovered) redraw();
@@ -76,7 +80,7 @@ function follow(list) {
 
 function open(node) {
   current = keyOf(node);
-  if (!node[FOREIGN]) go({ node: current });
+  go({ node: current });
 }
 
 function press(event, nodes) {
@@ -88,6 +92,7 @@ function press(event, nodes) {
   }[event.key];
   if (step === undefined) return;
   event.preventDefault();
+  list.focus({ preventScroll: true });
   const index = Math.max(0, Math.min(nodes.length - 1, nodes.findIndex((node) => keyOf(node) === current) + step));
   selectRow(nodes, index);
   if (step === 0) open(nodes[index]);

@@ -96,12 +96,15 @@ function spend({ run, listsProviders }) {
   const limit = cost.budget_total;
   const share = limit ? cost.total / limit : 0;
   const most = cost.budget_per_hour == null ? "" : ` (limit ${dollars(cost.budget_per_hour)})`;
-  return card("Estimated spend", [dollars(cost.total), limit != null && h("small", ` of ${dollars(limit)}`)],
+  // Without a reconciler, the total counts each machine until its latest shutdown.
+  const total = cost.unpriced && !cost.total ? "Not known" : [cost.ends_in != null && h("small", "up to "), dollars(cost.total)];
+  return card("Estimated spend", [total, limit != null && h("small", ` of ${dollars(limit)}`)],
     limit != null && meter(share, cost.is_spent ? "bad" : share >= 0.8 ? "warn" : ""),
     note(
       cost.machines ? `${dollars(cost.per_hour)}/h${most}` : !cost.unpriced && "no machine is rented",
       ...Object.entries(listsProviders ? cost.by_provider : {}).map(([name, spent]) => `${dollars(spent)} on ${name}`),
       cost.unpriced && `${counted(cost.unpriced, "machine")} of unknown price`,
+      cost.disks_per_day > 0 && `${dollars(cost.disks_per_day)} a day for disks once stopped`,
       cost.stops_in != null && `budget lasts ${span(cost.stops_in)}`));
 }
 

@@ -21,7 +21,7 @@ from cluster_reconciler.messages.money import KeptDisk, Spend
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 from tests.kits.runtime import cluster_kit
 from tests.kits.waiting import until
-from tests.kits.web.page_kit import Desk, chromium, expect, own_network, tab
+from tests.kits.web.page_kit import Desk, chromium, expect, own_network, press, tab, visit
 from tests.kits.web.web_kit import Site, dashboard, simulated
 
 pytestmark = pytest.mark.server
@@ -121,16 +121,6 @@ def address(desk):
 def page(browser):
     with tab(browser) as made:
         yield made
-
-
-def visit(page, address, run):
-    site = Site(urlsplit(address).port, address.partition("#token=")[2])
-    page.goto(f"{address}&run={site.run(run).removeprefix('runs/')}")
-    page.get_by_role("heading", name=run).wait_for()
-
-
-def press(page, button):
-    page.get_by_role("button", name=button, exact=True).click()
 
 
 def nodes_of(desk, run):
@@ -240,7 +230,7 @@ def test_the_results_tab_shows_job_summaries_as_a_sortable_table_and_a_plot(page
     page.get_by_role("link", name="Results").click()
     press(page, "loss")
     expect(page.locator(".row .name")).to_have_text(["Node", "t-3", "t-2", "t-0", "t-1"])
-    page.keyboard.press("Enter")
+    press(page, "loss")
     page.reload()
 
     expect(page.locator(".row .name")).to_have_text(["Node", "t-0", "t-2", "t-3", "t-1"])
@@ -267,7 +257,7 @@ def test_the_results_tab_compares_all_runs_and_marks_the_stale_results(page, des
     press(page, "loss")
 
     # then
-    expect(page.locator("#row-all-0")).to_contain_text("3.1")
+    expect(page.locator("[role=rowgroup] .row").first).to_contain_text("3.1")
     expect(page.locator(".row", has_text="stale: t has changed")).to_contain_text(["5.1", "5.2"])
     expect(page.locator(".row", has_text="stale")).to_have_count(2)
 

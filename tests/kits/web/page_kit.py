@@ -6,11 +6,13 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 from tests.kits.cli.process_kit import MODULE, Command
 from tests.kits.ssh.hosts import IP, lacks, run
 from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S
+from tests.kits.web.web_kit import Site
 
 OFFLINE = (
     "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
@@ -91,6 +93,17 @@ def tab(browser, **options):
         assert not faults
         assert all(url.startswith("http://127.0.0.1:") for url in page.requested)
         assert not any("token" in url.partition("#")[0] for url in page.requested)
+
+
+def visit(page, address, run):
+    """Opens the page of the run with this name."""
+    site = Site(urlsplit(address).port, address.partition("#token=")[2])
+    page.goto(f"{address}&run={site.run(run).removeprefix('runs/')}")
+    page.get_by_role("heading", name=run).wait_for()
+
+
+def press(page, button):
+    page.get_by_role("button", name=button, exact=True).click()
 
 
 class Desk:

@@ -1,4 +1,4 @@
-"""A stand-in for rented GPUs, for the pictures of the dashboard.
+"""Simulated rented GPUs, for the tests and pictures of the dashboard.
 
 The nodes are real processes of this machine.  Their prices and their use of GPUs are made up.
 """
@@ -27,11 +27,11 @@ def _reading(node):
     now, own = time.monotonic(), random.Random(node)
     if node.startswith("notebook"):
         return Reading(now, now * 0.01, GIB // 2, (GpuReading(0, GIB),))
-    gpu = GpuReading(random.randint(91, 99), 71 * GIB)
+    gpu = GpuReading(96, 71 * GIB)
     return Reading(now, now * own.uniform(5, 7), int(own.uniform(21, 26) * GIB), (gpu,))
 
 
 def rented(folder, unattended):
-    """A node counts as idle sooner than usual, so that the proof need not wait for minutes."""
+    """A node counts as idle sooner than usual, so that nobody needs to wait for minutes."""
     usage.IDLE_AFTER = timedelta(seconds=5)
     return _Measured(Shop(folder), kind="cloud", unattended=unattended, state_dir=f"{folder}/nodes")
