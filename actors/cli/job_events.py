@@ -5,11 +5,8 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from cluster_reconciler.actors.cli.repeated_causes import (
-    REMEMBERED_MAX,
-    split_at_exit_message,
-    without_task_details,
-)
+from cluster_reconciler.actors.cli.repeated_causes import REMEMBERED_MAX
+from cluster_reconciler.actors.control.api.causes import cause_key, split_at_exit_message
 from cluster_reconciler.actors.control.api.jobs import relative_if_under_cwd
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages.addresses import group_of
@@ -18,7 +15,6 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.api.reports import RunEvent
     from cluster_reconciler.actors.reports.events import ClusterEvent
 
-_NUMBER = r"\b\d[\d.]*(e-?\d+)?"
 REPEAT_ERROR_AFTER = timedelta(minutes=10)
 """An error that has not occurred for this long is printed again."""
 
@@ -46,9 +42,7 @@ class JobEventCondenser:
         if kind not in {"failed", "given_up"}:
             return line
         head, cause = split_at_exit_message(line)
-        # Replace each number in the error message with 0.  Two errors then count as the same even
-        # if they mention different settings, process ids or sizes.
-        error = f"{event.exit_code} {re.sub(_NUMBER, '0', without_task_details(cause, event.node))}"
+        error = cause_key(cause, event.node)
         is_repeat = bool(cause) and self._record_error_and_check_repeat(error, event.at)
         if is_repeat and kind == "failed":
             return None

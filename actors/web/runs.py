@@ -2,17 +2,20 @@
 
 import asyncio
 import gzip
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
+from zlib import crc32
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from cluster_reconciler.actors.control.api.causes import number_causes
 from cluster_reconciler.actors.control.api.jobs import with_job_counts
 from cluster_reconciler.actors.control.api.reports import (
     DownReport,
@@ -43,6 +46,7 @@ from cluster_reconciler.actors.control.run_dir.archive import (
 )
 from cluster_reconciler.actors.control.run_dir.experiments import all_runs_result_table
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
+from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moved_outputs
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, saved_log_folders
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_status_source
 from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader
@@ -125,21 +129,38 @@ class EncodedStatus(Struct, frozen=True):
     trouble: ProblemNodeCounts
 
     @classmethod
-    def of(cls, status: RunStatus) -> EncodedStatus:
-        """Encode and compress a status.  This is slow, so call it outside the event loop."""
-        return cls(status, *_json_and_gzip(status), count_problem_nodes(status))
+    def of(cls, status: RunStatus, key: str) -> EncodedStatus:
+        """Encode the status of the run `key` for the page.  This is slow, so call it outside the
+        event loop.
+        """
+        # A reconciler looks for moved outputs only in a detailed status, which is polled rarely.
+        nodes = (with_moved_outputs(status) if status.run.pid else status).nodes
+        page = asdict(status) | {
+            "run": replace(status.run, id=key),
+            "nodes": nodes,
+            "causes": number_causes((n, text) for n in nodes if (text := _trouble_text(n))),
+        }
+        return cls(status, *_json_and_gzip(page), count_problem_nodes(status))
+
+
+def _trouble_text(node: NodeView) -> str | None:
+    """Return the node's error, or else why it is queued or has last failed."""
+    return node.error or (node.waits_for if node.state == "queued" else node.last_failure)
 
 
 class ListedRuns(Struct, frozen=True, omit_defaults=True):
-    """The dashboard's list of runs: the active ones first, then those that have ended."""
+    """The dashboard's list of runs: the active ones first, then those that have ended.
+
+    For the page, a run's `id` is its `_run_key`.
+    """
 
     runs: list[RunInfo]
     chosen: str | None
-    """The id of the run that the dashboard shows first: the one named with `--run`, or else the
+    """The key of the run that the dashboard shows first: the one named with `--run`, or else the
     current project's, if any.
     """
     troubles: dict[str, ProblemNodeCounts] = {}
-    """The counts of nodes that need attention, by run id."""
+    """The counts of nodes that need attention, by run key."""
 
 
 class _StalenessCheck(Struct, frozen=True):
@@ -169,7 +190,7 @@ class WatchedRun:
     """
 
     def __init__(self, folder: RunFiles) -> None:
-        self._folder = folder
+        self._key, self._folder = _run_key(folder), folder
         self._seen = CachedCall(self._poll_status)
         self._detailed = CachedCall(self._poll_detailed_status)
         self._shape: object = None
@@ -203,7 +224,7 @@ class WatchedRun:
         seen = self._seen.value
         if not seen or not self._is_cached_status_fresh(STALE_S):
             return await self._for_files.run(
-                lambda: EncodedStatus.of(self._stored_status(_SLOW_WARNING))
+                lambda: EncodedStatus.of(self._stored_status(_SLOW_WARNING), self._key)
             )
         # Ask the providers for details about the nodes only after a basic status has been served
         # (`had_answered`), so that the page's first load is quick.
@@ -227,7 +248,7 @@ class WatchedRun:
         is_recent = monotonic() < self._findings.due + STALE_S
         findings = self._findings.value if is_recent else None
         return await self._for_files.run(
-            lambda: EncodedStatus.of(_merge_staleness_check(status, findings))
+            lambda: EncodedStatus.of(_merge_staleness_check(status, findings), self._key)
         )
 
     async def info(self) -> tuple[RunInfo, ProblemNodeCounts]:
@@ -261,7 +282,7 @@ class WatchedRun:
             status = self._stored_status(str(error))
         if (end := self._end).has_ended or status.run.state != "ended":
             status = replace(status, warnings=(*end.notes, *status.warnings))
-        seen = EncodedStatus.of(_with_provider_details(status, self._detailed.value))
+        seen = EncodedStatus.of(_with_provider_details(status, self._detailed.value), self._key)
         # The polling interval grows with the reconciler's response time (`cost`).  Use the shorter
         # of the last two response times, so that one slow response does not delay the next update.
         usual, self._cost = min(cost, self._cost), cost
@@ -291,6 +312,14 @@ class WatchedRun:
     def _new_reconciler_client(self) -> Connection:
         """Return a new client for sending requests to this run's reconciler."""
         return Connection(self._folder, None, polls=True)
+
+    def _client_for_orders(self) -> Run:
+        """Return a client that changes this run.  Raises RequestRefused if another project's run
+        has taken over its folder.
+        """
+        if self._folder.path.exists() and _run_key(self._folder) != self._key:
+            raise RequestRefused("this run has ended, and another project's run now has its name")
+        return Run(self._folder)
 
     def _stored_status(self, why: str) -> RunStatus:
         """Return the status from the run's files, for when its reconciler gives no answer.
@@ -384,7 +413,7 @@ class WatchedRun:
         ControlError.
         """
         try:
-            return await self._for_orders.run(lambda: call(Run(self._folder)))
+            return await self._for_orders.run(lambda: call(self._client_for_orders()))
         finally:
             self._seen.expire()
 
@@ -405,8 +434,9 @@ class WatchedRun:
 
     def _shut_down_run(self) -> _DownOutcome:
         """End the run as `down` does, and keep and return any warnings or error.  This blocks."""
-        self._end, run = _DownOutcome(), Run(self._folder)
+        self._end = _DownOutcome()
         try:
+            run = self._client_for_orders()
             report = run.down()
             self._end = _DownOutcome(_down_warnings(report), not report.drained, run.has_ended())
         except Exception as error:  # noqa: BLE001 - the request may be over, and machines may bill
@@ -482,8 +512,8 @@ def _down_warnings(report: DownReport) -> tuple[str, ...]:
 class DashboardRuns:
     """Tracks all of this user's runs for the dashboard.
 
-    If several runs share an id, only one is shown: the one named on the command line, or else the
-    latest.
+    If several runs share a `_run_key`, only one is shown: the one named on the command line, or
+    else the latest.
     """
 
     def __init__(self, name: str | None) -> None:
@@ -498,12 +528,14 @@ class DashboardRuns:
     async def listing(self) -> ListedRuns:
         """Return the list of runs, waiting only briefly for unresponsive reconcilers."""
         await asyncio.gather(self._refresh_runs(), self._chosen.refresh(TIMEOUT_S))
+        keys = [*self._watched]
         entries = await asyncio.gather(*(watched.info() for _, watched in self._watched.values()))
-        troubles = {run.id: trouble for run, trouble in entries}
-        return ListedRuns([run for run, _ in entries], self._chosen.value, troubles)
+        runs = [replace(run, id=key) for key, (run, _) in zip(keys, entries, strict=True)]
+        troubles = {key: trouble for key, (_, trouble) in zip(keys, entries, strict=True)}
+        return ListedRuns(runs, self._chosen.value, troubles)
 
     async def find(self, key: str) -> WatchedRun:
-        """Return the run whose id is `key`, or raise Refusal.
+        """Return the run with this `_run_key`, or raise Refusal.
 
         The key comes from the browser, so it is only looked up and never used as a file path.
         """
@@ -513,13 +545,11 @@ class DashboardRuns:
         return self._watched[key][1]
 
     def _choose_default_run(self) -> tuple[str | None, float]:
-        """Return the id of the run to show first, or None, and the seconds to cache that choice."""
+        """Return the key of the run to show first, or None, and the seconds to cache it."""
         began = monotonic()
         with suppress(RequestRefused):
             folder = find_run(self._name, ended=True)
-            return run_id_from_folder(folder), 0.0 if folder.path.exists() else _cache_seconds(
-                began
-            )
+            return _run_key(folder), 0.0 if folder.path.exists() else _cache_seconds(began)
         return None, 0.0
 
     async def _refresh_runs(self) -> None:
@@ -529,17 +559,26 @@ class DashboardRuns:
         before, self._watched = self._watched, {}
         folders = (self._folders.value or {}) | (self._recorded.value or {})
         for key, (inode, folder) in folders.items():
-            known = (
-                before[key][1] if key in before and before[key][0] == inode else WatchedRun(folder)
-            )
+            is_known = key in before and before[key][0] == inode
+            known = before[key][1] if is_known else WatchedRun(folder)
             known.update_folder(folder)
             self._watched[key] = inode, known
+
+
+def _run_key(folder: RunFiles) -> str:
+    """Return the name of a run in the page's addresses.
+
+    The run's id would not do, because a copy of the project starts its runs under the same id.
+    """
+    run = folder.origin()
+    owner = run.directory if run.is_command else run.own_file or run.directory
+    return f"{run_id_from_folder(folder)}-{crc32(os.fsencode(owner)):08x}"
 
 
 def _find_recorded_runs(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find this project's past runs that have job records but no state folder any more.
 
-    Return `({run id: (0, folder)}, seconds to cache the result)`.  If runs share a name and shape
+    Return `({run key: (0, folder)}, seconds to cache the result)`.  If runs share a name and shape
     file, the latest wins, unless `name` is the id of an older one.
     """
     began, past = monotonic(), past_runs()
@@ -552,20 +591,18 @@ def _find_recorded_runs(name: str | None) -> tuple[dict[str, tuple[int, RunFiles
         run = folder.origin()
         latest.setdefault((run.name, run.directory if run.is_command else run.own_file), folder)
     recorded = (folder for folder in latest.values() if isinstance(folder, RecordedSource))
-    return {
-        run_id_from_folder(folder): (0, folder) for folder in recorded
-    }, INTERVAL_S + _cache_seconds(began)
+    return {_run_key(run): (0, run) for run in recorded}, INTERVAL_S + _cache_seconds(began)
 
 
 def _find_run_folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find the state folder of every run, whether active or ended.
 
-    Return `({run id: (inode, folder)}, 0.0)`.  The inode identifies a run even after its folder has
-    moved.  The 0.0 tells the caller not to cache the result.
+    Return `({run key: (inode, folder)}, 0.0)`.  The inode identifies a run even after its folder
+    has moved.  The 0.0 tells the caller not to cache the result.
 
-    If runs share an id, the active run wins, unless an ended run is called exactly `name`.
+    If runs share a key, the active run wins, unless an ended run is called exactly `name`.
     """
-    by_id: dict[str, tuple[int, RunFiles]] = {}
+    by_key: dict[str, tuple[int, RunFiles]] = {}
     ended = ended_runs()
     for folder in (
         *(archived for archived in ended if matches_ended_run_id(archived, name)),
@@ -573,5 +610,5 @@ def _find_run_folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]]
         *ended,
     ):
         with suppress(OSError):
-            by_id.setdefault(run_id_from_folder(folder), (folder.path.stat().st_ino, folder))
-    return by_id, 0.0
+            by_key.setdefault(_run_key(folder), (folder.path.stat().st_ino, folder))
+    return by_key, 0.0

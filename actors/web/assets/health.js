@@ -1,4 +1,4 @@
-// Judges a run's status: how each node is doing, and which nodes share a cause.
+// Judges a run's status: how each node is doing, and which causes are worth showing.
 
 import { quoted, secondsBetween, span } from "./format.js";
 import { plain } from "./terminal.js";
@@ -46,7 +46,7 @@ export function judged(status) {
     nodes: members.get(name),
   }));
   const listsProviders = groups.some((group) => group.has_had_list);
-  return { ...status, isLive, listsProviders, groups, urgent, tones: tally(urgent), problems: problemsOf(urgent) };
+  return { ...status, isLive, listsProviders, groups, urgent, tones: tally(urgent), problems: problemsOf(urgent, status.causes) };
 }
 
 /** Without a reconciler, what was last seen says nothing about now. */
@@ -122,20 +122,13 @@ export const oldCodeOf = (node) =>
 export const waitsAsPlanned = (node) =>
   node.tone === "wait" && !node.error && !node.failover && ["after", "parallel", "provider"].includes(node.wait_kind);
 
-/** Causes that differ only in names and numbers are one cause, unless the exit codes differ. */
-function causeOf(node) {
-  if (node.tone === "idle") return "idle";
-  const text = node.tone === "wait" ? (node.error ?? node.waits_for ?? "") : node.why;
-  const general = text.replaceAll(node.node, "").replaceAll(node.host ?? "", "");
-  const kind = node.tone === "wait" ? "wait" : `exit ${node.exit_code}`;
-  return `${kind} ${general.replace(/[\da-f]*\d[\da-f.]*/g, "#")}`;
-}
-
-function problemsOf(urgent) {
+/** The server numbers the `causes`, by the rule of the command line. */
+function problemsOf(urgent, causes) {
   const problems = new Map();
   for (const node of urgent) {
     if (!isTrouble(node.tone) && !(node.tone === "wait" && node.why && !waitsAsPlanned(node))) continue;
-    node.cause = causeOf(node);
+    node.cause = ["idle", "wait"].includes(node.tone) ? node.tone : "failure";
+    if (node.tone !== "idle") node.cause += ` ${causes[node.node] ?? node.why}`;
     if (!problems.has(node.cause)) problems.set(node.cause, { key: node.cause, tone: node.tone, nodes: [] });
     problems.get(node.cause).nodes.push(node);
   }

@@ -8,12 +8,13 @@ import { badge, empty, meter } from "./widgets.js";
 
 export function runsPage(runs) {
   const rate = sum(runs, (run) => run.spend?.per_hour);
+  const byName = Map.groupBy(runs, (run) => run.name);
   return [
     h("header.heading",
       h("h1", "Runs"),
       h("p.note", `${number(runs.filter((run) => run.state !== "ended").length)} active`, rate > 0 && ` · ${dollars(rate)} per hour`)),
     h("section.box", runs.length
-      ? h("ul.runs", runs.toSorted((a, b) => order(a) - order(b)).map(entry))
+      ? h("ul.runs", runs.toSorted((a, b) => order(a) - order(b)).map((run) => entry(run, byName.get(run.name).length > 1)))
       : empty("There are no runs. Start one with `cluster-reconciler up -d`, and it appears here.")),
   ];
 }
@@ -47,13 +48,13 @@ function stateOf(run) {
   return [run.state === "running" && (run.jobs || run.running === run.wanted) ? "ok" : "busy", run.state];
 }
 
-function entry(run) {
+function entry(run, sharesName) {
   const [done, all, words] = run.jobs ? [run.succeeded, run.jobs, "jobs succeeded"] : [run.running, run.wanted, "nodes running"];
   const isKnown = done != null && all != null && (run.jobs || isAttended(run));
   const { spend } = run;
   return h("li", { key: run.id },
     h("a", { href: href({ run: run.id }, {}) },
-      h("strong", { title: run.file }, run.name),
+      h("div", h("strong", { title: run.file }, run.name), sharesName && h("p.note", run.file)),
       h("span.flags", flagsOf(run).map((flag) => badge(...flag))),
       h("span.far", isKnown && [meter(done / (all || 1), run.jobs ? "done" : "ok"), `${number(done)} of ${number(all)} ${words}`]),
       h("span", spend && [dollars(spend.total), spend.per_hour > 0 && h("span.note", ` · ${dollars(spend.per_hour)}/h`)]),

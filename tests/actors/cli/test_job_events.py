@@ -52,3 +52,12 @@ def test_each_crash_of_a_service_and_each_lost_machine_is_printed():
     events = [("web-0", "failed", TYPO), ("t-0", "failed", "failed: its machine is gone")] * 2
 
     assert shown(*events) == [text for *_, text in events]
+
+
+def test_another_http_status_is_printed_and_another_step_is_not():
+    errors = [
+        f"exited with code 1: HTTP Error {status} at step {step}"
+        for status, step in ((403, 1), (503, 1), (503, 20))
+    ]
+
+    assert shown(*[("t-0", "failed", error) for error in errors]) == [*errors[:2], None]

@@ -1,0 +1,136 @@
+"""The page in real Chromium shows the paths, runs, rows and causes that the commands print."""
+
+import json
+import re
+import shutil
+from contextlib import closing
+
+import pytest
+
+from tests.kits.cli.process_kit import Command
+from tests.kits.web.page_kit import Desk, chromium, expect, own_network, tab
+
+pytestmark = pytest.mark.server
+
+MODELS = """[groups.trial]
+command = "echo {model} > model"
+outputs = ["model"]
+restart = "never"
+"""
+DOWNLOADS = """[groups.trial]
+matrix = { status = [403, 503], step = [1, 20] }
+command = 'echo "HTTP Error $status at step $((step * 7)) in $PWD/data" >&2; exit 1'
+restart = "never"
+"""
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with own_network(), chromium() as made:
+        yield made
+
+
+@pytest.fixture
+def page(browser):
+    with tab(browser) as made:
+        yield made
+
+
+@pytest.fixture
+def desk(tmp_path):
+    with closing(Desk(tmp_path)) as made:
+        yield made
+
+
+@pytest.fixture
+def address_in(desk):
+    """Starts `dashboard` in a project's folder, and returns what it prints."""
+    started = []
+
+    def start(project):
+        started.append(Command(desk.folder / project, "dashboard", **desk.env))
+        started[-1].wait_for("#token=", "Ctrl-C")
+        return started[-1].out.strip()
+
+    yield start
+    for command in started:
+        command.kill()
+
+
+def status_of(desk, project, *flags):
+    return json.loads(desk.run(project, "status", "--json", *flags))
+
+
+def test_the_panel_names_the_folder_to_which_another_live_run_has_moved_the_outputs(
+    page, desk, address_in
+):
+    # given a page that shows the outputs of a live run
+    second = 'name = "second"\n' + MODELS.format(model="second")
+    desk.up("first", MODELS.format(model="first"), "--keep", files={"second.toml": second})
+    desk.run("first", "wait")
+    page.goto(address_in("first"))
+    page.locator("#row-trial-0").click()
+    shown = page.locator("dt:text-is('Outputs') + dd")
+    usual = status_of(desk, "first")["nodes"][0]["outputs"]
+    expect(shown).to_have_text(usual)
+
+    # when another run in that folder has a group of the same name
+    desk.run("first", "up", "-d", "--keep", "second.toml")
+    desk.run("first", "wait", "-r", "second")
+
+    # then the page follows `status` to the first run's model
+    moved = status_of(desk, "first", "-r", "first")["nodes"][0]["outputs"]
+    assert moved != usual and (desk.folder / moved / "model").read_text() == "first\n"
+    expect(shown).to_have_text(moved)
+
+
+def test_the_dashboard_opens_this_projects_run_and_never_ends_the_run_of_a_copy(
+    page, desk, address_in
+):
+    # given the page of a live run, which asks whether to end that run
+    desk.up("mine", MODELS.format(model="mine"), "--keep")
+    desk.run("mine", "wait")
+    address = address_in("mine")
+    page.goto(address)
+    page.get_by_role("button", name="End run").click()
+    confirm = page.get_by_role("dialog").locator("button.danger")
+    held = []
+    page.route(re.compile("/down$"), lambda route, _: held.append(route))
+    with page.expect_request(re.compile("/down$")):
+        confirm.click()
+
+    # when the request arrives only after a copy of the project has taken the name
+    desk.run("mine", "down")
+    shutil.copytree(desk.folder / "mine", desk.folder / "copy")
+    desk.run("copy", "up", "-d", "--keep")
+    page.wait_for_function("true")  # Playwright calls the route's handler only during its calls.
+    with page.expect_response(re.compile("/down$")):
+        held[0].continue_()
+
+    # then the copy's run goes on, and the dashboard opens the run that `status` shows
+    mine, copy = (status_of(desk, project)["run"] for project in ("mine", "copy"))
+    assert (mine["state"], copy["state"], mine["id"]) == ("ended", "running", copy["id"])
+    page.goto("about:blank")
+    page.goto(address)
+    expect(page.locator(".heading .note")).to_contain_text(re.compile("ended.*mine/cluster.toml"))
+    expect(page.get_by_role("button", name="End run")).to_have_count(0)
+
+    # and the list leads to both
+    page.get_by_role("link", name="Runs", exact=True).click()
+    expect(page.locator(".runs li")).to_contain_text([copy["file"], mine["file"]])
+    page.get_by_role("link", name=copy["file"]).click()
+    expect(page.locator(".heading .note")).to_contain_text(re.compile("running.*copy/cluster"))
+
+
+def test_two_http_statuses_are_two_causes_whatever_the_step_and_the_folder(page, desk, address_in):
+    desk.up("downloads", DOWNLOADS, "--keep")
+    desk.run("downloads", "wait", check=False)
+    errors = {job["node"]: job["error"] for job in status_of(desk, "downloads")["nodes"]}
+    assert len({*errors.values()}) == 4
+
+    page.goto(address_in("downloads"))
+
+    expect(page.locator(".problem .count")).to_have_text(["2 jobs failed"] * 2)
+    for status in "Error 403", "Error 503":
+        names = page.locator(".problem", has_text=status).locator(".names a")
+        expect(names).to_have_text([node for node, error in errors.items() if status in error])
