@@ -8,7 +8,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec import to_builtins
 
+from cluster_reconciler.actors.control.api.costs import cost_line
+from cluster_reconciler.actors.control.api.reports import SpendView
 from tests.kits.waiting import until
 from tests.kits.web.page_kit import Desk, chromium, expect, own_network, press, tab, visit
 
@@ -292,7 +295,9 @@ def test_prices_budgets_and_gpu_figures_are_those_of_status(page, desk, address)
     expect(spend).to_contain_text("budget lasts 3h")
     expect(page.locator(".group .rate")).to_have_text(["$1.89 per hour", "$3.78 per hour"])
     expect(page.get_by_role("region", name="Use", exact=True)).to_contain_text("64% GPU on average")
-    of_node = dict(re.findall(r"^([a-z ]+): +(.*)", desk.run("rented", "status", "rank-0"), re.M))
+    of_node = dict(
+        re.findall(r"^([a-z ]+): +(.*)", desk.run("rented", "status", "rank-0"), re.MULTILINE)
+    )
     for title in "Price", "GPU use", "GPU memory", "Memory":
         expect(fact(page, title)).to_have_text(of_node[title.lower()])
 
@@ -310,3 +315,30 @@ def test_prices_budgets_and_gpu_figures_are_those_of_status(page, desk, address)
         1
     ]
     expect(spend.locator(".figure")).to_have_text(spent)
+
+
+@pytest.mark.parametrize(
+    ("cost", "in_status", "on_page"),
+    [
+        (
+            SpendView(0, 0, 0, unpriced=2),
+            "cost: 2 machines of unknown price",
+            "Not known2 machines",
+        ),
+        (SpendView(1, 2, 1, keep_disks=1, disks_per_day=0.12), "$0.12 a day", "$0.12 a day"),
+    ],
+)
+def test_unknown_prices_and_the_cost_of_disks_show_as_in_status(
+    page, address, cost, in_status, on_page
+):
+    def with_cost(route):
+        status = route.fetch().json()
+        status["run"]["spend"] = to_builtins(cost)
+        route.fulfill(json=status)
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), with_cost)
+    visit(page, address, "tuning")
+
+    assert in_status in cost_line(cost)
+    expect(page.get_by_role("region", name="Estimated spend")).to_contain_text(on_page)
+    page.unroute_all(behavior="ignoreErrors")
