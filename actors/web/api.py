@@ -59,6 +59,7 @@ class _QueryParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of a GET request."""
 
     node: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
+    select: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
     tail: Annotated[int, Meta(ge=1, le=TAIL_MAX)] | None = None
     offset: Annotated[int, Meta(ge=0, lt=10**9)] | None = None
     search: Annotated[str, Meta(max_length=1000)] = ""
@@ -105,6 +106,7 @@ class DashboardApi:
             web.get("/api/runs", self._list),
             web.get("/api/runs/{run}", self._status),
             *(web.get(f"/api/runs/{{run}}/{handler.__name__[1:]}", handler) for handler in readers),
+            web.get("/api/runs/{run}/selected", self._selected),
             *(
                 web.post(f"/api/runs/{{run}}/{handler.__name__[1:]}", handler)
                 for handler in changers
@@ -124,11 +126,18 @@ class DashboardApi:
         return _compressible_response(request, seen.json, seen.packed)
 
     async def _results(self, request: web.Request) -> web.Response:
-        """Respond with the table of the jobs' results, sorted as the query asks."""
+        """Respond with the table of the jobs' results, filtered and sorted as the query asks."""
         asked, run = _parse_query(request), await self._find_run(request)
         wanted = ("*.min", "*.max") if asked.extremes else ()
-        table = await run.results(asked.sort, wanted, descending=asked.descending, of_all=asked.all)
+        table = await run.results(
+            asked.select, asked.sort, wanted, descending=asked.descending, of_all=asked.all
+        )
         return _compressible_response(request, *table)
+
+    async def _selected(self, request: web.Request) -> web.Response:
+        """Respond with the names of the jobs that words such as `lr=0.1` select."""
+        asked, run = _parse_query(request), await self._find_run(request)
+        return as_json_response(await run.selected(asked.select))
 
     async def _curves(self, request: web.Request) -> web.Response:
         """Respond with the points for plotting one metric, such as the loss, of the given jobs."""
@@ -228,9 +237,9 @@ def _is_within_accepted_quote(agreed: Quote | None, now: Quote) -> bool:
 
 
 def _parse_query(request: web.Request) -> _QueryParameters:
-    values = {**request.query, "node": request.query.getall("node", [])}
+    lists = {name: request.query.getall(name, []) for name in ("node", "select")}
     try:
-        return msgspec.convert(values, _QueryParameters, strict=False)
+        return msgspec.convert({**request.query, **lists}, _QueryParameters, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, f"the query is not valid: {error}") from None
 

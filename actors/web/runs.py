@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.api.causes import number_causes
-from cluster_reconciler.actors.control.api.jobs import with_job_counts
+from cluster_reconciler.actors.control.api.jobs import failover_text, job_nodes, with_job_counts
 from cluster_reconciler.actors.control.api.reports import (
     DownReport,
     NodeView,
@@ -49,7 +49,7 @@ from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moved_outputs
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, saved_log_folders
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_status_source
-from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader
+from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader, jobs_matching
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.curves import downsampled_curves
 from cluster_reconciler.actors.web.history import EventHistory, Timeline
@@ -139,6 +139,9 @@ class EncodedStatus(Struct, frozen=True):
             "run": replace(status.run, id=key),
             "nodes": nodes,
             "causes": number_causes((n, text) for n in nodes if (text := _trouble_text(n))),
+            "failovers": {
+                n.node: failover_text(n.failover, is_job=n.is_job) for n in nodes if n.failover
+            },
         }
         return cls(status, *_json_and_gzip(page), count_problem_nodes(status))
 
@@ -364,12 +367,23 @@ class WatchedRun:
             lambda: self._logs.read(self._folder.path, query, cursor, self._last_known_status())
         )
 
+    async def selected(self, words: Sequence[str]) -> list[str]:
+        """Return the jobs that `results` lists for these words.  Raises RequestRefused."""
+        return await self._for_files.run(lambda: _selected_in(self._last_known_status(), words))
+
     async def results(
-        self, sort: str, wanted: Sequence[str], *, descending: bool, of_all: bool
+        self,
+        words: Sequence[str],
+        sort: str,
+        wanted: Sequence[str],
+        *,
+        descending: bool,
+        of_all: bool,
     ) -> tuple[bytes, bytes]:
         """Return the sorted table of results as JSON, both plain and gzipped.
 
-        With `of_all`, it is the table of all runs of this run's project.
+        `words` select jobs, as they do for `results`.  With `of_all`, it is the table of all runs
+        of this run's project.
         """
 
         # Wait for the first detailed status, which says which results are stale.  Without it, a
@@ -379,13 +393,14 @@ class WatchedRun:
         def encode_table() -> tuple[bytes, bytes]:
             """Build and sort the table of job results.  Return it as plain and gzipped JSON."""
             if of_all:
-                table = all_runs_result_table(Path(self._folder.origin().project), wanted=wanted)
+                table = all_runs_result_table(Path(self._folder.origin().project), words, wanted)
             else:
                 files = self._new_reconciler_client().current_files()
                 judged = mark_stale_from_records(
                     files, _with_provider_details(self._last_known_status(), self._detailed.value)
                 )
-                table = self._summaries.table(judged, (), files, wanted)
+                names = _selected_in(judged.status, words) if words else []
+                table = self._summaries.table(judged, names, files, wanted)
             return _json_and_gzip(table.sorted_by(sort, descending=descending).without_nan())
 
         return await self._for_results.run(encode_table)
@@ -442,6 +457,11 @@ class WatchedRun:
         except Exception as error:  # noqa: BLE001 - the request may be over, and machines may bill
             self._end = _DownOutcome((f"`down` has not ended the run: {error}",), has_failed=True)
         return self._end
+
+
+def _selected_in(status: RunStatus, words: Sequence[str]) -> list[str]:
+    """Return the jobs that `words` select, or the nodes if the run has no jobs."""
+    return jobs_matching(words, {n.node: n.values for n in job_nodes(status) or status.nodes})
 
 
 def _json_and_gzip(answer: object) -> tuple[bytes, bytes]:

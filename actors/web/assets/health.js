@@ -1,6 +1,6 @@
 // Judges a run's status: how each node is doing, and which causes are worth showing.
 
-import { quoted, secondsBetween, span } from "./format.js";
+import { secondsBetween, span } from "./format.js";
 import { plain } from "./terminal.js";
 
 /** The tones with their words, most urgent first. */
@@ -33,7 +33,7 @@ export function judged(status) {
   for (const node of status.nodes) {
     if (!isLive) forgetPresent(node, status.run);
     node.tone = toneOf(node, status.at);
-    const why = [whyOf(node, status.at), failoverOf(node)].filter(Boolean).join("; ");
+    const why = [whyOf(node, status.at), status.failovers[node.node]].filter(Boolean).join("; ");
     node.why = why && plain(why);
     if (!members.has(node.group)) members.set(node.group, []);
     members.get(node.group).push(node);
@@ -52,7 +52,6 @@ export function judged(status) {
 /** Without a reconciler, what was last seen says nothing about now. */
 function forgetPresent(node, run) {
   Object.assign(node, { usage: null, is_idle: false, price: null, waits_for: null, wait_kind: null, until: null, has_old_code: false });
-  if (node.failover) node.failover = { ...node.failover, awaits: [], revives_on: [] };
   if (!node.result) node.state = run.state === "ended" ? "stopped" : "unknown";
 }
 
@@ -83,32 +82,6 @@ function whyOf(node, now) {
   if (node.waits_for) return `waits for ${waitOf(node, now)}`;
   if (node.unwritten_outputs?.length && !node.missing_outputs.length) return `wrote nothing to ${node.unwritten_outputs.join(", ")}`;
   return node.missing_outputs.length && !node.pruned ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
-}
-
-/** Where a node of a list has failed, and what may follow, in the words of `status`. */
-export function failoverOf({ failover, is_job: isJob }) {
-  if (!failover) return "";
-  const { failed_on: failedOn, awaits, revives_on: revivesOn, needs_key_on: needsKeyOn, capped_on: cappedOn } = failover;
-  const advice = needsKeyOn.length && `\`failover = true\` for ${needsKeyOn[0]} in the provider list would let it run there`;
-  if (!isJob) {
-    const suggestsResume = !awaits.length && !cappedOn.length && (failedOn.length > 1 || !advice);
-    return [
-      `has failed repeatedly on ${failedOn.join(", ")}`,
-      awaits.length && `fails over to ${awaits.join(" or ")} once that provider's wait and capacity allow it`,
-      cappedOn.length && `fails over to ${cappedOn.join(" or ")} only after another node has stayed ready there`,
-      suggestsResume && `\`hosts resume ${quoted(failedOn.at(-1))}\` forgets the failures there, so that they no longer delay a move back`,
-      advice,
-    ].filter(Boolean).join("; ");
-  }
-  return [
-    failedOn.length && `has failed on ${failedOn.join(", ")}`,
-    awaits.length && `goes only to ${awaits.join(" or ")}`,
-    awaits.length && failedOn.length && `\`hosts resume ${quoted(failedOn[0])}\` lets the task return there`,
-    awaits.length && "`cancel` abandons the task",
-    revivesOn.length && `runs again if a task succeeds on ${revivesOn.join(" or ")}`,
-    !revivesOn.length && cappedOn.length && `was not tried on ${cappedOn.join(", ")}, where others only failed`,
-    advice,
-  ].filter(Boolean).join("; ");
 }
 
 const silenceOf = ({ usage }) => (usage?.silent_for >= SILENT_S ? `no output for ${span(usage.silent_for)}` : "");

@@ -1,35 +1,42 @@
 // The table of nodes, and the filter that it shares with the timeline.
 
 import { h } from "./dom.js";
+import { filterBox, parseFilter, useSelected } from "./filter.js";
 import { bytes, cores, counted, dollars, number, secondsBetween, span, valuesOf } from "./format.js";
 import { oldCodeOf, staleOf, TONES } from "./health.js";
 import { useLastLines } from "./logs.js";
 import { go, route } from "./route.js";
 import { MOST_ROWS, rows } from "./rows.js";
 import { plain } from "./terminal.js";
-import { choice, empty, meter, nodeBadge, searchBox } from "./widgets.js";
+import { choice, empty, meter, nodeBadge, placeholder } from "./widgets.js";
 
 const LOOPBACK = "127.0.0.1";
 const MOST_FOLLOWED = 8;
 const tagOf = (node) => (staleOf(node) ? "stale" : oldCodeOf(node) ? "older code" : "");
 
+/** What the filter searches. */
+export const searchedText = (status, node) =>
+  `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${status.listsProviders ? node.provider : ""} ${node.why} ${tagOf(node)}`;
+
 /** The filter's controls, and `view` of the nodes that pass it. */
 export function filtered(status, view) {
-  const { find = "", show = "", cause } = route();
-  const words = find.toLowerCase().split(/\s+/).filter(Boolean);
+  const { show = "", cause } = route();
+  const { select, matches } = parseFilter(status);
+  const selected = select.length > 0 && useSelected(status, select);
+  const isPending = selected && (selected.error || !selected.data);
   const shared = cause && status.nodes.find((node) => node.node === cause)?.cause;
-  const nodes = status.urgent.filter((node) =>
+  const nodes = isPending ? [] : status.urgent.filter((node) =>
     (!show || node.tone === show) && (!shared || node.cause === shared) &&
-    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${status.listsProviders ? node.provider : ""} ${node.why} ${tagOf(node)}`.toLowerCase().includes(word)),
+    (!selected || selected.data.has(node.node)) && matches(() => searchedText(status, node)),
   ).slice(0, MOST_ROWS);
   const tones = Object.keys(TONES).filter((tone) => status.tones.has(tone) || tone === show);
   return [
     h("div.toolbar",
-      searchBox("Filter by name, host or cause", find, (text) => go({ find: text }, { replace: true })),
+      filterBox(),
       choice("State", [["", "All states"], ...tones.map((tone) => [tone, TONES[tone]])], show, (tone) => go({ show: tone })),
       shared && h("button", { onclick: () => go({ cause: null }), title: "Remove this filter" }, `Same cause as ${cause} ×`),
       h("span.note.extent", nodes.length < status.nodes.length && `${number(nodes.length)} of `, counted(status.nodes.length, "node"))),
-    nodes.length ? view(status, nodes) : empty(status.nodes.length ? "No node matches the filter." : "The run has no nodes."),
+    nodes.length ? view(status, nodes) : isPending ? placeholder(selected) : empty(status.nodes.length ? "No node matches the filter." : "The run has no nodes."),
   ];
 }
 

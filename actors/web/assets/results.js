@@ -4,8 +4,9 @@ import { get, runPath } from "./api.js";
 import { curves, numberAmong, useCurves } from "./curves.js";
 import { h, redraw } from "./dom.js";
 import { useFeed } from "./feeds.js";
+import { filterBox, parseFilter } from "./filter.js";
 import { counted, dollars, figure, span, sum } from "./format.js";
-import { NAME } from "./nodes.js";
+import { NAME, searchedText } from "./nodes.js";
 import { plot, REPEAT } from "./plot.js";
 import { go, route } from "./route.js";
 import { FOREIGN, MOST_ROWS, rows, showRows } from "./rows.js";
@@ -51,8 +52,12 @@ const seriesOf = (name) => name.replace(/\.(min|max)$/, "");
 const hasNumbers = (table, row) => table.numbers.some((name) => row[name] != null);
 
 /** The widths need all rows, so they are measured once for each answer. */
-async function load(run, order) {
-  const table = await get(runPath(run, "results"), order);
+async function load(status, order) {
+  const { select, matches } = parseFilter(status);
+  const table = await get(runPath(status.run.id, "results"), { ...order, select });
+  const nodes = new Map(order.all ? [] : status.nodes.map((node) => [node.node, node]));
+  const cellsOf = (row) => ["run", "node", "state", "note", table.provider, ...table.settings].map((name) => row[name]).join(" ");
+  table.rows = table.rows.filter((row) => matches(() => `${cellsOf(row)} ${nodes.has(row.node) ? searchedText(status, nodes.get(row.node)) : ""}`));
   const valuesOf = (name) => [...new Set(table.rows.map((row) => row[name]))].filter((value) => value != null);
   const labels = new Map(table.settings.map((name) => [name, labelsOf(valuesOf(name))]));
   const sizeOf = (name) => {
@@ -106,9 +111,9 @@ export function recordedJob(status, key) {
 }
 
 function useTable(status) {
-  const { sort, descending, all, extremes } = route();
-  return useFeed(["results", status.run.id, all], () => load(status.run.id, { sort, descending, all, extremes }), {
-    every: status.isLive && !all ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${extremes} ${sort}`,
+  const { sort, descending, all, extremes, find } = route();
+  return useFeed(["results", status.run.id, all, find], () => load(status, { sort, descending, all, extremes }), {
+    every: status.isLive && !all ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${extremes} ${sort}`, isTyped: Boolean(find),
   });
 }
 
@@ -122,6 +127,7 @@ export function results(status) {
   const showsCurves = hasCurves && Boolean(chosen || route().number || feed.data.age || series.data.curves.some(({ steps }) => steps.length > 1));
   return [
     h("div.toolbar",
+      filterBox(),
       choice("Runs to compare", SCOPES, all ?? "", (scope) => go({ all: scope, node: null })),
       !all && (hasCurves || chosen === "points") && choice("Kind of plot", PLOTS, showsCurves ? "curves" : "points", (kind) => go({ plot: kind })),
       feed.data?.numbers.length > 0 && toggle("Min and max in the table", Boolean(extremes), (isOn) => go({ extremes: isOn && "true" }, { replace: true }))),
@@ -133,7 +139,7 @@ export function results(status) {
 function comparison(status, feed, series, showsCurves) {
   const table = feed.data, { all } = route();
   if (!table) return placeholder(feed);
-  if (!table.rows.length) return empty(all ? "No job is recorded in this project." : "The run has no jobs.");
+  if (!table.rows.length) return empty(route().find ? "No job matches the filter." : all ? "No job is recorded in this project." : "The run has no jobs.");
   const nodes = new Map(all ? [] : status.nodes.map((node) => [node.node, node]));
   const stale = new Set(table.stale);
   const noteOf = (row) => {

@@ -178,7 +178,9 @@ def test_the_first_table_that_the_dashboard_shows_of_a_live_run_names_stale_resu
     async def first_table():
         watched = runs.WatchedRun(find_run(None))
         await watched.status()
-        return json.loads((await watched.results("node", (), descending=False, of_all=False))[0])
+        return json.loads(
+            (await watched.results((), "node", (), descending=False, of_all=False))[0]
+        )
 
     assert asyncio.run(first_table())["stale"] == user.json("results")["stale"] != []
 

@@ -518,23 +518,19 @@ def test_different_values_of_a_setting_never_get_the_same_label(page, address):
     assert labels == cases
 
 
-def test_the_failover_of_a_service_is_described_as_in_status(page, address):
-    cases = [
-        FailoverStatus(("my lab",)),
-        FailoverStatus(("lab",), awaits=("spot",)),
-        FailoverStatus(("lab",), capped_on=("spot",)),
-        FailoverStatus(("lab",), needs_key_on=("spot",)),
-        FailoverStatus(("lab", "spot"), needs_key_on=("demand",)),
-    ]
-    visit(page, address, "sweep")
+def test_the_failover_of_a_service_is_described_as_in_status(page, monkeypatch, tmp_path):
+    failover, real = FailoverStatus(("my lab",), capped_on=("spot",)), Connection.status
 
-    texts = page.evaluate(
-        """(cases) => import('/assets/health.js').then(({ failoverOf }) =>
-            cases.map((failover) => failoverOf({ failover, is_job: false })))""",
-        to_builtins(cases),
-    )
+    def failing_over(self, **options):
+        status = real(self, **options)
+        return replace(status, nodes=(replace(status.nodes[0], failover=failover),))
 
-    assert texts == [failover_text(case, is_job=False) for case in cases]
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(Connection, "status", failing_over)
+    with simulated(1), dashboard() as site:
+        visit(page, site.address, "sim")
+
+        expect(page.locator("#row-g-0 .why")).to_have_text(failover_text(failover, is_job=False))
 
 
 def test_the_median_is_that_of_the_sweep_and_not_of_a_step_before_or_after_it(page, address):

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from contextlib import closing
 
@@ -15,6 +16,11 @@ pytestmark = pytest.mark.server
 MODELS = """[groups.trial]
 command = "echo {model} > model"
 outputs = ["model"]
+restart = "never"
+"""
+SWEEP = """[groups.trial]
+matrix = { wd = [0, 0.01, 0.1], model = ["small", "very large"] }
+command = "true"
 restart = "never"
 """
 DOWNLOADS = """[groups.trial]
@@ -120,6 +126,40 @@ def test_the_dashboard_opens_this_projects_run_and_never_ends_the_run_of_a_copy(
     expect(page.locator(".runs li")).to_contain_text([copy["file"], mine["file"]])
     page.get_by_role("link", name=copy["file"]).click()
     expect(page.locator(".heading .note")).to_contain_text(re.compile("running.*copy/cluster"))
+
+
+def test_a_filter_gives_the_rows_or_the_error_of_results_on_both_tabs(page, desk, address_in):
+    desk.up("sweep", SWEEP, "--keep")
+    desk.run("sweep", "wait")
+    page.goto(address_in("sweep"))
+    box, names = page.get_by_role("searchbox"), page.locator(".row:not(.head) .name")
+    filters = {"wd=0": 2, "wd=1e-2 wd=.1": 4, "wd=0 model='very large'": 1, "trial-2 wd=0.01": 1}
+
+    def answer(text, *flags):
+        words = "results", "--json", *flags, *shlex.split(text)
+        return json.loads(desk.run("sweep", *words, check=False))
+
+    def check_filters(*flags):
+        for text, count in filters.items():
+            rows = answer(text, *flags)["rows"]
+            assert len(rows) == count
+            box.fill(text)
+            expect(names).to_have_text([row["node"] for row in rows])
+        for text in "wd=5", "lr=0":
+            box.fill(text)
+            expect(page.locator(".empty")).to_have_text(answer(text, *flags)["error"])
+        # Other words are searched for as text.
+        box.fill("LARG wd=0.1")
+        expect(names).to_have_text(["trial-5"])
+        box.fill("smal")
+        expect(names).to_have_text(["trial-0", "trial-2", "trial-4"])
+        expect(box).to_be_focused()
+
+    check_filters()
+    page.get_by_role("link", name="Results").click()
+    check_filters()
+    page.get_by_label("Runs to compare").select_option("true")
+    check_filters("--all")
 
 
 def test_two_http_statuses_are_two_causes_whatever_the_step_and_the_folder(page, desk, address_in):
