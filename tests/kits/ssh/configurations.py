@@ -120,13 +120,13 @@ def dialog_on_jump_host(lab):
     lab.configure("ProxyJump h0")
 
 
-def second_factor(lab):
+def second_factor(lab, settings=""):
     """A second key that no configuration names stands for a code that a person types."""
     both = (lab.folder / "key.pub").read_text() + new_key(lab.folder / "code")
     (lab.folder / "both").write_text(both)
     short = lab.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))
     lab.configure_first(f"ControlMaster auto\nControlPath {short}/%C")
-    return lab.host(f"{SECOND_FACTOR}\nAuthorizedKeysFile {lab.folder}/both")
+    return lab.host(f"{SECOND_FACTOR}\nAuthorizedKeysFile {lab.folder}/both\n{settings}")
 
 
 def open_master(lab):

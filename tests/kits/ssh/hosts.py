@@ -161,7 +161,7 @@ class Lab(ExitStack):
 
     def master(self, host, *options):
         """The process of a ControlMaster, as a user opens one.  It needs a ControlPath."""
-        ssh = ["ssh", "-F", self.config, "-oBatchMode=yes", *options]
+        ssh = ["ssh", "-F", self.config, *options, "-oBatchMode=yes"]
         master = self.enter_context(subprocess.Popen([*ssh, "-MN", host.name]))
         self.callback(master.kill)
         check = [*ssh, "-Ocheck", host.name]

@@ -20,6 +20,8 @@ from cluster_reconciler.executors.providers.docker.engine.connection import (
     EngineAddress,
     EngineConnection,
 )
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginBackoff
 from cluster_reconciler.messages import Disposition
 
 WORK_S = 100.0
@@ -28,6 +30,8 @@ LOGINS_MAX = 6
 """The limit on concurrent connection attempts.  By default sshd drops connections when ten logins
 are pending.
 """
+LOGIN_PAUSE_MAX_S = 60.0
+"""The longest pause after a refused SSH login.  Only a try shows that a ControlMaster is open."""
 IDLE_MAX, IDLE_S = 8, 60.0
 _UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 
@@ -77,6 +81,7 @@ class Engine:
         self._heard = heard
         self._lock = threading.Lock()
         self._logins = threading.Semaphore(LOGINS_MAX)
+        self._backoff = LoginBackoff()
         self._idle: list[tuple[EngineConnection, float]] = []
         self._busy: set[EngineConnection] = set()
         self._closed = False
@@ -206,6 +211,8 @@ class Engine:
                 raise TimeoutError("timed out")
             try:
                 idle = self._pop_idle_connection()
+                if not idle and (refusal := self._backoff.claim_try(LOGIN_PAUSE_MAX_S)):
+                    raise NoEngineAnswer(refusal.text, Disposition.DEFINITE)
                 connection = idle or EngineConnection(self.location)
                 with self._lock:
                     self._busy.add(connection)
@@ -231,6 +238,7 @@ class Engine:
         # another call has recorded a failure in the meantime.
         if idle is None and self._outage is outage:
             self._outage = None
+            self._backoff.record(None)
         if self._outage is None:
             self._heard(None)
         return connection
@@ -287,6 +295,10 @@ class Engine:
             if self._outage and self._outage[0] == complaint + advice:
                 reason = self._outage[1]
             self._outage = complaint + advice, reason
+        is_refused = "Permission denied (" in complaint
+        self._backoff.record(
+            Fault(ReachPhase.LOGIN if is_refused else ReachPhase.CONNECTION, reason)
+        )
         self._heard(reason)
         return NoEngineAnswer(reason, kind)
 

@@ -82,11 +82,11 @@ class BulkConnection:
         # Ignore write errors, because `_read_into_buffer` reports the broken connection.
         with suppress(OSError):
             self._channel.write(agent_program() + encode_json_line(request))
-        data = b""
+        data, seconds = b"", max(PYTHON_START_S, self._channel.connect_timeout)
         # Our remote program prints BEGIN when it is ready.  Discard any earlier output, which comes
         # from the user's login scripts.
         while BEGIN not in data:
-            data = data[-len(BEGIN) :] + self._next_chunk(PYTHON_START_S)
+            data = data[-len(BEGIN) :] + self._next_chunk(seconds)
         rest = data.partition(BEGIN)[2]
         self._unread.appendleft(rest)
         self._unread_bytes += len(rest)

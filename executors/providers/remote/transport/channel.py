@@ -94,6 +94,8 @@ class Channel(Struct, frozen=True):
     """A function to call after `stdout` has ended.  It returns within `EXIT_WAIT_S`, with the exit
     code, 128+N for signal N, or None if the code is unknown.
     """
+    connect_timeout: float = 0.0
+    """The SSH host's `ConnectTimeout`.  It raises `PYTHON_START_S`, for slow login scripts."""
 
 
 def environment_without(unset: str) -> dict[str, str]:
@@ -125,16 +127,18 @@ def program_start_fault(program: str, number: int, host: str = "") -> Fault:
     return Fault(ReachPhase.CONNECTION, f"{cause}; {advice}", lasts=True)
 
 
-def python_start_fault(last_output: str | None, python: str, *, lasts: bool) -> Fault:
+def python_start_fault(
+    last_output: str | None, python: str, *, lasts: bool, waited: float
+) -> Fault:
     """Build the connection error for a machine on which our Python helper program failed to start
     up.
 
-    `last_output` is the last line that was printed, or None if the program hangs.  `python` is the
-    interpreter that was tried.  `lasts` means that retrying will not help.
+    `last_output` is the last line that was printed, or None if the program has hung for `waited`
+    seconds.  `python` is the interpreter that was tried.  `lasts` means that a retry will not help.
     """
     if last_output is None:
-        text = f"no answer within {PYTHON_START_S:g} s; see whether a login script waits for input"
-        return Fault(ReachPhase.PYTHON, text)
+        advice = "see whether a login script waits for input, or needs a longer ConnectTimeout"
+        return Fault(ReachPhase.PYTHON, f"no answer within {waited:g} s; {advice}")
     if re.search(f"needs Python|{re.escape(os.path.basename(python))}", last_output):
         advice = "install Python 3.8 or later there, or set `python` to its path"
         return Fault(ReachPhase.PYTHON, f"{last_output}; {advice}", lasts=lasts)

@@ -45,7 +45,6 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     shell_exit_code,
 )
 from cluster_reconciler.executors.providers.remote.transport.host_names import format_ssh_address
-from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginBackoff
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 from cluster_reconciler.messages.uncoded import split_at_first_semicolon
 
@@ -378,7 +377,6 @@ class LoginHost:
         """
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause = FIRST_PAUSE_S
-        self._prompts = LoginBackoff()
         self._loop = asyncio.new_event_loop()
         self._lock = threading.Lock()
         self._is_closed = False
@@ -476,10 +474,7 @@ class LoginHost:
         `is_bulk` selects the separate connection for file transfers.
         """
         began = monotonic()
-        fault: Fault | None = self._prompts.claim_try()
-        if fault is None:
-            fault = await self._serve_one_connection(is_bulk=is_bulk)
-            self._prompts.record(fault)
+        fault = await self._serve_one_connection(is_bulk=is_bulk)
         self._record_connection_fault(fault, is_bulk=is_bulk)
         if monotonic() > began + LASTING_PAUSE_MAX_S:
             self._pause = FIRST_PAUSE_S
@@ -500,7 +495,6 @@ class LoginHost:
         try:
             async with self._dialer.run(line, is_bulk=is_bulk) as channel:
                 connection = await self._start_relay(channel)
-                self._prompts.record(None)
                 self._connections[is_bulk].set_result(connection)
                 await connection.serve()
                 # Report the failure now, because leaving the block waits for `ssh` to exit.
@@ -527,20 +521,24 @@ class LoginHost:
     async def _start_relay(self, channel: Channel) -> RelayConnection:
         """Start our helper on the login host, which runs many programs over one connection."""
         connection = RelayConnection(channel, self.name)
-        errors = b""
+        errors, seconds = b"", max(PYTHON_START_S, channel.connect_timeout)
+        python = self._login.python
         channel.write(relay_program())
         try:
-            async with asyncio.timeout(PYTHON_START_S):
+            async with asyncio.timeout(seconds):
                 if (printed := await connection.wait_for_greeting()) is None:
                     return connection
         except TimeoutError:
-            raise python_start_fault(None, self._login.python, lasts=False) from None
+            raise python_start_fault(None, python, lasts=False, waited=seconds) from None
         with suppress(TimeoutError):
             async with asyncio.timeout(EXIT_WAIT_S):
                 while data := await channel.stderr.read(4096):
                     errors = errors[-4096:] + data
         raise python_start_fault(
-            masked_last_line(errors) or masked_last_line(printed), self._login.python, lasts=True
+            masked_last_line(errors) or masked_last_line(printed),
+            python,
+            lasts=True,
+            waited=seconds,
         )
 
     def _closed_fault(self) -> Fault:

@@ -16,8 +16,14 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     Readable,
     masked_last_line,
 )
-from cluster_reconciler.executors.providers.remote.transport.login_backoff import LoginNeeded
-from cluster_reconciler.executors.providers.remote.transport.ssh_settings import Hop
+from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
+    LoginNeeded,
+    PushUnanswered,
+)
+from cluster_reconciler.executors.providers.remote.transport.ssh_settings import (
+    Hop,
+    hops_that_log_in,
+)
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
     refused_host_key_fault,
 )
@@ -28,6 +34,7 @@ KNOWS_HOST = re.compile(rb"debug1: SSH2_MSG_NEWKEYS sent")
 HAS_SESSION = re.compile(rb"debug1: (Sending command: echo;|\w+: master session id).*\n")
 OFFERS_DIALOG = re.compile(rb"Permission denied \(.*keyboard-interactive")
 
+_ACCEPTED, _FIRST_FACTOR = "Authenticated to ", "with partial success"
 _PROXY_ENDED = re.compile(
     r"Connection closed by UNKNOWN port 65535"
     r"|banner exchange: Connection to UNKNOWN port 65535: Broken pipe"
@@ -36,10 +43,11 @@ _PROXY_ENDED = re.compile(
 _NOISE_LINES = re.compile(
     r"debug\d: |@|\w+_exchange_identification: Connection closed|stdio forwarding failed"
     rf"|Killed by signal|Host key verification failed|Disconnected from|{_PROXY_ENDED.pattern}"
-    r"|Transferred: sent|Bytes per second|Authenticated to|\*\* "
+    r"|Transferred: sent|Bytes per second|Authenticated |\*\* "
 )
 """Matches the lines of `ssh` that do not help to explain a failure."""
 _NO_SESSION = r"^(?:channel \d+: open failed: .*|exec request failed on channel \d+)"
+_MASTER_IS_FULL = "Session open refused by peer"
 _OLD_ALGORITHM = r"no mutual signature algorithm|Skipping \S+ key .* not in PubkeyAccepted"
 _NEW_KEY = "ask the host's administrator for a new one"
 _KEY_FAULTS = {
@@ -81,7 +89,16 @@ class RemoteStderrFilter:
         return data
 
 
-def diagnose_login(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fault:
+def count_accepted(hops: Sequence[Hop], output: bytes) -> int:
+    """Return how many of the jump hosts in `hops` have accepted the login so far."""
+    jumps = len(hops) - 1
+    has_arrived = b"debug1: Remote protocol version" in output
+    return jumps if has_arrived else min(jumps, output.count(_ACCEPTED.encode()))
+
+
+def diagnose_login(
+    hops: Sequence[Hop], output: bytes, *, waited: float | None, allows_dialog: bool = False
+) -> Fault:
     """Work out from the stderr of `ssh` why a login failed, and at which host.
 
     `waited` is the timeout in seconds that expired, or None if `ssh` exited by itself.
@@ -93,6 +110,13 @@ def diagnose_login(hops: Sequence[Hop], output: bytes, *, waited: float | None) 
     if is_proxy_stuck and (prompt := quote_prompt(log.without_debug().text)):
         command = f"`{hops[-1].target.manual_command()} true`"
         return LoginNeeded("the host's ProxyCommand", prompt, command)
+    route = hops_that_log_in(hops)
+    hop = route[count_accepted(route, output)]
+    if fault := _diagnose_approval(hop, log, allows_dialog):
+        return fault
+    if waited and hop.target.is_jump:
+        phase = ReachPhase.LOGIN if log.find(_FIRST_FACTOR) else ReachPhase.CONNECTION
+        return hop.target.jump_host_fault(hop.target.generic_fault(phase, log.failure_cause))
     # Count how many hosts lie behind the one that failed.  Each host on the route has its own `ssh`
     # process, and each one behind the failure logs that its proxy has ended.
     behind = min(len(_PROXY_ENDED.findall(log.text)), len(hops) - 1)
@@ -126,7 +150,10 @@ class _SshLog:
     """The stderr of a failed `ssh` login.  `waited` is the timeout that expired, if any."""
 
     def __init__(self, output: bytes, waited: float | None) -> None:
-        self.text = output.decode("utf-8", "replace").replace("\r", "")
+        text = output.decode("utf-8", "replace").replace("\r", "")
+        # Forget the first factor of a host that has accepted the login since.
+        earlier, accepted, rest = text.rpartition(_ACCEPTED)
+        self.text = earlier.replace(_FIRST_FACTOR, "") + accepted + rest
         self.waited = waited
 
     def find(self, pattern: str) -> str:
@@ -157,6 +184,34 @@ class _SshLog:
         return self.last_message or "it was closed"
 
 
+def _diagnose_approval(hop: Hop, log: _SshLog, allows_dialog: bool) -> Fault | None:
+    """Return an error if the host seems to want an approval, by a push or in a browser."""
+    target, latest = hop.target, log.text.rpartition(_ACCEPTED)[2]
+    has_first_factor = _FIRST_FACTOR in latest
+    is_waiting = log.waited and (has_first_factor or KNOWS_HOST.search(latest.encode()))
+    name = f"jump host {target.address.host}" if target.is_jump else "the host"
+    prompt = quote_prompt(log.without_debug().text)
+    if allows_dialog and (has_first_factor or is_waiting):
+        cause = f"{name} has not approved the login ({log.failure_cause}) {prompt}".strip()
+        advice = _master_advice(hop, log)
+        text = f"{cause}, perhaps because a push went unanswered; {advice}"
+        return PushUnanswered(ReachPhase.LOGIN, text, lasts=True)
+    if is_waiting and prompt:
+        return LoginNeeded(name, prompt, f"`{target.manual_command()} true`")
+    return None
+
+
+def _master_advice(hop: Hop, log: _SshLog) -> str:
+    """Return what the user can do about a host that wants a password or a second factor."""
+    if log.find(_MASTER_IS_FULL):
+        return (
+            "your ControlMaster is open, but the host allows no further session on it, so close "
+            "other sessions, or ask the host's administrator to raise MaxSessions"
+        )
+    first = "" if hop.get("controlpath") else "set ControlPath for it, and "
+    return f"{first}open a master with `{hop.target.manual_command('ssh', '-MNf')}`"
+
+
 def _diagnose_hop(hop: Hop, log: _SshLog, jumps: Sequence[Hop]) -> Fault:
     """Work out from the `ssh` log why the login to one jump host or destination failed."""
     target = hop.target
@@ -166,6 +221,9 @@ def _diagnose_hop(hop: Hop, log: _SshLog, jumps: Sequence[Hop]) -> Fault:
     if fault:
         return fault
     if log.find(KNOWS_HOST.pattern.decode()):
+        if log.waited:
+            advice = f"if `{target.manual_command()} true` takes longer, raise its ConnectTimeout"
+            return Fault(ReachPhase.LOGIN, f"{log.failure_cause}; {advice}")
         return target.generic_fault(ReachPhase.LOGIN, log.failure_cause)
     if log.find("^debug1: Remote protocol version"):
         return target.generic_fault(
@@ -191,14 +249,11 @@ def _diagnose_refused_login(hop: Hop, log: _SshLog) -> Fault | None:
     own_agent = hop.get("identityagent")
     if text := _key_file_problem(hop, log):
         return Fault(ReachPhase.LOGIN, text, lasts=True)
-    if "publickey" not in methods or log.find("with partial success"):
-        asked = "a second factor" if log.find("with partial success") else methods
+    if "publickey" not in methods or log.find(f"{_FIRST_FACTOR}|{_MASTER_IS_FULL}"):
+        asked = "a second factor" if log.find(_FIRST_FACTOR) else methods
         advice = "renew your ticket with `kinit`"
         if "gssapi" not in methods or "keyboard-interactive" in methods:
-            advice = (
-                "set ControlPath for it, "
-                f"and open a master with `{target.manual_command('ssh', '-MNf')}`"
-            )
+            advice = _master_advice(hop, log)
         text = f"the host asks for {asked}, and nobody can be prompted; {advice}"
     elif "/" in own_agent and not ssh_agents.is_listening(own_agent):
         text = f"the ssh-agent at {own_agent} (IdentityAgent) has ended; start it, and add the key"
@@ -212,7 +267,7 @@ def _diagnose_refused_login(hop: Hop, log: _SshLog) -> Fault | None:
 
 def _key_file_problem(hop: Hop, log: _SshLog) -> str:
     """Return why a key file that the login needs cannot be loaded, or an empty string."""
-    if log.find("with partial success"):
+    if log.find(_FIRST_FACTOR):
         return ""
     # If a key file was given, report only that file's error.  Ignore errors about the other keys
     # that `ssh` goes on to try from its configuration.

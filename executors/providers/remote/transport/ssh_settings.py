@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Target
+from cluster_reconciler.executors.providers.ssh_agents import is_listening
 
 _FORCED_OPTIONS = {
     # Refuse unknown host keys, because nobody is there to confirm them.  Never change the user's
@@ -80,9 +81,14 @@ class Hop(Struct, frozen=True):
         return path if not self.target.has_pinned_host_key and os.path.exists(path) else ""
 
     @property
+    def connect_timeout(self) -> int:
+        """Return the host's `ConnectTimeout` in seconds, or 0 if it has none."""
+        return int(self.get("connecttimeout") or 0)
+
+    @property
     def login_timeout(self) -> float:
         """Return the timeout in seconds for the login to this host."""
-        return self.target.login_timeout(int(self.get("connecttimeout") or 0))
+        return self.target.login_timeout(self.connect_timeout)
 
     def known_hosts(self, name: str = "userknownhostsfile") -> list[str]:
         """Return the file paths that the ssh option `name` lists.
@@ -90,6 +96,19 @@ class Hop(Struct, frozen=True):
         A path may contain spaces, so the value is split only at a space before `/` or `~`.
         """
         return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
+
+
+def hops_that_log_in(hops: Sequence[Hop]) -> Sequence[Hop]:
+    """Return the destination, preceded by the jump hosts that no open ControlMaster bypasses."""
+    shared = [end for end, hop in enumerate(hops, 1) if is_listening(hop.control_master_socket)]
+    return hops[max(shared, default=0) :] or hops[-1:]
+
+
+def changed_at(path: str) -> int:
+    """Return when a file or socket was last changed, or 0 if it does not exist."""
+    with suppress(OSError):
+        return os.stat(path).st_mtime_ns
+    return 0
 
 
 def destination_args(target: Target) -> list[str]:
@@ -170,7 +189,7 @@ def _ssh_option_args(
         # Use ProxyCommand, because ProxyJump does not pass our options on: the login to a jump host
         # could prompt, or accept any host key.
         *earlier, jump = jumps
-        words = ["ssh", *_ssh_option_args(jump, earlier, {"LogLevel": "INFO"}, for_all)]
+        words = ["ssh", *_ssh_option_args(jump, earlier, {"LogLevel": "VERBOSE"}, for_all)]
         before, after = (
             shlex.join(part).replace("%", "%%") for part in (words, destination_args(jump.target))
         )

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,7 +17,7 @@ from cluster_reconciler.executors.providers.remote.agent import link as link_mod
 from cluster_reconciler.executors.providers.remote.agent.link import LinkSettings
 from cluster_reconciler.executors.providers.remote.agent.links import LinkPool
 from cluster_reconciler.executors.providers.remote.transport import programs, ssh, ssh_target
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
 from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
     FIRST_PAUSE_S,
     PAUSE_MAX_S,
@@ -63,6 +64,25 @@ def test_an_hour_of_prompts_gives_growing_pauses_up_to_two_minutes(paused_clock)
         paused_clock.advance(1.001)
 
     assert tries[:5] == [0, 30, 90, 210, 330] and len(tries) == 32
+
+
+def test_a_refused_login_gets_one_extra_try_before_the_nodes_stop_themselves(paused_clock):
+    backoff, tries, refusal = LoginBackoff(), [], Fault(ReachPhase.LOGIN, "no key is accepted")
+    link = SimpleNamespace(
+        settings=LinkSettings("python3", None, None, 120, 0),
+        down_since=paused_clock.monotonic(),
+        listeners={"w-0": print},
+        silence=10,
+        fault=refusal,
+    )
+
+    for second in range(300):
+        if backoff.claim_try(link_module.Link._login_pause_max(link)) is None:
+            tries.append(second)
+            backoff.record(refusal)
+        paused_clock.advance(1.0001)
+
+    assert tries == [0, 5, 15, 35, 75, 100, 260]
 
 
 # -- client programs ------------------------------------------------------------------------------
@@ -266,11 +286,11 @@ def test_a_proxy_command_that_prompts_for_an_ssh_host_is_quoted_and_backs_off(
 ):
     link = dial(SshAddress("h1"), str(lab.config))
     await_prompt(clock, proxy, link)
+    monkeypatch.setattr(ssh_target, "LOGIN_S", 60)
 
     pass_time(clock, link, 15)
 
     assert len(proxy.prompts()) == 1 and "h1 true` in a terminal" in link.failure_message()
-    monkeypatch.setattr(ssh_target, "LOGIN_S", 60)
     proxy.log_in()
     clock.advance(FIRST_PAUSE_S)
     until(link.up.is_set, "the login is noticed")

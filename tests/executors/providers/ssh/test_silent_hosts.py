@@ -165,3 +165,22 @@ def test_a_connection_that_is_back_at_once_brings_no_advice_to_give_the_host_up(
 
     # then
     assert "may still run" not in said
+
+
+def test_a_job_stays_on_a_host_that_refuses_the_login_and_is_fetched_later(user, lab, clock):
+    first, _ = lab.host(f"AuthorizedKeysFile {lab.folder}/keys"), lab.host()
+    (keys := lab.folder / "keys").write_text(key := (lab.folder / "key.pub").read_text())
+    write_project(user.folder, lab, {"job": JOB})
+    user("up -d")
+    until(lambda: user.json("status")["nodes"][0]["state"] == "running", "the job runs")
+    keys.write_text("")
+    first.hang_up()
+    until(lambda: "the run waits for a login to h0" in user("status"), "the status names the wait")
+
+    for _ in range(3):
+        clock.pass_minutes(11)
+    keys.write_text(key)
+    user("restart --reconciler")
+    finish(user, lab)
+
+    assert starts(lab) == [1, 0]
