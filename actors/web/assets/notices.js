@@ -40,7 +40,7 @@ function stranded(disks) {
 /** What happens if the user leaves now.  Only a loss of outputs is worth a warning's colour. */
 function leaving({ safe, lines: [verdict, ...rest], lose_outputs: lost }) {
   const tone = safe === "now" ? "ok" : lost.length ? "warn" : "off";
-  return notice(tone, sentence(verdict), rest.map(sentence).join("\n"));
+  return notice(tone, sentence(verdict), ["", ...rest.map(sentence)].join("\n"));
 }
 
 /** `idle_timeout` keeps machines, which may cost money although nothing runs. */
