@@ -35,7 +35,7 @@ def test_errors_with_different_codes_or_files_have_two_causes(error, one, other)
         ("[rank{}]: RuntimeError", 0, 11),
         ("CUDA out of memory. Tried to allocate {}", "20.00 MiB", "2.00 GiB"),
         ("No such file: '/scratch/{}/model.pt'", "run-x/trial-1", "run-y/b/trial-2"),
-        ("cannot lock /tmp/tmp{}", "ab_x8kqz", "zzyq_wpl"),
+        ("cannot lock /scratch/tmp{}", "ab_x8kqz", "zzyq_wpl"),
         ("cannot pickle <Model at 0x{}>", "7f3a9c", "7fe210"),
     ],
 )
