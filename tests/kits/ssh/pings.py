@@ -27,9 +27,9 @@ class Pings:
     def __init__(self, monkeypatch):
         self._links, ping = set(), link.Link._ping_until_unanswered
 
-        def record_and_ping(connection):
+        def record_and_ping(connection, start_s):
             self._links.add(connection)
-            return ping(connection)
+            return ping(connection, start_s)
 
         monkeypatch.setattr(link.Link, "_ping_until_unanswered", record_and_ping)
         monkeypatch.setattr(link, "PING_S", 0.125)
