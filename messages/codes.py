@@ -57,6 +57,10 @@ class WaitKind(StrEnum):
     """
     LOGIN_BUILD = auto()
     """The node's job is not submitted until the login node has built an environment."""
+    CONNECTION = auto()
+    """The reconciler cannot connect to the node's machine yet, because it may start no more
+    processes.  A job that starts by itself runs meanwhile.
+    """
     PROVIDER = auto()
     """The node waits until a provider in its group's list may be used and has capacity."""
     EARLIER_CALL = auto()

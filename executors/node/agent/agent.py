@@ -96,6 +96,7 @@ from cluster_reconciler.executors.node.machine import (
     read_json_object,
     workdir_of,
 )
+from cluster_reconciler.executors.node.process_limit import tightest_process_limit
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     list_tags_and_idle_times,
@@ -494,6 +495,10 @@ class Agent:
     def on_check_root(self, _request: Message) -> Message:
         """Report whether another user controls the folder that holds the node directories."""
         return {"refusal": self._directories.ownership_error()}
+
+    def on_process_limit(self, _request: Message) -> Message:
+        """Report how many more processes and threads the user may start on this login host."""
+        return {"limit": tightest_process_limit()}
 
     def on_prepare_start(self, request: Message) -> None:
         """Create the directory of a node that still waits in a scheduler's queue, in a worker

@@ -22,6 +22,12 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, RemoteRunner
+from cluster_reconciler.executors.providers.remote.batch.connection_budget import (
+    ADVICE,
+    ConnectionBudget,
+    Purpose,
+    connection_wait,
+)
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     NEXT_LISTING,
     UNLISTED,
@@ -55,7 +61,7 @@ from cluster_reconciler.messages import (
 )
 
 SERVER_WAIT = scheduler_wait("a response from its server", WaitKind.SCHEDULER)
-OUTAGE_PAUSE = timedelta(seconds=2)
+OUTAGE_PAUSE = CONNECTION_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
 SHARED_LISTING_S = 10.0
 """The seconds for which one listing serves all stops that cannot reach their machines."""
@@ -82,9 +88,10 @@ class SchedulerMachineSource:
         poller.on_listing = partial(leases.handle_listing, may_be_lifted=True)
         runner.links.broke, runner.links.warns = poller.request_poll, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
+        self.budget = ConnectionBudget(self.records)
         self._stored: UnattendedStarts | None = None
         if leases.disk is not None and machines.can.create_with_starter:
-            self._stored = stored = UnattendedStarts(leases, leases.disk)
+            self._stored = stored = UnattendedStarts(leases, leases.disk, self.budget)
             leases.orders.starter, leases.configure = (
                 stored.build_unattended_starter,
                 stored.register_attach_callback,
@@ -110,10 +117,25 @@ class SchedulerMachineSource:
         if self._listing.is_watched(identity.run_id) and self._listing.last_error(identity.run_id):
             self._show_wait(identity, SERVER_WAIT)
             return CreateDeferred(OUTAGE_PAUSE, is_full=True)
+        if limit := self._why_no_connection_fits(identity, spec):
+            what = f"a free connection before it is submitted: {limit}; {ADVICE}"
+            self._show_wait(identity, Wait(what, kind=WaitKind.QUEUE))
+            return CreateDeferred(CONNECTION_PAUSE, is_full=True)
         deferred = self.leases.prepare(identity, spec, price_max)
         if deferred and (reason := self.leases.orders.refusals.wait_reason(identity)):
             self._poller.news.report_wait(identity, reason)
         return deferred
+
+    def _why_no_connection_fits(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
+        """Reserve a connection for a node that needs one to start, or return the limit in the way.
+
+        A gang is never held back, because its first members would wait idle for the others.
+        """
+        is_member = spec.boot.lifecycle and spec.boot.lifecycle.together
+        starts_alone = self._stored and self._stored.may_start_alone(identity, spec)
+        if is_member or starts_alone or identity in self.records:
+            return ""
+        return self.budget.refusal(identity, Purpose.START)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Request a machine for this node from the batch scheduler."""
@@ -232,7 +254,8 @@ class SchedulerMachineSource:
 
         This applies in two cases, both before any login to the machine.  A queued or very new
         machine can pick up its command from the disk, and this method creates the folder for that.
-        A machine that has already ended may have left its result there.
+        A machine that has already ended may have left its result there.  The same holds for an
+        earlier reconciler's job that ends before a connection is free.
         """
         if self._stored is None or record.has_had_login or self._stored.has_start_request(record):
             return False
@@ -251,7 +274,9 @@ class SchedulerMachineSource:
         if entry is None or not entry.alive:
             return False
         is_early = (entry.is_queued or record.is_new) and not entry.never_starts
-        return is_early and self._stored.create_start_folder(record, machine)
+        if is_early or (not record.node and self.budget.refusal(record.identity, Purpose.FOLLOW)):
+            return self._stored.create_start_folder(record, machine)
+        return False
 
     def _find_endpoint(self, record: BatchMachineRecord, machine: str) -> Lookup:
         """Try to log in to the machine, and return its address, or else when to ask again.
@@ -365,6 +390,7 @@ class SchedulerMachineSource:
             ):
                 return end if end.is_last else None
             self._refresh_self_started_job(record)
+            self._reserve_connection_for_stop(record)
             end = self._stop_command(record, machine, life) or end_from_final_message(record)
             record.exit_code, record.sought_since = self._batch_job_exit_code(identity, end), None
             if end is None and (node := self._node_cut_off_by_outage(record)) is not None:
@@ -373,6 +399,14 @@ class SchedulerMachineSource:
             if end is None and self._stored is not None:
                 return self._stored.prove_unbegun(record, machine, life)
             return end
+
+    def _reserve_connection_for_stop(self, record: BatchMachineRecord) -> None:
+        """Raise ProviderError if a running job has no connection, and none is free to stop it."""
+        is_running = record.listed and record.listed.alive and not record.listed.is_queued
+        lacks_connection = is_running and record.starts_alone and not record.node
+        if lacks_connection and (limit := self.budget.refusal(record.identity, Purpose.STOP)):
+            record.show_wait(connection_wait(limit))
+            raise ProviderError(f"its stop waits for a connection: {limit}", retry_after=0)
 
     def _refresh_self_started_job(self, record: BatchMachineRecord) -> None:
         """Poll the scheduler now if a job that was last seen queued may have started its command.

@@ -20,6 +20,7 @@ from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import (
     UNFIT_S,
     RecentlyFailedHosts,
 )
+from cluster_reconciler.executors.support.shortages import is_shortage
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import AttemptIdentity, Disposition, LogicalNodeId, RunId
 from cluster_reconciler.messages.addresses import group_of
@@ -146,7 +147,8 @@ class HostBlame:
     def judge_removal(self, record: LeaseRecord) -> None:
         """Judge a machine that is being removed, if all logins to it have failed for long."""
         link = record.node.link if record.node and record.is_unused else None
-        if link and link.fault and monotonic() > link.unreachable_since + SILENT_S:
+        is_silent = link and link.fault and not is_shortage(link.fault)
+        if link and is_silent and monotonic() > link.unreachable_since + SILENT_S:
             self.judge(record)
 
     def should_try_other_host(self, record: LeaseRecord) -> bool:
