@@ -10,12 +10,10 @@ from cluster_reconciler.executors.support.patterns import lazy_pattern
 ERRNOS = errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM
 ADVICE = "end other programs there, or raise `ulimit -u` and `ulimit -n`"
 IN_OUTPUT = lazy_pattern(
-    r"(?m)^(?:(?:srun|sbatch): .*pthread_create.*|runtime\S* (?:failed to create new OS thread"
-    r"|pthread_create failed).*|\S*sh: .*(?:[Cc]an(?:no|')t fork|fork: ).*)"
+    rb"(?m)^(?:srun: .*pthread_create|runtime: failed to create new OS thread"
+    rb"|runtime/cgo: pthread_create failed).*"
 )
-"""Matches the line with which Slurm's clients, `kubectl` or a shell report that they got no thread
-or process.
-"""
+"""Matches the line with which `srun`, or a Go program such as `kubectl`, says it got no thread."""
 
 
 class Shortage(Exception):
@@ -30,3 +28,8 @@ def is_shortage(error: BaseException | None) -> bool:
         return True
     lacks_thread = type(error) is RuntimeError and error.args == ("can't start new thread",)
     return lacks_thread or isinstance(error, Shortage) or is_shortage(error.__cause__)
+
+
+def quotes_shortage(text: str) -> bool:
+    """Return whether `text` quotes another Python process's OSError for a shortage."""
+    return any(f"[Errno {number}]" in text for number in ERRNOS)

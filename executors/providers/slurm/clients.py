@@ -20,7 +20,6 @@ from cluster_reconciler.executors.providers.slurm.jobs import ONE_HOST, SPENT
 from cluster_reconciler.executors.providers.slurm.peers import HostAddressResolver
 from cluster_reconciler.executors.providers.slurm.settings import UserSettings
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
-from cluster_reconciler.executors.support import shortages
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import Disposition
 
@@ -102,6 +101,8 @@ _LOST = re.compile(
     r"(?i)timed out|zero bytes|unable to contact|communication|unexpected (message|missing socket)"
     r"|message (send|receive) failure|connection reset|broken pipe|transport endpoint"
     r"|connection (forced closed|rejected)"
+    # The login node is out of processes, which may have struck after `sbatch` had begun.
+    r"|can(no|')t fork|fork: |pthread_create"
 )
 _FULL = re.compile(
     r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available|in DOWN state"
@@ -380,8 +381,7 @@ def failure_of_sbatch(
     # Recognize an invalid option by exit code 255 together with the error text.  The code is not
     # enough, because `sbatch` may be a wrapper around `ssh`, which also fails with 255.
     is_misused = done.code == 255 and _MISUSED.search(done.stderr)
-    is_cut_off = _LOST.search(text) or shortages.IN_OUTPUT.search(done.stderr)
-    if not (is_misused or 0 < done.code <= 128) or is_cut_off or not done.stderr.strip():
+    if not (is_misused or 0 < done.code <= 128) or _LOST.search(text) or not done.stderr.strip():
         return ProviderError(f"sbatch has not confirmed the job: {text}", Disposition.AMBIGUOUS)
     if _FULL.search(text):
         return Throttled(f"Slurm takes no further job now ({text})", retry_after=FULL_S)

@@ -107,16 +107,15 @@ def test_executors_refuse_a_provider_call_that_names_the_wrong_node_or_an_unknow
     assert refuses(rig, other_node, "the operation's command is for node g-1 of run 7")
 
 
-def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_resubmitted(
-    rig, monkeypatch
-):
+def test_a_provider_call_that_gets_no_thread_counts_as_not_run(rig, monkeypatch):
     def no_thread(*_arguments):
         raise RuntimeError("can't start new thread")
 
     with monkeypatch.context() as patch:
         patch.setattr(rig.spawner, "spawn", no_thread)
-        assert refuses(rig, create(1), r"no executor could be started.*new thread")
-    assert rig.run(create(1)) == FOUND
+        error = rig.run(create(1))
+    assert (error.not_run, "can't start new thread" in error.reason) == (True, True)
+    assert rig.run(create(2)) == FOUND
 
 
 def test_a_thread_that_is_refused_because_the_cluster_closes_is_not_reported(rig, monkeypatch):

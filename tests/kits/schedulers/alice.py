@@ -63,6 +63,20 @@ class Alice(ExitStack):
         (self.folder / "pod.yaml").write_text(json.dumps({"spec": clock.pod_spec()}))
         return clock, f"{clock.setting}\npod_template = 'pod.yaml'"
 
+    def limit_processes(self, limit):
+        """Limit her later commands as systemd's TasksMax does, but not her jobs.  Return a function
+        that counts the processes and threads that she has been refused.
+        """
+        group, run = "/sys/fs/cgroup/pids/alice", self.cluster.run
+        run(
+            "sh",
+            "-c",
+            f"mkdir {group}; cd {group}; echo {limit} >pids.max; chown {UID} cgroup.procs",
+        )
+        self.words.insert(1, "--cgroup")
+        self.words += ["sh", "-c", f'echo $$ >{group}/cgroup.procs; exec env "$@"', "sh"]
+        return lambda: int(run("cat", f"{group}/pids.events").split()[1])
+
     def count_calls(self):
         """Log her calls of `squeue` and `scontrol`, and return a function that reads the log."""
         log = self.cluster.home / "calls"

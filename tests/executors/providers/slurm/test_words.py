@@ -218,6 +218,12 @@ def test_slurm_end_states_are_translated_into_failure_causes(found, cause, is_ov
         (1, "Unable to contact slurm controller (receive failure)", "unknown"),
         (1, "Zero Bytes were transmitted or received", "unknown"),
         (-9, "", "unknown"),
+        (2, "\nsh: 3: Cannot fork", "unknown"),
+        (
+            1,
+            "slurm_thread_create: pthread_create error Resource temporarily unavailable",
+            "unknown",
+        ),
         (137, "Killed", "unknown"),
         (0, "", "unknown"),
         (1, "Connection forced closed by quiesce timeout", "unknown"),

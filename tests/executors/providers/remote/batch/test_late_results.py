@@ -20,7 +20,7 @@ def test_a_result_that_appears_during_the_wait_is_read_from_the_disk(monkeypatch
     monkeypatch.setattr(stored_starts, "monotonic", lambda: 1.0)
     monkeypatch.setattr(stored_starts, "life_digest", lambda _: "same")
     leases.records.runner.links.background.repeat = lambda _name, step, **_options: step()
-    starts = stored_starts.UnattendedStarts(leases, disk)
+    starts = stored_starts.UnattendedStarts(leases, disk, Mock())
     starts.try_start_via_disk(record, Mock(life=Mock(number=1)), context)
 
     # when
