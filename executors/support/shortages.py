@@ -8,7 +8,6 @@ import errno
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 
 ERRNOS = errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM
-ADVICE = "end other programs there, or raise `ulimit -u` and `ulimit -n`"
 IN_OUTPUT = lazy_pattern(
     rb"(?m)^(?:srun: .*pthread_create|runtime: failed to create new OS thread"
     rb"|runtime/cgo: pthread_create failed).*"

@@ -18,6 +18,7 @@ from cluster_reconciler.executors.node.trees.stream import enlarge_pipe
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.redaction.login_prompts import quote_prompt
 from cluster_reconciler.executors.redaction.secret_references import mask
+from cluster_reconciler.executors.support import shortages
 
 ERRORS_BYTES_MAX = 64 * 1024
 WIDENS_AFTER = 8
@@ -32,7 +33,6 @@ PING_S, PINGS_MAX = 2.0, 5
 """The seconds between pings, and how many may go unanswered before a connection counts as broken.
 """
 PYTHON_START_S = 30.0
-_SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
 
 class ReachPhase(StrEnum):
@@ -57,6 +57,15 @@ class Fault(PicklableError):
         super().__init__(f"{phase}: {text}")
         self.phase, self.text, self.lasts = phase, text, lasts
         self.of_jump_host = of_jump_host
+
+
+class ShortageFault(Fault, shortages.Shortage):
+    """Raised when our side of a connection lacks processes, open files or memory."""
+
+
+def shortage_fault(cause: str) -> ShortageFault:
+    """Build the connection error for a shortage on this computer or its login host."""
+    return ShortageFault(ReachPhase.CONNECTION, f"{cause}; raise `ulimit -n` and `ulimit -u`")
 
 
 class Readable(Protocol):
@@ -119,8 +128,8 @@ def program_start_fault(program: str, number: int, host: str = "") -> Fault:
     """
     where = f" on {host}" if host else ""
     cause = f"`{program}` cannot be started{where}: {os.strerror(number)}"
-    if number in _SHORTAGES:
-        return Fault(ReachPhase.CONNECTION, f"{cause}; raise `ulimit -n` and `ulimit -u`")
+    if number in shortages.ERRNOS:
+        return shortage_fault(cause)
     advice = "install it, or give its path"
     if host:
         advice = "add its folder to the PATH that `ssh HOST COMMAND` has, as in ~/.bashrc"
@@ -297,6 +306,11 @@ async def start_program(
         )
     except OSError as error:
         raise program_start_fault(words[0], error.errno or 0) from error
+    except RuntimeError as error:
+        # Without pidfds, asyncio starts a thread for each child.
+        if shortages.is_shortage(error):
+            raise program_start_fault(words[0], errno.EAGAIN) from error
+        raise
     try:
         yield program
     finally:

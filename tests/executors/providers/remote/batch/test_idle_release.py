@@ -99,7 +99,8 @@ def test_a_finished_jobs_machine_is_not_released_if_its_folder_is_not_on_a_share
     jobs, monkeypatch
 ):
     async def ask(_disk, what, **_fields):
-        return {"mark_shared": {"is_marked": False}, "survey": {"places": {}}}[what]
+        answers = {"mark_shared": {"is_marked": False}, "survey": {"places": {}}}
+        return {**answers, "process_limit": {"limit": None}}[what]
 
     monkeypatch.setattr(shared_disk.SharedDiskLink, "ask", ask)
     jobs.leave(WAITS, outputs=None)
