@@ -20,6 +20,7 @@ from cluster_reconciler.executors.providers.common.reporter import (
 from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.processes import pids_of_node
 from cluster_reconciler.executors.providers.process.sessions import KeeperSessions
+from cluster_reconciler.executors.support.shortages import is_shortage
 from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
 
 
@@ -111,6 +112,8 @@ class LocalCommandRunner:
             prepare()
             self._sessions.start(path, context, spec, order)
         except (OSError, ProviderError) as error:
+            if is_shortage(error):
+                raise
             # Report the failure as the command's result.  An exception would make the reconciler
             # remove the node's folder, which may hold checkpoints.
             reason = f"its command cannot be started: {error}"

@@ -17,7 +17,7 @@ from tests.kits.background import refusing_threads
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.fixtures import own_state
 from tests.kits.clouds.machines_kit import RETRY
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["own_state"]
 pytestmark = [pytest.mark.process, pytest.mark.usefixtures("own_state")]
@@ -47,7 +47,7 @@ def run_job_through(shortage, provider, folder):
         )  # fmt: skip
         until(lambda: len(refused) >= 3, "three refusals")
     with cluster:
-        until(lambda: cluster.status().finished, "the job has ended")
+        cluster.wait_finished(DEADLINE_S)
     return (folder / "starts").read_text().split()
 
 
