@@ -59,6 +59,7 @@ from cluster_reconciler.executors.providers.kubernetes.scale_ups import ScaleUpM
 from cluster_reconciler.executors.providers.kubernetes.states import START_S, PodStartMonitor
 from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.executors.providers.remote.agent.runner import LOST_AFTER
+from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.executors.support.durations import checked_duration, checked_unattended
@@ -122,6 +123,7 @@ class _KnownMachine(Struct):
     first_pod: str = ""
     """The uid of the machine's first pod.  Replacement pods of a Job are never used."""
     image_id: str = ""
+    is_unschedulable: bool = False
 
 
 class KubernetesMachines:
@@ -322,6 +324,7 @@ class KubernetesMachines:
             by_uid = {pod["metadata"]["uid"]: pod for pod in again}
         pod = by_uid.get(known.first_pod) or by_uid.get(oldest)
         known.pod = (pod["metadata"]["name"], pod["metadata"]["uid"]) if pod else None
+        known.is_unschedulable = pod is not None and states.is_unschedulable(pod)
         known.has_labels = pod is None or _has_labels(pod, last.tags)
         if pod is not None and known.first_pod in by_uid:
             known.image_id = known.image_id or states.image_id_of(pod)
@@ -352,6 +355,14 @@ class KubernetesMachines:
             return machine
         cause = f"its pod is replaced, because excluded host {join_first_few(hosts)} is gone"
         return Machine(machine.id, machine.name, machine.tags, alive=False, cause=cause)
+
+    def needs_suspects(self, record: LeaseRecord, is_overdue: bool) -> bool:
+        """Return whether to replace a pod that has found no host besides the suspected ones.
+
+        A pod gains nothing by that if it may use those already, or if a queue holds it back.
+        """
+        known = self._known.get(record.machine or "")
+        return is_overdue and not record.last_resorts and bool(known and known.is_unschedulable)
 
     def with_image_id(self, name: str, end: LifeEnd) -> LifeEnd:
         """Return `end`, the report of how a command ended, with its pod's image id if known."""
@@ -697,6 +708,7 @@ class KubernetesProvider(MachinesProvider):
         )
         self.machines.finishes_jobs = lambda: self.finishes_jobs
         self.machines.last_resorts_of = self._last_resorts_for_tags
+        self._leases.orders.blame.needs_suspects = self.machines.needs_suspects
 
     def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:  # noqa: ARG002
         """Register `demand`, which tells whether a pod's task could move to another provider."""

@@ -69,8 +69,6 @@ _NEVER = {
 }
 SPENT = r"(Assoc|QOS)Grp(\w+(?<!Run)Minutes|Wall)(Limit)?"
 """Matches the pending reasons for limits on cumulative usage, which stay when other jobs end."""
-NO_HOST = "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*"
-"""Matches the reasons with which a job waits because no host that fits is in service."""
 _WAITS = {
     "None|WaitingForScheduling": "Slurm has not looked at it yet",
     "Priority": "other jobs come first",
@@ -83,7 +81,9 @@ _WAITS = {
     "JobHeldAdmin": "an administrator holds it",
     "InvalidAccount": "Slurm does not know its account at present",
     "Partition(Down|Inactive)": "its partition is closed",
-    NO_HOST: "the hosts that fit are down, drained or reserved",
+    "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*": (
+        "the hosts that fit are down, drained or reserved"
+    ),
     r"(QOS|Assoc)\w+|Max\w+Per(Account|User)": "a limit of its QoS or account is reached",
 }
 _ENDS = {

@@ -56,8 +56,10 @@ class HostBlame:
         """
         self.unfit = RecentlyFailedHosts()
         """The hosts that the provider itself has blamed."""
-        self.has_no_host: Callable[[str], bool] = lambda _machine: False
-        """A callback that returns whether no host that fits a queued machine is in service."""
+        self.needs_suspects: Callable[[LeaseRecord, bool], bool] = lambda _, overdue: overdue
+        """A callback that returns whether a queued machine must give up its place, to use the hosts
+        that it avoids.  Its second argument says that the suspicion of those hosts has lapsed.
+        """
         self._held, self._can_move, self._lock = held, can_move, threading.Lock()
         self._strikes: defaultdict[tuple[_Group, str], set[int]] = defaultdict(set)
         """The attempts that have failed since their host's latest login, by group and host."""
@@ -93,17 +95,17 @@ class HostBlame:
     def why_order_again(self, record: LeaseRecord) -> str:
         """Return why to replace a queued machine by one that may use the suspected hosts, or "".
 
-        That is due once their hour has passed, or if the scheduler has no other host in service.
+        Unless the provider knows better, that is due once their hour has passed.
         """
         group = group_key(record.identity)
         if not (record.suspects and record.machine):
             return ""
-        if self.has_no_host(record.machine):
-            with self._lock:
-                for host in record.suspects:
-                    self._suspected_at.pop((group, host), None)
-        if record.suspects & self._suspects_of(group):
+        is_overdue = record.suspects.isdisjoint(self._suspects_of(group))
+        if not self.needs_suspects(record, is_overdue):
             return ""
+        with self._lock:
+            for host in record.suspects:
+                self._suspected_at.pop((group, host), None)
         hosts = join_first_few(sorted(record.suspects))
         return f"no host other than {hosts} took it, so it is requested again for any host"
 

@@ -512,3 +512,22 @@ def test_a_pending_pod_is_replaced_only_if_the_new_one_would_exclude_no_host(
     server.hosts = hosts
 
     assert server.after(60, machines).alive == stays
+
+
+@pytest.mark.parametrize(
+    ("reason", "last_resorts", "is_overdue", "is_replaced"),
+    [
+        ("Unschedulable", set(), True, True),
+        ("Unschedulable", set(), False, False),
+        ("Unschedulable", {"a", "b"}, True, False),
+        ("SchedulingGated", set(), True, False),
+    ],
+)
+def test_a_lapsed_suspicion_replaces_only_a_pod_that_it_keeps_from_a_host(
+    server, reason, last_resorts, is_overdue, is_replaced
+):
+    machines = exclude_and_wait(server, reason)
+    machines.list(TAGS)
+    record = SimpleNamespace(machine="p", last_resorts=last_resorts)
+
+    assert machines.needs_suspects(record, is_overdue) == is_replaced
