@@ -17,6 +17,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     ProgramRunner,
 )
 from cluster_reconciler.executors.providers.slurm.jobs import ONE_HOST, SPENT
+from cluster_reconciler.executors.providers.slurm.login_shell import read_environments
 from cluster_reconciler.executors.providers.slurm.peers import HostAddressResolver
 from cluster_reconciler.executors.providers.slurm.settings import UserSettings
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
@@ -50,8 +51,6 @@ _UNSET = (
 those commands' behaviour, or describe a Slurm job in which this process itself runs.  Only `sbatch`
 also gets the `UserSettings`.
 """
-_BOTH_ENVIRONMENTS = "env; echo; echo =; bash -lc 'echo; env'"
-"""A script that prints its own environment, a line with "=", and a login shell's environment."""
 _WITH_CLUSTERS = 'exec "$@" ${SLURM_CLUSTERS:+"--clusters=$SLURM_CLUSTERS"}'
 """A wrapper script for `sacct`, which ignores SLURM_CLUSTERS, unlike `squeue` and `sbatch`."""
 _EXTERNAL_LAUNCHER = "SLURM_EXTERNAL_LAUNCHER=1"
@@ -133,6 +132,7 @@ _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and 
 _SPANS_HOSTS = re.compile(r"--(ntasks=(?!1$)|gpus=|nodelist=)|SBATCH_GPUS$")
 """Matches the options and settings for which plain `sbatch` takes as many hosts as it needs."""
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
+_warn_once = cache(logger.warning)
 
 
 class SlurmCommands:
@@ -169,6 +169,8 @@ class SlurmCommands:
         self._settings: UserSettings | None = None
         self._of_login_shell: dict[str, str] = {}
         """The variables that only a login shell has."""
+        self.warnings: dict[str, str] = {}
+        """Maps each warning about ignored settings to its advice.  `user_settings` fills it."""
         self._reading = threading.Lock()
         # Allow one `sbatch` fewer than the limit on concurrent commands, so that slow submissions
         # cannot block `squeue`.
@@ -226,15 +228,9 @@ class SlurmCommands:
 
         Many sites add Slurm to the PATH in login scripts, which ssh skips when it runs a command.
         """
-        lines = map("=".join, self._read_environments()[1].items())
+        lines = map("=".join, read_environments(self._programs)[1].items())
         self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
         return self._env
-
-    def _read_environments(self) -> list[dict[str, str]]:
-        """Return the environments of a plain command and of a login shell, where Slurm runs."""
-        done = self._programs.run(("/bin/sh", "-c", _BOTH_ENVIRONMENTS), name="bash -l", unset="")
-        plain, _, login = done.stdout.partition("\n=\n")
-        return [dict(re.findall(r"(?m)^(\w+)=(.*)", text)) for text in (plain, login)]
 
     def user_settings(self) -> UserSettings:
         """Return the settings that `sbatch` would find in the user's shell.  They are read once.
@@ -243,20 +239,33 @@ class SlurmCommands:
         """
         with self._reading:
             if self._settings is None:
-                env = dict(os.environ)
-                if self.login or is_controller():
-                    try:
-                        env, login = self._read_environments()
-                    except ProviderError as error:
-                        raise _throttled_unless_needs_user(error) from None
-                    self._of_login_shell = dict(login.items() - env.items())
-                    env |= login
+                try:
+                    env = self._read_shell() if self.login or is_controller() else {**os.environ}
+                except ProviderError as error:
+                    raise _throttled_unless_needs_user(error) from None
                 if self._only:
                     env = {name: env[name] for name in env if re.fullmatch(_KEPT, name)}
                 self._settings = UserSettings.from_environment(env, self._withheld)
-                if self._settings.ignored and PASS_JOB not in os.environ:
-                    _warn_of_ignored(", ".join(self._settings.ignored))
+                self.warnings |= self._settings.warnings()
+                if PASS_JOB not in os.environ:
+                    for cause, advice in self.warnings.items():
+                        _warn_once(f"{cause}; {advice}")
             return self._settings
+
+    def _read_shell(self) -> dict[str, str]:
+        """Return a login shell's variables, and record a warning if some cannot take effect."""
+        env, login, why_unread = read_environments(self._programs)
+        self._of_login_shell = added = dict(login.items() - env.items())
+        # Use a login shell's cluster only together with its PATH, which the first Slurm command
+        # loads if needed.  Otherwise we would lose sight of the jobs on the default cluster.
+        if chosen := sorted(name for name in added if re.fullmatch(_CLUSTER, name)):
+            self.run("squeue", "--version")
+        unused = ", ".join(name for name in chosen if f"{name}={added[name]}" not in self._env)
+        if what := "the Slurm settings" if why_unread else unused:
+            why = why_unread or "Slurm's commands are found without one"
+            cause = f"ignoring {what} of your login shell on {self.host_name}, because {why}"
+            self.warnings[cause] = f"export {what} for `ssh HOST COMMAND` too, as in ~/.bashrc"
+        return env | login
 
     def output(self, *words: str) -> str:
         """Run a command that is safe to repeat, and return its output.  Raises if the command
@@ -331,13 +340,6 @@ class SlurmCommands:
             unset=f"{self._unset}|SLURM_JWT",
             if_silent=_IF_SILENT.format(host=self.host_name),
         )
-
-
-@cache
-def _warn_of_ignored(names: str) -> None:
-    """Name the Slurm variables that we remove, once in this process."""
-    text = "ignoring {}, because the reconciler must control how Slurm jobs are submitted and run"
-    logger.warning(text + "; set SLURM_CLUSTERS to choose a cluster" * ("CLUSTERS" in names), names)
 
 
 def _program_name(words: Sequence[str]) -> str:

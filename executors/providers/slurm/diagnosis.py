@@ -72,10 +72,12 @@ def run_doctor_checks(
         topic = "controller"
         clients.output("squeue", "--me", "--noheader", "--format=%i")
         hosts = all_hosts()
+        clients.user_settings()
     except ProviderError as error:
         yield _failure_finding(topic, error)
         return
     yield Finding(topic, "ok", "Slurm lists your jobs")
+    yield from (Finding("settings", "warning", *item) for item in clients.warnings.items())
     try:
         yield _check_python_and_state_dir(clients, python, state_dir)
     except ProviderError as error:

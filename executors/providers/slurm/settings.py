@@ -54,6 +54,13 @@ class UserSettings(NamedTuple):
         ignored = [n for n in own if n in withheld or _BREAKING.match(f"{n}={own[n]}")]
         return cls({name: own[name] for name in own if name not in ignored}, ignored)
 
+    def warnings(self) -> dict[str, str]:
+        """Return the warning that names the ignored settings, if any, mapped to its advice."""
+        names = ", ".join(self.ignored)
+        why = "the reconciler must control how Slurm jobs are submitted and run"
+        advice = "set SLURM_CLUSTERS to choose a cluster" if "CLUSTERS" in names else "unset them"
+        return {f"ignoring {names}, because {why}": advice} if names else {}
+
     def beside(self, options: Sequence[str]) -> list[str]:
         """Return the names of the settings that still apply beside these `sbatch` options."""
         lost = [lose for win, lose in _OVERRIDES.items() if any(re.match(win, o) for o in options)]

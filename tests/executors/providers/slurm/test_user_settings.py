@@ -42,13 +42,15 @@ def test_an_mpi_job_gets_the_settings_of_the_shell_unless_its_keys_override_them
 @pytest.mark.server
 def test_a_job_gets_the_settings_of_the_login_shell_through_ssh(project, slurm):
     exports = (f"export {name}={value}\n" for name, value in SHELL.items())
-    (slurm.home / ".bash_profile").write_text("".join(exports))
+    last = "export SLURM_CLUSTERS=other\nsleep 200 &\nexec /bin/sh\n"
+    (slurm.home / ".bash_profile").write_text("".join(exports) + last)
     project.write(MPI_JOB, project.through_login())
 
-    said = project.run("up")
+    said, found = project.run("up"), " ".join(project.run("doctor").split())
 
     assert result(project.folder) == ["4 321 2"] * 4
-    assert "ignoring SBATCH_ARRAY_INX, SBATCH_WAIT, because" in said
+    for names in "SBATCH_ARRAY_INX, SBATCH_WAIT, because", "SLURM_CLUSTERS of your login shell":
+        assert f"ignoring {names}" in said and f"settings: ignoring {names}" in found
 
 
 @pytest.mark.server
@@ -94,9 +96,13 @@ def test_only_sbatch_gets_the_settings_and_sacct_gets_the_cluster(tmp_path, monk
     [
         ([], ["SLURM_CPU_BIND", "SLURM_MPI_TYPE", "SLURM_NTASKS", "SRUN_CPUS_PER_TASK"]),
         (["SLURM_JOB_ID", "SLURMD_NODENAME"], ["SLURM_CPU_BIND", "SLURM_MPI_TYPE"]),
+        (
+            ["SLURM_JOB_ID", "SLURM_THREADS_PER_CORE", "SBATCH_THREADS_PER_CORE"],
+            ["SBATCH_THREADS_PER_CORE", "SLURM_CPU_BIND", "SLURM_MPI_TYPE"],
+        ),
         (["SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_PTY_PORT", "SRUN_DEBUG"], ["SLURM_MPI_TYPE"]),
     ],
-    ids=["on a login node", "in a job", "in a step"],
+    ids=["on a login node", "in a job", "in a job with a thread limit", "in a step"],
 )
 def test_the_variables_of_an_enclosing_job_are_dropped_without_a_warning(enclosing, kept):
     names = "SLURM_CPU_BIND", "SLURM_MPI_TYPE", "SLURM_NTASKS", "SRUN_CPUS_PER_TASK", *enclosing
