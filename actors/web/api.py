@@ -1,5 +1,6 @@
 """The HTTP API that the dashboard's page calls.  It is not a public interface."""
 
+import shlex
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated
@@ -59,9 +60,10 @@ class _QueryParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of a GET request."""
 
     node: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
-    select: Annotated[tuple[_Name, ...], Meta(max_length=NAMES_MAX)] = ()
+    select: Annotated[str, Meta(max_length=4000)] = ""
     tail: Annotated[int, Meta(ge=1, le=TAIL_MAX)] | None = None
     offset: Annotated[int, Meta(ge=0, lt=10**9)] | None = None
+    backwards: bool = False
     search: Annotated[str, Meta(max_length=1000)] = ""
     after: Annotated[str, Meta(max_length=100)] = ""
     previous: bool = False
@@ -130,14 +132,14 @@ class DashboardApi:
         asked, run = _parse_query(request), await self._find_run(request)
         wanted = ("*.min", "*.max") if asked.extremes else ()
         table = await run.results(
-            asked.select, asked.sort, wanted, descending=asked.descending, of_all=asked.all
+            _split(asked.select), asked.sort, wanted, descending=asked.descending, of_all=asked.all
         )
         return _compressible_response(request, *table)
 
     async def _selected(self, request: web.Request) -> web.Response:
         """Respond with the names of the jobs that words such as `lr=0.1` select."""
         asked, run = _parse_query(request), await self._find_run(request)
-        return as_json_response(await run.selected(asked.select))
+        return as_json_response(await run.selected(_split(asked.select)))
 
     async def _curves(self, request: web.Request) -> web.Response:
         """Respond with the points for plotting one metric, such as the loss, of the given jobs."""
@@ -157,7 +159,9 @@ class DashboardApi:
     async def _logs(self, request: web.Request) -> web.Response:
         """Respond with the requested nodes' log lines, filtered as the query asks."""
         asked, run = _parse_query(request), await self._find_run(request)
-        query = LogRequest(asked.node, asked.search, asked.previous, asked.tail, asked.offset)
+        query = LogRequest(
+            asked.node, asked.search, asked.previous, asked.tail, asked.offset, asked.backwards
+        )
         return as_json_response(await run.logs(query, asked.after))
 
     async def _restart(self, request: web.Request) -> web.Response:
@@ -237,11 +241,19 @@ def _is_within_accepted_quote(agreed: Quote | None, now: Quote) -> bool:
 
 
 def _parse_query(request: web.Request) -> _QueryParameters:
-    lists = {name: request.query.getall(name, []) for name in ("node", "select")}
+    query = {**request.query, "node": request.query.getall("node", [])}
     try:
-        return msgspec.convert({**request.query, **lists}, _QueryParameters, strict=False)
+        return msgspec.convert(query, _QueryParameters, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, f"the query is not valid: {error}") from None
+
+
+def _split(arguments: str) -> list[str]:
+    """Split a filter into words, as a shell does.  Raises Refusal."""
+    try:
+        return shlex.split(arguments)
+    except ValueError:
+        raise Refusal(400, "the filter has an open quote or ends with a backslash") from None
 
 
 async def _parse_body[T](request: web.Request, kind: type[T]) -> T:

@@ -41,6 +41,8 @@ class LogRequest(Struct, frozen=True):
     """
     offset: int | None = None
     """If it is set, a one-off request for the page that begins after this many lines."""
+    backwards: bool = False
+    """Whether the page ends at `offset` instead."""
 
 
 class LogLines(Struct, frozen=True):
@@ -93,11 +95,14 @@ class _LogReader:
         return LogLines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
 
     def read_page(self, nodes: Sequence[str], offset: int) -> LogLines:
-        """Return the lines that follow the first `offset` lines of all these nodes' logs."""
+        """Return the page that begins, or ends, after `offset` lines of all these nodes' logs."""
         counter = itertools.count()
         lines = (line for node in nodes for line, _ in zip(self._new_lines(node), counter))  # noqa: B905
         oldest = heapq.nsmallest(offset + LINES_MAX, lines, key=lambda line: line.at)
-        page = [*_within_text_limit(oldest[offset:])]
+        if self.query.backwards:
+            page = [*_within_text_limit(reversed(oldest[:offset][-LINES_MAX:]))][::-1]
+        else:
+            page = [*_within_text_limit(oldest[offset:])]
         return LogLines(page, "", next(counter) - len(page), unread=0, reset=True)
 
     def _new_lines(self, node: str) -> list[LogLine]:

@@ -30,7 +30,10 @@ from cluster_reconciler.actors.control.api.stale_jobs import (
 )
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.live import create_run_reader
-from cluster_reconciler.actors.control.client.reader import mark_stale_from_records
+from cluster_reconciler.actors.control.client.reader import (
+    mark_stale_from_records,
+    refuse_unknown_names,
+)
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import (
     find_run,
@@ -47,7 +50,11 @@ from cluster_reconciler.actors.control.run_dir.archive import (
 from cluster_reconciler.actors.control.run_dir.experiments import all_runs_result_table
 from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moved_outputs
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, saved_log_folders
+from cluster_reconciler.actors.control.run_dir.recorded import (
+    RecordedSource,
+    saved_log_folders,
+    start_record_of,
+)
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_status_source
 from cluster_reconciler.actors.control.run_dir.summaries import JobMetricsReader, jobs_matching
 from cluster_reconciler.actors.web.access import Refusal
@@ -461,6 +468,7 @@ class WatchedRun:
 
 def _selected_in(status: RunStatus, words: Sequence[str]) -> list[str]:
     """Return the jobs that `words` select, or the nodes if the run has no jobs."""
+    refuse_unknown_names(status, [word for word in words if "=" not in word])
     return jobs_matching(words, {n.node: n.values for n in job_nodes(status) or status.nodes})
 
 
@@ -560,9 +568,11 @@ class DashboardRuns:
         The key comes from the browser, so it is only looked up and never used as a file path.
         """
         await self._refresh_runs()
-        if key not in self._watched:
+        # Older bookmarks have only the run's id, which is enough unless a copy has the same id.
+        found = [known for known in self._watched if key in {known, known.rpartition("-")[0]}]
+        if len(found) != 1:
             raise Refusal(404, "there is no such run any more; choose one from the list")
-        return self._watched[key][1]
+        return self._watched[found[0]][1]
 
     def _choose_default_run(self) -> tuple[str | None, float]:
         """Return the key of the run to show first, or None, and the seconds to cache it."""
@@ -610,7 +620,14 @@ def _find_recorded_runs(name: str | None) -> tuple[dict[str, tuple[int, RunFiles
     ):
         run = folder.origin()
         latest.setdefault((run.name, run.directory if run.is_command else run.own_file), folder)
-    recorded = (folder for folder in latest.values() if isinstance(folder, RecordedSource))
+    # If a live run's project was moved, the records that moved with it are not a second run.
+    moved = (run for run in active_run_folders() if not Path(run.origin().own_file).exists())
+    live = {start.id for run in moved if (start := start_record_of(run))}
+    recorded = (
+        run
+        for run in latest.values()
+        if isinstance(run, RecordedSource) and run.listed.record.id not in live
+    )
     return {_run_key(run): (0, run) for run in recorded}, INTERVAL_S + _cache_seconds(began)
 
 

@@ -7,16 +7,20 @@ from functools import lru_cache
 from cluster_reconciler.actors.control.api.reports import NodeView
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 
-_EXIT = lazy_pattern(r"(exited with code \d.*?)(?: \((?:on|restart) [^()]*\))*$")
+_EXIT = lazy_pattern(r"(exited with code \d.*?)(?: \((?:on|restart) [^()]*\)){0,4}$")
 _CODE = lazy_pattern(
-    r"(?i)(?<![a-z])(?:(?:error|errno|code|status|signal)[ =]-?\d+"
-    r"|(?:error|code|status|http(?:error|/[\d.]+)?)\W{1,3}[45]\d\d)\b(?!\.\d)"
+    r"(?i)(?<![a-z])(?:error(?: occurred)?|errno|(?:exit|return)?code|rc|status|signal"
+    r"|http(?:error|/[\d.]++)?)[ =:('\"-]{1,6}\d++\b(?!\.\d)"
 )
-"""Matches a number that names an error, as in "code 7", "Errno 28" or "HTTP/1.1 503"."""
+"""Matches a number that names an error, as in "exitcode: -9", "Errno 28" or "HTTP/1.1 503"."""
 _DETAIL = lazy_pattern(
-    r"(?<![^\s'\"(=])/[^\s'\"]*/|\btmp\w{8}\b|-?[\da-f]*\d[\da-f.]*(?:[+-]\d+)?(?: ?[KMGT]i?B)?"
+    r"\b(?:tmp\w{8}|0x[\da-f]++|[\da-f]{8,}+(?:-[\da-f]{4,12}){0,4})\b|(?<=\[rank)\d++"
+    r"|(?<![\w.-])-?\d++(?:[.-]\d++)*+(?:e[+-]?\d++)?(?: ?[KMGT]i?B|m?s)?\b"
 )
-"""Matches a path's folders, a temporary file's name, or a number, hash or size."""
+"""Matches a temporary name, address, hash, PyTorch rank, or a number that is no part of a word."""
+_CUT = lazy_pattern(r"(.{40})…(.{79})")
+"""Matches an output line that `shorten_middle` has cut to `QUOTED_MAX` characters."""
+_HEAD_COMPARED, _TAIL_COMPARED = 30, 50
 
 
 def split_at_exit_message(text: str) -> tuple[str, str]:
@@ -33,14 +37,26 @@ def split_at_exit_message(text: str) -> tuple[str, str]:
 def cause_key(error: str, *own_words: str) -> str:
     """Return a text that is equal for errors with the same cause.
 
-    Error codes count.  Other numbers, folders and the node's `own_words`, such as its settings, do
-    not count, because they differ between the tasks that one bug has failed.
+    Error codes, words and paths count.  Other numbers and the node's `own_words`, such as its name
+    and settings, do not count, because they differ between the tasks that one bug has failed.
     """
-    text = _DETAIL.sub("#", error)
+
+    def without_text_at_cut(line: re.Match[str]) -> str:
+        # A longer number pushes other text into the cut, so compare less of a side that has one.
+        head, tail = (_blank_details(side, own_words) for side in line.groups())
+        head = head if head == line[1] else head[:_HEAD_COMPARED]
+        return f"{head}…{tail if tail == line[2] else tail[-_TAIL_COMPARED:]}"
+
+    text = _blank_details(_CUT.sub(without_text_at_cut, error), own_words)
+    return " ".join([*_CODE.findall(error), text])
+
+
+def _blank_details(text: str, own_words: Iterable[str]) -> str:
+    text = _DETAIL.sub("#", text)
     for word in (_DETAIL.sub("#", word) for word in own_words):
         if word.strip("#") and word in text:
-            text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "#", text)
-    return " ".join([*_CODE.findall(error), text])
+            text = re.sub(rf"(?<![\w.]){re.escape(word)}(?!\w)", "#", text)
+    return text
 
 
 def number_causes(errors: Iterable[tuple[NodeView, str]]) -> dict[str, int]:

@@ -155,7 +155,7 @@ class RunReader:
     def _status_with_staleness(self, names: Sequence[str]) -> StatusWithStaleness:
         """Return the newest status, with stale results marked.  Refuse unknown `names`."""
         judged = self.mark_stale_results(self.source.status(details=False))
-        _refuse_unknown_names(judged.status, names)
+        refuse_unknown_names(judged.status, names)
         return judged
 
     def node_values(self, names: Sequence[str]) -> dict[str, dict[str, str]]:
@@ -216,7 +216,7 @@ class RunReader:
         status = self.source.last_status()
         reader = self._node_log_reader()
         machines = {name: self._all_pool_nodes(name) for name in filter(is_pool_name, names)}
-        _refuse_unknown_names(
+        refuse_unknown_names(
             status, names, lambda name: reader.attempts(name) or machines.get(name)
         )
 
@@ -311,7 +311,7 @@ class RunReader:
             ]
 
         past = read_new_events()
-        _refuse_unknown_names(
+        refuse_unknown_names(
             status, names, lambda name: any(name in _node_and_group_names(event) for event in past)
         )
         shown = _tail(past, tail)
@@ -346,7 +346,7 @@ def _sleep_between_polls[T](items: Iterable[T | None], idle: Callable[[], None])
             yield item
 
 
-def _refuse_unknown_names(
+def refuse_unknown_names(
     status: RunStatus, names: Sequence[str], has_past: Callable[[str], object] = lambda _: False
 ) -> None:
     """Raise RequestRefused if a name matches no node or group.

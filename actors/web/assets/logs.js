@@ -9,8 +9,6 @@ import { pieces } from "./terminal.js";
 import { choice, empty, placeholder, searchBox, toggle } from "./widgets.js";
 
 const MOST_LINES = 3000;
-/** logs.py sends at most so many lines at once. */
-const PAGE_LINES = 1000;
 const MOST_LISTED = 100;
 /** What a paused view goes on showing, by its feed: the lines that it had, or a page of earlier lines. */
 const held = new WeakMap();
@@ -40,10 +38,11 @@ export function logs(status) {
   const { of = "", search = "", previous } = route();
   const ask = (query) => get(runPath(status.run.id, "logs"), { node: of, search, previous, ...query });
   const load = async (before) => extended(before, await ask({ after: before?.cursor }), search, showPage);
-  const showPage = async (offset, { atEnd = false } = {}) => {
+  const showPage = async (offset, { backwards = false } = {}) => {
     try {
-      held.set(feed, pageOf(await ask({ offset: String(offset) }), offset, search, showPage));
-      requestAnimationFrame(() => document.querySelector(".log")?.scrollTo(0, atEnd ? 1e9 : 0));
+      const answer = await ask({ offset: String(offset), backwards });
+      held.set(feed, pageOf(answer, backwards ? offset - answer.lines.length : offset, search, showPage));
+      requestAnimationFrame(() => document.querySelector(".log")?.scrollTo(0, backwards ? 1e9 : 0));
     } catch (error) {
       feed.error = error;
     }
@@ -82,32 +81,36 @@ function extent({ data, error }, shown) {
   if (error || !data) return error?.message;
   if (shown.range) return shown.range;
   if (data.count > shown.count) return `paused, ${counted(data.count - shown.count, "new line")}`;
-  const lines = shown.rows.length === MOST_LINES ? `the last ${number(MOST_LINES)} lines` : counted(shown.count, "line");
+  const lines = shown.count > MOST_LINES ? `the last ${number(MOST_LINES)} lines` : counted(shown.count, "line");
   return data.unread ? `${lines}, ${counted(data.unread, "node")} still to read` : lines;
 }
 
 /** Each line is described once, so that an update costs only the new ones. */
 function extended(earlier, { lines, cursor, skipped, unread, reset }, search, showPage) {
-  const before = reset ? { rows: [], count: 0, total: 0, widest: 0 } : earlier;
-  const showEarlier = () => showPage(Math.max(0, before.total + skipped - PAGE_LINES), { atEnd: before.total + skipped >= PAGE_LINES });
-  const gap = skipped > 0 ? [gapButton(skipped, "earlier line", showEarlier)] : [];
-  const added = lines.map((line) =>
-    h("div.line", { key: serial++ },
-      h("time", clock(line.at)), h("span.source", line.node), h("span.text", coloured(line.text, search))));
+  const before = reset ? { kept: [], count: 0, total: 0, widest: 0 } : earlier;
+  const added = lines.map((line, index) => ({
+    offset: before.total + skipped + index,
+    row: h("div.line", { key: serial++ }, h("time", clock(line.at)), h("span.source", line.node), h("span.text", coloured(line.text, search))),
+  }));
+  const kept = [...before.kept, ...added].slice(-MOST_LINES);
+  // A link stands wherever lines are missing, whether the server has skipped them or the page has dropped them.
+  const rows = kept.flatMap(({ offset, row }, index) => {
+    const missing = offset - (index ? kept[index - 1].offset + 1 : 0);
+    return missing ? [gapButton(offset, missing, "earlier line", () => showPage(offset, { backwards: true })), row] : row;
+  });
   return {
-    cursor, unread, count: before.count + lines.length, total: before.total + skipped + lines.length,
+    cursor, unread, kept, rows, count: before.count + lines.length, total: before.total + skipped + lines.length,
     widest: lines.reduce((most, line) => Math.max(most, line.node.length), before.widest),
-    rows: [...before.rows, ...gap, ...added].slice(-MOST_LINES),
   };
 }
 
 function pageOf(answer, offset, search, showPage) {
   const page = extended(null, { ...answer, skipped: offset }, search, showPage), later = answer.skipped - offset;
-  if (later > 0) page.rows.push(gapButton(later, "later line", () => showPage(page.total)));
+  if (later > 0) page.rows.push(gapButton(page.total, later, "later line", () => showPage(page.total)));
   return { ...page, range: `${counted(page.count, "line")} from line ${number(offset + 1)}` };
 }
 
-const gapButton = (count, noun, onclick) => h("div", { key: serial++ }, h("button.link", { onclick }, counted(count, noun)));
+const gapButton = (offset, count, noun, onclick) => h("div", { key: `${noun} ${offset}` }, h("button.link", { onclick }, counted(count, noun)));
 
 function sources({ groups, nodes }, chosen) {
   const listed = nodes.length <= MOST_LISTED ? nodes.map((node) => node.node) : [];

@@ -21,8 +21,8 @@ export const searchedText = (status, node) =>
 /** The filter's controls, and `view` of the nodes that pass it. */
 export function filtered(status, view) {
   const { show = "", cause } = route();
-  const { select, matches } = parseFilter(status);
-  const selected = select.length > 0 && useSelected(status, select);
+  const { select, matches } = parseFilter();
+  const selected = select && useSelected(status, select);
   const isPending = selected && (selected.error || !selected.data);
   const shared = cause && status.nodes.find((node) => node.node === cause)?.cause;
   const nodes = isPending ? [] : status.urgent.filter((node) =>

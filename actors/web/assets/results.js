@@ -53,7 +53,7 @@ const hasNumbers = (table, row) => table.numbers.some((name) => row[name] != nul
 
 /** The widths need all rows, so they are measured once for each answer. */
 async function load(status, order) {
-  const { select, matches } = parseFilter(status);
+  const { select, matches } = parseFilter();
   const table = await get(runPath(status.run.id, "results"), { ...order, select });
   const nodes = new Map(order.all ? [] : status.nodes.map((node) => [node.node, node]));
   const cellsOf = (row) => ["run", "node", "state", "note", table.provider, ...table.settings].map((name) => row[name]).join(" ");
@@ -61,7 +61,8 @@ async function load(status, order) {
   const valuesOf = (name) => [...new Set(table.rows.map((row) => row[name]))].filter((value) => value != null);
   const labels = new Map(table.settings.map((name) => [name, labelsOf(valuesOf(name))]));
   const sizeOf = (name) => {
-    if (labels.has(name)) return { width: [...labels.get(name).values()].reduce((most, label) => Math.max(most, charactersOf(label)), 0) };
+    const texts = name === "run" && order.all ? valuesOf(name) : labels.get(name)?.values();
+    if (texts) return { width: [...texts].reduce((most, label) => Math.max(most, charactersOf(label)), 0) };
     let [head, tail, whole] = [0, 0, 0];
     for (const row of table.rows) {
       const value = row[name];

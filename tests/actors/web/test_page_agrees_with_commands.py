@@ -113,7 +113,15 @@ def test_the_dashboard_opens_this_projects_run_and_never_ends_the_run_of_a_copy(
     with page.expect_response(re.compile("/down$")):
         held[0].continue_()
 
-    # then the copy's run goes on, and the dashboard opens the run that `status` shows
+    sent = held[0].request
+    cancel = page.request.post(
+        sent.url.replace("/down", "/cancel"), headers=sent.headers, data={"names": ["trial-0"]}
+    )
+
+    # then a cancel is refused too
+    assert "a newer run of mine has replaced it" in cancel.json()["error"]
+
+    # and the copy's run goes on, and the dashboard opens the run that `status` shows
     mine, copy = (status_of(desk, project)["run"] for project in ("mine", "copy"))
     assert (mine["state"], copy["state"], mine["id"]) == ("ended", "running", copy["id"])
     page.goto("about:blank")
@@ -128,12 +136,45 @@ def test_the_dashboard_opens_this_projects_run_and_never_ends_the_run_of_a_copy(
     expect(page.locator(".heading .note")).to_contain_text(re.compile("running.*copy/cluster"))
 
 
+def test_a_live_run_is_listed_once_after_its_project_has_moved_and_its_id_opens_it(
+    page, desk, address_in
+):
+    desk.up("old", MODELS.format(model="old"), "--keep")
+    desk.run("old", "wait")
+    run_id = status_of(desk, "old")["run"]["id"]
+    (desk.folder / "old").rename(desk.folder / "new")
+
+    page.goto(address_in("new"))
+
+    expect(page.locator(".runs li")).to_have_text([re.compile("running")])
+    page.goto(f"{page.url}&run={run_id}")
+    expect(page.locator("#row-trial-0")).to_be_visible()
+
+
+def test_a_followed_log_leads_back_to_the_lines_that_the_page_has_dropped(page, desk, address_in):
+    # given a page that has followed more lines than it keeps
+    batch = f"until [ -e {desk.folder}/$n ]; do sleep 0.1; done; seq $((800*n+1)) $((800*n+800))"
+    desk.up("log", f'[groups.talker]\ncommand = "for n in 0 1 2 3; do {batch}; done; sleep 300"')
+    page.goto(address_in("log"))
+    page.get_by_role("link", name="Logs").click()
+    lines = page.locator(".log .text")
+    for n in range(4):
+        (desk.folder / str(n)).touch()
+        expect(lines.last).to_have_text(str(800 * n + 800))
+    expect(lines.first).to_have_text("201")
+
+    page.get_by_role("button", name="200 earlier lines").dispatch_event("click")
+
+    expect(lines).to_have_text([str(n) for n in range(1, 201)])
+
+
 def test_a_filter_gives_the_rows_or_the_error_of_results_on_both_tabs(page, desk, address_in):
     desk.up("sweep", SWEEP, "--keep")
     desk.run("sweep", "wait")
     page.goto(address_in("sweep"))
     box, names = page.get_by_role("searchbox"), page.locator(".row:not(.head) .name")
     filters = {"wd=0": 2, "wd=1e-2 wd=.1": 4, "wd=0 model='very large'": 1, "trial-2 wd=0.01": 1}
+    filters[r"model=very\ large"] = 3
 
     def answer(text, *flags):
         words = "results", "--json", *flags, *shlex.split(text)
@@ -145,11 +186,13 @@ def test_a_filter_gives_the_rows_or_the_error_of_results_on_both_tabs(page, desk
             assert len(rows) == count
             box.fill(text)
             expect(names).to_have_text([row["node"] for row in rows])
-        for text in "wd=5", "lr=0":
+        for text in "wd=5", "lr=0", "wd=0 trial-99":
             box.fill(text)
             expect(page.locator(".empty")).to_have_text(answer(text, *flags)["error"])
-        # Other words are searched for as text.
-        box.fill("LARG wd=0.1")
+        box.fill("model='very")
+        expect(page.locator(".empty")).to_contain_text("open quote")
+        # Without a setting, the words are searched for as text.
+        box.fill("LARG 0.1")
         expect(names).to_have_text(["trial-5"])
         box.fill("smal")
         expect(names).to_have_text(["trial-0", "trial-2", "trial-4"])
@@ -160,6 +203,17 @@ def test_a_filter_gives_the_rows_or_the_error_of_results_on_both_tabs(page, desk
     check_filters()
     page.get_by_label("Runs to compare").select_option("true")
     check_filters("--all")
+
+    # A run's name does not select a run whose name only contains it.
+    (desk.folder / "sweep/large.toml").write_text(f'name = "sweep-www"\n{SWEEP}')
+    desk.run("sweep", "up", "large.toml")
+    box.fill("sweep wd=0")
+    expect(names).to_have_count(2)
+    box.fill("wd=0")
+    expect(names).to_have_count(4)
+    # The longer label is not cut.
+    label = page.locator(".row .setting", has_text="sweep-www@").first
+    assert label.evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
 
 
 def test_two_http_statuses_are_two_causes_whatever_the_step_and_the_folder(page, desk, address_in):

@@ -49,3 +49,15 @@ def test_the_pages_have_each_line_once_in_the_order_of_time(
         read += (line["text"] for line in page["lines"])
 
     assert read == wanted
+
+
+@pytest.mark.parametrize("text_max", [10**6, 3000])
+def test_paging_back_skips_no_line(site, path, monkeypatch, text_max):
+    monkeypatch.setattr(logs, "TEXT_MAX", text_max)
+    read = []
+
+    while page := site.get(path, offset=len(LINES) - len(read), backwards=1)["lines"]:
+        assert len(page) <= logs.LINES_MAX
+        read[:0] = (line["text"] for line in page)
+
+    assert read == LINES
