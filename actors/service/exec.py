@@ -31,6 +31,7 @@ from cluster_reconciler.messages import (
     NodeStage,
     OrderNodes,
     ShapeRefused,
+    WaitKind,
 )
 from cluster_reconciler.messages.pools import is_pool_machine_holder
 
@@ -128,7 +129,10 @@ class ExecRouter:
         try:
             session: object = begin()
         except ProviderError as error:
-            raise NodeError(f"{name}: {escape_surrogates(str(error))}") from None
+            nodes = self._cluster.status(details=False).nodes
+            waits = (n for n in nodes if n.node == name and n.wait_kind is WaitKind.CONNECTION)
+            why = next((f"it waits for {node.waits_for}" for node in waits), str(error))
+            raise NodeError(f"{name}: {escape_surrogates(why)}") from None
         except Exception as error:  # noqa: BLE001 - foreign code
             raise NodeError(
                 f"{name}: cannot connect, because its provider has failed: {describe_error(error)}"

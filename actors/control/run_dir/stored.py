@@ -263,6 +263,11 @@ class StoredSource:
         """
         return self._read_status("results.json") or self._read_status_with_changes()
 
+    def unconnected_nodes(self) -> list[NodeView]:
+        """Return the nodes to which the running reconciler cannot open a connection yet."""
+        last = self._read_status_with_changes() if self._folder.pid() else None
+        return [n for n in last.nodes if n.wait_kind == WaitKind.CONNECTION] if last else []
+
     def _read_status_with_changes(self) -> RunStatus | None:
         """Read `status.json` and apply the changes logged since.  Return None if unreadable."""
         changes = status_changes.read_change_lines(self._folder.path)

@@ -4,7 +4,7 @@ No call waits for a listing that the rate limit does not allow soon.  Instead it
 newest listing, which `QueuePoller` keeps recent, and says when to ask again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -23,7 +23,6 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, RemoteRunner
 from cluster_reconciler.executors.providers.remote.batch.connection_budget import (
-    ADVICE,
     ConnectionBudget,
     Purpose,
     connection_wait,
@@ -46,8 +45,10 @@ from cluster_reconciler.executors.providers.remote.machines.records import Lease
 from cluster_reconciler.executors.providers.remote.transport.channel import PYTHON_START_S
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    BootSpec,
     BootstrapSessionSpec,
     CreateDeferred,
+    DesiredNodeShape,
     Disposition,
     EndCause,
     EndpointLookup,
@@ -57,6 +58,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LogicalNodeSpec,
     RunId,
+    RunNodeGroupSpec,
     WaitKind,
 )
 
@@ -89,6 +91,8 @@ class SchedulerMachineSource:
         runner.links.broke, runner.links.warns = poller.request_poll, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
         self.budget = ConnectionBudget(self.records)
+        self.can_share_job: Callable[[DesiredNodeShape, BootSpec], bool] = lambda *_: False
+        """A callback that returns whether the members of such a gang get one job together."""
         self._stored: UnattendedStarts | None = None
         if leases.disk is not None and machines.can.create_with_starter:
             self._stored = stored = UnattendedStarts(leases, leases.disk, self.budget)
@@ -117,25 +121,22 @@ class SchedulerMachineSource:
         if self._listing.is_watched(identity.run_id) and self._listing.last_error(identity.run_id):
             self._show_wait(identity, SERVER_WAIT)
             return CreateDeferred(OUTAGE_PAUSE, is_full=True)
-        if limit := self._why_no_connection_fits(identity, spec):
-            what = f"a free connection before it is submitted: {limit}; {ADVICE}"
-            self._show_wait(identity, Wait(what, kind=WaitKind.QUEUE))
+        is_gang = bool(spec.boot.lifecycle and spec.boot.lifecycle.together)
+        may_start_alone = self._stored and self._stored.may_start_alone(identity, spec)
+        is_exempt = may_start_alone and self.starts_alone(spec)
+        if not is_exempt and (wait := self.budget.reserve_for_start(identity, is_gang=is_gang)):
+            self._show_wait(identity, wait)
             return CreateDeferred(CONNECTION_PAUSE, is_full=True)
         deferred = self.leases.prepare(identity, spec, price_max)
         if deferred and (reason := self.leases.orders.refusals.wait_reason(identity)):
             self._poller.news.report_wait(identity, reason)
         return deferred
 
-    def _why_no_connection_fits(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str:
-        """Reserve a connection for a node that needs one to start, or return the limit in the way.
-
-        A gang is never held back, because its first members would wait idle for the others.
-        """
-        is_member = spec.boot.lifecycle and spec.boot.lifecycle.together
-        starts_alone = self._stored and self._stored.may_start_alone(identity, spec)
-        if is_member or starts_alone or identity in self.records:
-            return ""
-        return self.budget.refusal(identity, Purpose.START)
+    def starts_alone(self, spec: LogicalNodeSpec | RunNodeGroupSpec) -> bool:
+        """Return whether such nodes start without a connection.  A gang must also share one job."""
+        job = spec.boot.lifecycle
+        is_split = job and job.together and not self.can_share_job(spec.shape, spec.boot)
+        return bool(self._stored and self._stored.supports(spec.boot) and not is_split)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Request a machine for this node from the batch scheduler."""
@@ -274,7 +275,7 @@ class SchedulerMachineSource:
         if entry is None or not entry.alive:
             return False
         is_early = (entry.is_queued or record.is_new) and not entry.never_starts
-        if is_early or (not record.node and self.budget.refusal(record.identity, Purpose.FOLLOW)):
+        if is_early or self.budget.refusal(record.identity, Purpose.FOLLOW):
             return self._stored.create_start_folder(record, machine)
         return False
 
