@@ -205,10 +205,10 @@ def _log_in(
         return peer, greeting
     with suppress(OSError):
         ssh_command_file(run.host).unlink()
-    peer, login_output = _connect_with_transport(run, opened), list[str]()
+    (peer, seconds), login_output = _connect_with_transport(run, opened), list[str]()
     with suppress(OSError, Broken):
         peer.sendall(script())
-        return peer, _read_greeting(peer, ANSWER_S, login_output)
+        return peer, _read_greeting(peer, seconds, login_output)
     cause = (
         f"its last output was {login_output[-1][:300]!r}" if login_output else "it does not answer"
     )
@@ -237,9 +237,9 @@ def _start_program_on_login_node(
 
         Return the socket, and the line with which the remote side announces itself.
         """
-        peer = _connect_with_transport(run, trial)
+        peer, seconds = _connect_with_transport(run, trial)
         peer.sendall(login_nodes.ssh_hop_script(node) + script)
-        return peer, _read_greeting(peer, ANSWER_S, [])
+        return peer, _read_greeting(peer, seconds, [])
 
     failures = OSError, ValueError, NotImplementedError, Broken, NoAnswer
     for log_in in log_in_by_tunnel, log_in_from_controller:
@@ -274,9 +274,9 @@ def _read_line(peer: socket.socket, deadline: float) -> str:
     return line.decode(errors="replace").strip()
 
 
-def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> socket.socket:
-    """Connect to the controller host using the providers' SSH code, and return a socket to the
-    remote command.
+def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> tuple[socket.socket, float]:
+    """Connect to the controller host using the providers' SSH code.  Return a socket to the remote
+    command, and the seconds that the host's login scripts may take.
 
     That code is slow to import.  So the `ssh` command line that it builds is saved, and later
     connections just run that command.  The connection lasts until the caller closes `opened`.
@@ -308,7 +308,7 @@ def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> socket.socket:
         try:
             dialer = Dialer(parse_host(run.host), None, lambda: None)
             async with dialer.run(COMMAND) as channel:
-                login.set_result(await dialer.command_line())
+                login.set_result((await dialer.command_line(), channel.connect_timeout))
                 ways = [asyncio.create_task(way(channel)) for way in (download, upload)]
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
         except Exception as error:  # noqa: BLE001 - the caller raises it
@@ -317,12 +317,12 @@ def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> socket.socket:
         finally:
             theirs.close()
 
-    (ours, theirs), login = socket.socketpair(), Future[list[str]]()
+    (ours, theirs), login = socket.socketpair(), Future[tuple[list[str], float]]()
     theirs.setblocking(False)
     opened.callback(run_on_daemon_thread(asyncio.run, relay()).join, 1.0)
     opened.enter_context(ours)
     try:
-        words = login.result()
+        words, connect_timeout = login.result()
     except (Fault, ProviderError, ValueError) as error:
         raise _unusable_controller_error(
             run, error.text if isinstance(error, Fault) else str(error)
@@ -331,7 +331,7 @@ def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> socket.socket:
         if words:
             make_private_folder(ssh_command_file(run.host).parent)
             ssh_command_file(run.host).write_text(json.dumps(words))
-    return ours
+    return ours, max(ANSWER_S, connect_timeout)
 
 
 def _install_release(run: RemoteRun, peer: socket.socket, inform: Callable[[str], None]) -> None:

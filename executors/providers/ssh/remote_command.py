@@ -8,7 +8,12 @@ from contextlib import suppress
 from glob import glob
 from pathlib import Path
 
-_ALLOCATES = re.compile(r"(?im)^\s*RemoteCommand\b.*\b(srun|salloc)\b")
+_ALLOCATES = re.compile(
+    r"""(?imx) ^\s*RemoteCommand
+    ([ \t=] | [^\#\n]* ([;&|(] | sh\ (-\S+\ )*-\w*c\  | \ ['"](?=\S+\ -)))  # A command begins.
+    [ \t='"]* ((exec|env|nice|time|then|else|\w+=\S*)\ +)*
+    ([^\s;&|]*/)? (srun|salloc) (?![^\s;&|)'"])"""
+)
 _INCLUDE = re.compile(r"(?im)^\s*Include[\s=]+(.*)")
 HOSTS_MAX, ANSWER_S = 32, 5.0
 

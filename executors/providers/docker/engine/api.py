@@ -30,8 +30,6 @@ LOGINS_MAX = 6
 """The limit on concurrent connection attempts.  By default sshd drops connections when ten logins
 are pending.
 """
-LOGIN_PAUSE_MAX_S = 60.0
-"""The longest pause after a refused SSH login.  Only a try shows that a ControlMaster is open."""
 IDLE_MAX, IDLE_S = 8, 60.0
 _UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 
@@ -207,11 +205,12 @@ class Engine:
         """
         connection, outage = None, self._outage
         try:
-            if not self._logins.acquire(timeout=3 * ANSWER_S):
+            wait = self._logins.acquire
+            if not (wait(timeout=3 * ANSWER_S) or wait(timeout=self.location.connect_timeout())):
                 raise TimeoutError("timed out")
             try:
                 idle = self._pop_idle_connection()
-                if not idle and (refusal := self._backoff.claim_try(LOGIN_PAUSE_MAX_S)):
+                if not idle and (refusal := self._backoff.claim_try()):
                     raise NoEngineAnswer(refusal.text, Disposition.DEFINITE)
                 connection = idle or EngineConnection(self.location)
                 with self._lock:

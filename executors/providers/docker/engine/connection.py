@@ -66,7 +66,15 @@ class EngineAddress(Struct, frozen=True):
         url = urlsplit(self.url)
         if url.scheme == "unix" or not url.hostname:
             return "127.0.0.1"
-        if url.scheme == "ssh":
+        return self._ssh_setting("hostname") or url.hostname
+
+    def connect_timeout(self) -> int:
+        """Return the `ConnectTimeout` of the engine's SSH host in seconds, or 0 if it has none."""
+        value = self._ssh_setting("connecttimeout")
+        return int(value) if value.isdecimal() else 0
+
+    def _ssh_setting(self, name: str) -> str:
+        if urlsplit(self.url).scheme == "ssh":
             with suppress(OSError, subprocess.SubprocessError, IndexError):
                 result = subprocess.run(
                     self.ssh_command("-G"),
@@ -75,8 +83,8 @@ class EngineAddress(Struct, frozen=True):
                     timeout=ANSWER_S,
                     check=True,
                 )
-                return os.fsdecode(result.stdout.partition(b"\nhostname ")[2].split()[0])
-        return url.hostname
+                return f"\n{os.fsdecode(result.stdout)}".partition(f"\n{name} ")[2].split()[0]
+        return ""
 
     def ssh_command(self, *options: str) -> list[str]:
         """Return the `ssh` command that logs in to the host that runs Docker or Podman."""
@@ -118,7 +126,8 @@ class EngineConnection:
 
     def _connect_over_ssh(self, location: EngineAddress, path: str) -> socket.socket:
         remote = ["docker", *([f"--host=unix://{path}"] if path else []), "system", "dial-stdio"]
-        options = f"-oConnectTimeout={ANSWER_S:.0f}", "-oServerAliveInterval=15"
+        seconds = location.connect_timeout()
+        options = f"-oConnectTimeout={max(ANSWER_S, seconds):.0f}", "-oServerAliveInterval=15"
         ours, theirs = socket.socketpair()
         live = ssh_agents.live_sockets()
         agent = {"SSH_AUTH_SOCK": live[0]} if live else {}
@@ -132,7 +141,7 @@ class EngineConnection:
                 env=os.environ | agent,
                 start_new_session=True,
             )
-            ours.settimeout(LOGIN_S)
+            ours.settimeout(LOGIN_S + seconds)
             return ours.dup()
 
     def last_ssh_error(self) -> str:

@@ -32,8 +32,8 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
-LOGIN_S = 20.0
-"""The most seconds for which a request waits for the first connection to its machine."""
+LOGIN_S = 60.0
+"""The longest wait for the first connection to a machine.  The client gives up soon afterwards."""
 PIECES_AT_ONCE = 24
 """The most data chunks that an `exec` tunnel has in flight in each direction.  More would help with
 high latency, but would delay other requests on a slow connection.

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
+from cluster_reconciler.executors.support import login_requests
 
 FIRST_PAUSE_S, PAUSE_MAX_S = 30.0, 120.0
 """The seconds between an unanswered prompt and the next try.  Only a try can show that the user has
@@ -34,8 +35,12 @@ class LoginNeeded(Fault):
         )
 
 
-class PushUnanswered(Fault):
-    """Raised when a second factor that asks no question, such as a push, is not approved."""
+class LoginNotApproved(Fault):
+    """Raised when a keyboard-interactive step asks no question, but does not let us in."""
+
+
+class PushUnanswered(LoginNotApproved):
+    """Raised when a second factor that asks no question, such as a push, is kept waiting."""
 
 
 class LoginBackoff:
@@ -48,15 +53,17 @@ class LoginBackoff:
         self._lock = threading.Lock()
         self._fault: Fault | None = None
         self._since, self._factor, self._pushes = 0.0, 1.0, 0
+        self._requests = login_requests.count
 
     def claim_try(self, pause_max: float = math.inf) -> Fault | None:
         """Return None if the caller may try now, or else the fault to report in place of a try."""
         with self._lock:
-            if (fault := self._fault) is None:
+            seen, self._requests = self._requests, login_requests.count
+            if (fault := self._fault) is None or seen != self._requests:
                 return None
             if self._pushes >= PUSHES_MAX:
                 stop = f"logins have stopped after {PUSHES_MAX} tries"
-                text = f"{stop}: {fault.text}, or run `restart --reconciler` to try again"
+                text = f"{stop}: {fault.text}, or run `hosts resume` to try again"
                 return PushUnanswered(fault.phase, text, lasts=True)
             pause = min(self._factor * FIRST_REFUSED_PAUSE_S, REFUSED_PAUSE_MAX_S)
             if isinstance(fault, LoginNeeded):

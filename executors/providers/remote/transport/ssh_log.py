@@ -15,9 +15,11 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     ReachPhase,
     Readable,
     masked_last_line,
+    shortage_fault,
 )
 from cluster_reconciler.executors.providers.remote.transport.login_backoff import (
     LoginNeeded,
+    LoginNotApproved,
     PushUnanswered,
 )
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import (
@@ -33,7 +35,10 @@ DIALS = re.compile(rb"debug1: (Connecting to|Executing proxy)")
 KNOWS_HOST = re.compile(rb"debug1: SSH2_MSG_NEWKEYS sent")
 HAS_SESSION = re.compile(rb"debug1: (Sending command: echo;|\w+: master session id).*\n")
 OFFERS_DIALOG = re.compile(rb"Permission denied \(.*keyboard-interactive")
+PUSH_WAIT_S = 10.0
+"""The fewest seconds for which a push waits for its answer.  A faster refusal has another cause."""
 
+_NO_FORK = r"^.*(?:fork\b.*(?:temporarily unavailable|Cannot allocate memory)|Cannot fork)"
 _ACCEPTED, _FIRST_FACTOR = "Authenticated to ", "with partial success"
 _PROXY_ENDED = re.compile(
     r"Connection closed by UNKNOWN port 65535"
@@ -97,13 +102,16 @@ def count_accepted(hops: Sequence[Hop], output: bytes) -> int:
 
 
 def diagnose_login(
-    hops: Sequence[Hop], output: bytes, *, waited: float | None, allows_dialog: bool = False
+    hops: Sequence[Hop], output: bytes, *, waited: float | None, dialog_s: float | None = None
 ) -> Fault:
     """Work out from the stderr of `ssh` why a login failed, and at which host.
 
     `waited` is the timeout in seconds that expired, or None if `ssh` exited by itself.
+    `dialog_s` is how long the login has taken, if it was allowed to be keyboard-interactive.
     """
     log = _SshLog(output, waited)
+    if line := log.find(_NO_FORK):
+        return shortage_fault(f"no login can be started: {line}")
     # Look for a prompt only while no host has answered, so that a banner is not taken for one.
     has_answer = log.find("^debug1: Remote protocol version|open failed: |Permission denied")
     is_proxy_stuck = not has_answer and any(hop.get("proxycommand") for hop in hops)
@@ -112,7 +120,7 @@ def diagnose_login(
         return LoginNeeded("the host's ProxyCommand", prompt, command)
     route = hops_that_log_in(hops)
     hop = route[count_accepted(route, output)]
-    if fault := _diagnose_approval(hop, log, allows_dialog):
+    if fault := _diagnose_approval(hop, log, dialog_s):
         return fault
     if waited and hop.target.is_jump:
         phase = ReachPhase.LOGIN if log.find(_FIRST_FACTOR) else ReachPhase.CONNECTION
@@ -184,15 +192,18 @@ class _SshLog:
         return self.last_message or "it was closed"
 
 
-def _diagnose_approval(hop: Hop, log: _SshLog, allows_dialog: bool) -> Fault | None:
+def _diagnose_approval(hop: Hop, log: _SshLog, dialog_s: float | None) -> Fault | None:
     """Return an error if the host seems to want an approval, by a push or in a browser."""
     target, latest = hop.target, log.text.rpartition(_ACCEPTED)[2]
     has_first_factor = _FIRST_FACTOR in latest
     is_waiting = log.waited and (has_first_factor or KNOWS_HOST.search(latest.encode()))
     name = f"jump host {target.address.host}" if target.is_jump else "the host"
     prompt = quote_prompt(log.without_debug().text)
-    if allows_dialog and (has_first_factor or is_waiting):
+    if dialog_s is not None and (has_first_factor or is_waiting):
         cause = f"{name} has not approved the login ({log.failure_cause}) {prompt}".strip()
+        if not is_waiting and dialog_s < PUSH_WAIT_S:
+            text = f"{cause}; see what `{target.manual_command()} true` says"
+            return LoginNotApproved(ReachPhase.LOGIN, text, lasts=True)
         advice = _master_advice(hop, log)
         text = f"{cause}, perhaps because a push went unanswered; {advice}"
         return PushUnanswered(ReachPhase.LOGIN, text, lasts=True)

@@ -15,6 +15,10 @@ pytestmark = pytest.mark.process
         ("gpu", "srun --pty bash", True),
         ("g*", "bash -lc '/opt/slurm/bin/salloc -G1'", True),
         ("gpu", "tmux new -A", False),
+        ("gpu", "cd ~/work && exec srun --pty bash", True),
+        ("gpu", "tmux new -A 'srun --pty bash'", True),
+        ("gpu", "cd ~/srun-jobs && exec bash -l", False),
+        ("gpu", "tmux new -A -s srun -c /data/srun", False),
         ("other", "srun --pty bash", False),
     ],
 )

@@ -180,7 +180,7 @@ def test_a_job_stays_on_a_host_that_refuses_the_login_and_is_fetched_later(user,
     for _ in range(3):
         clock.pass_minutes(11)
     keys.write_text(key)
-    user("restart --reconciler")
+    assert "failed logins are tried again" in user("hosts resume")
     finish(user, lab)
 
     assert starts(lab) == [1, 0]

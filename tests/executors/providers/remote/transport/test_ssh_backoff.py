@@ -13,6 +13,7 @@ from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport import ssh_target
 from cluster_reconciler.executors.providers.remote.transport.programs import NotRun, ProgramRunner
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
+from cluster_reconciler.executors.support.login_requests import request_login_try
 from tests.kits.clocks import paused_clock
 from tests.kits.ssh.configurations import master_of_jump_host, open_master, second_factor
 from tests.kits.ssh.logins import refusal, said_by
@@ -140,13 +141,15 @@ def test_a_booting_machine_is_tried_again_without_a_pause(paused_clock, lab):
 
 
 @pytest.mark.parametrize(
-    ("name", "unanswered"), [("h0", "exit 1"), ("h0", "/bin/sleep 1000"), ("h1", "exit 1")]
+    ("name", "unanswered"), [("h0", "expires"), ("h0", "hangs"), ("h1", "expires")]
 )
 def test_logins_stop_after_three_unanswered_pushes_until_a_master_is_opened(
     paused_clock, lab, monkeypatch, tmp_path_factory, name, unanswered
 ):
     approves, pushes, factor = (lab.folder / word for word in ("approves", "pushes", "factor"))
-    factor.write_text(f"#!/bin/sh\n[ -e {approves} ] && exit\necho >>{pushes}\n{unanswered}\n")
+    waits = f"until [ -e {lab.folder}/{unanswered}$(/usr/bin/wc -l <{pushes}) ]; do /bin/sleep 0.05; done"
+    factor.write_text(f"#!/bin/sh\n[ -e {approves} ] && exit\necho >>{pushes}\n{waits}\nexit 1\n")
+    pushes.touch()
     factor.chmod(0o700)
     host = lab.pam_host(f"pam_exec.so {factor}")
     lab.host()
@@ -156,17 +159,63 @@ def test_logins_stop_after_three_unanswered_pushes_until_a_master_is_opened(
     assert said_by(dialer) == ""
     approves.unlink()
 
-    with monkeypatch.context() as patch:
-        patch.setattr(ssh_target, "LOGIN_S", 3 if "sleep" in unanswered else DEADLINE_S)
-        for _ in range(6):
-            said = said_by(dialer)
-            paused_clock.advance(3600)
+    def let_pushes_expire():
+        with ThreadPoolExecutor() as threads:
+            before, login = len(pushes.read_text()), threads.submit(said_by, dialer)
+            until(lambda: login.done() or len(pushes.read_text()) > before, "a push is sent")
+            paused_clock.advance(60)
+            (lab.folder / f"expires{len(pushes.read_text())}").touch()
+        paused_clock.advance(3600)
+        return login.result()
 
-    assert len(pushes.read_text()) == 3
-    assert "stopped after 3" in said and "-MNf h0`, or run `restart --reconciler`" in said
+    with monkeypatch.context() as patch:
+        patch.setattr(ssh_target, "LOGIN_S", 3 if unanswered == "hangs" else DEADLINE_S)
+        for _ in range(6):
+            let_pushes_expire()
+        assert len(pushes.read_text()) == 3
+        request_login_try()
+        for _ in range(3):
+            said = let_pushes_expire()
+
+    assert len(pushes.read_text()) == 4
+    assert "stopped after 3" in said and "-MNf h0`, or run `hosts resume`" in said
     approves.touch()
     lab.master(host, "-oBatchMode=no")
     assert said_by(dialer) == ""
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_a_second_step_that_refuses_at_once_is_no_push_and_never_stops_the_logins(
+    paused_clock, lab, has_worked
+):
+    lab.pam_host(f"pam_exec.so quiet /usr/bin/test ! -e {lab.folder}/maintenance")
+    dialer = Dialer(SshAddress("h0"), str(lab.config), lambda: None)
+    if has_worked:
+        assert said_by(dialer) == ""
+    (lab.folder / "maintenance").touch()
+    for _ in range(4):
+        said = said_by(dialer)
+        assert "has not approved" in said and "push" not in said
+        paused_clock.advance(3600)
+
+    (lab.folder / "maintenance").unlink()
+
+    assert said_by(dialer) == ""
+
+
+def test_a_request_of_the_user_wakes_a_pause_and_allows_one_login(paused_clock, lab):
+    async def request_during_pause():
+        asyncio.get_running_loop().call_soon(request_login_try)
+        await Dialer(SshAddress("h0"), str(lab.config), lambda: None).pause(3600)
+
+    host = second_factor(lab)
+    log_in(lab)
+
+    asyncio.run(request_during_pause())
+    for _ in range(3):
+        log_in(lab)
+
+    await_failed_logins(host, 2)
 
 
 def test_a_master_without_a_free_session_is_explained_by_max_sessions(lab):
