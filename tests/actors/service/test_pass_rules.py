@@ -121,14 +121,14 @@ def test_a_pass_ends_during_a_setup_that_starts_the_command_by_itself(is_early):
     session = Mock(key=1, end=None, sets_up=False, track_log_download=lambda _: None)
     session.spec = {"setup": {}}
     remote = Mock(_has_lived=True, session=session, timeout=Mock(await_machine=AsyncMock()))
-    remote._attach_or_start = AsyncMock()
+    remote._attach_or_start_despite_shortage = AsyncMock()
     remote._detached.wait = AsyncMock(side_effect=asyncio.CancelledError)
 
     def report(*_):
         RemoteNode._handle_report(remote, {"t": "state", "key": 1, "sets_up": True})
 
     if is_early:
-        remote._attach_or_start.side_effect = report
+        remote._attach_or_start_despite_shortage.side_effect = report
 
     # when
     with pytest.raises(asyncio.CancelledError):

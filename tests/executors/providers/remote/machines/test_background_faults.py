@@ -102,7 +102,7 @@ def test_the_result_of_an_ended_batch_job_is_reported_after_an_exception(links, 
     leases, context = Mock(), Mock()
     leases.records.runner.links = links
     record = Mock(identity=attempt(0), is_connected=False)
-    starts = stored_starts.UnattendedStarts(leases, Mock())
+    starts = stored_starts.UnattendedStarts(leases, Mock(), Mock())
     starts._latest[attempt(0)] = Mock()
     starts._read_result_from_disk = AsyncMock(return_value=None)
 
@@ -117,7 +117,7 @@ def test_a_failed_connection_to_a_job_that_has_left_the_queue_gives_a_warning(li
     leases.records.runner.links = links
     leases.start.side_effect = [KeyError("bug"), None]
     record = Mock(identity=attempt(0), lock=threading.Lock())
-    starts = stored_starts.UnattendedStarts(leases, Mock())
+    starts = stored_starts.UnattendedStarts(leases, Mock(), Mock())
     starts._awaiting[attempt(0)] = awaiting
 
     starts._connect_to_running_job(record, awaiting)
