@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import asynccontextmanager, suppress
+from copy import copy
 from time import monotonic
 
 import msgspec
@@ -39,6 +40,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     Channel,
     Fault,
     ReachPhase,
+    ShortageFault,
     masked_last_line,
     program_start_fault,
     python_start_fault,
@@ -432,7 +434,7 @@ class LoginHost:
             ordered.add_done_callback(_kill_abandoned_program)
             raise
         if isinstance(program, Fault):
-            raise Fault(program.phase, program.text, lasts=program.lasts)
+            raise copy(program)
         try:
             try:
                 number = await program.wait_for_start_errno()
@@ -515,7 +517,8 @@ class LoginHost:
         """
         if self._connections[is_bulk].done():
             self._connections[is_bulk] = self._loop.create_future()
-        named = Fault(fault.phase, f"{self.name}: {fault.text}", lasts=fault.lasts)
+        kind = ShortageFault if isinstance(fault, ShortageFault) else Fault
+        named = kind(fault.phase, f"{self.name}: {fault.text}", lasts=fault.lasts)
         self._connections[is_bulk].set_result(named)
 
     async def _start_relay(self, channel: Channel) -> RelayConnection:
