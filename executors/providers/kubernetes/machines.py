@@ -40,8 +40,8 @@ from cluster_reconciler.executors.providers.kubernetes.kubectl import (
     PodCreator,
 )
 from cluster_reconciler.executors.providers.kubernetes.manifest import (
+    AVOIDED,
     DISK,
-    EXCLUDED,
     POD_GROUP,
     PRODUCT,
     RETRIABLE,
@@ -244,6 +244,8 @@ class KubernetesMachines:
         )
         present = {host for host in hosts if not self._has_left(host)}
         last_resorts = present.intersection(self.last_resorts_of(tags))
+        if present:
+            pod["metadata"]["annotations"][AVOIDED] = " ".join(sorted(present))
         exclude_hosts(pod, sorted(present - last_resorts))
         prefer_other_hosts(pod, sorted(last_resorts))
         if is_job(boot):
@@ -345,24 +347,21 @@ class KubernetesMachines:
         return machine
 
     def _end_if_exclusion_is_obsolete(self, pod: Json, machine: Machine) -> Machine:
-        """Report an unschedulable pod as ended once all hosts that it excludes have left.
+        """Report an unschedulable pod as ended once all hosts that it avoids have left.
 
         Its affinity cannot be edited, so only a new pod can get a host from Karpenter.
         """
-        hosts = pod["metadata"].get("annotations", {}).get(EXCLUDED, "").split()
+        hosts = pod["metadata"].get("annotations", {}).get(AVOIDED, "").split()
         is_stuck = machine.is_queued and not machine.is_placed and states.is_unschedulable(pod)
         if not (hosts and is_stuck and all(map(self._has_left, hosts))):
             return machine
-        cause = f"its pod is replaced, because excluded host {join_first_few(hosts)} is gone"
+        cause = f"its pod is replaced, because avoided host {join_first_few(hosts)} is gone"
         return Machine(machine.id, machine.name, machine.tags, alive=False, cause=cause)
 
     def needs_suspects(self, record: LeaseRecord, is_overdue: bool) -> bool:
-        """Return whether to replace a pod that has found no host besides the suspected ones.
-
-        A pod gains nothing by that if it may use those already, or if a queue holds it back.
-        """
+        """Return whether to replace a pod that has found no host besides the suspected ones."""
         known = self._known.get(record.machine or "")
-        return is_overdue and not record.last_resorts and bool(known and known.is_unschedulable)
+        return is_overdue and bool(known and known.is_unschedulable)
 
     def with_image_id(self, name: str, end: LifeEnd) -> LifeEnd:
         """Return `end`, the report of how a command ended, with its pod's image id if known."""

@@ -79,8 +79,8 @@ a finalizer.  `GATE` is the scheduling gate that holds the pod until Kueue admit
 """
 TAGS = "cluster-reconciler/tags"
 """The annotation that holds a machine's tags as JSON, since labels cannot hold every value."""
-EXCLUDED = "cluster-reconciler/excluded-hosts"
-"""The annotation that names the hosts which we, and not the pod's template, have excluded."""
+AVOIDED = "cluster-reconciler/avoided-hosts"
+"""The annotation that names the hosts which we, and not the pod's template, keep the pod off."""
 VOLUME = "/cluster-reconciler"
 """The path at which each pod mounts the scratch volume for the node's files.  Any user can write
 there, even if the root file system is read-only.
@@ -296,8 +296,6 @@ def exclude_hosts(pod: Json, hosts: Collection[str]) -> None:
     would pick it despite a preference.  There is one `matchFields` entry per host, because
     Kubernetes allows only one value in each.
     """
-    if hosts:
-        pod["metadata"]["annotations"][EXCLUDED] = " ".join(hosts)
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
         _add_required_node_affinity(pod["spec"], "matchFields", expression)

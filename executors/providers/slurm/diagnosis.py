@@ -120,11 +120,11 @@ def why_job_never_starts(
     # Confirm the refusal by submitting a real job, because `sbatch --test-only` is unreliable.  It
     # names only one of several partitions, and hides how the cluster rewrites the job's options.
     # It also fails while the suitable hosts are down.
-    names, options = submit_test_job(clients, options, words)
+    names, options = _submit_test_job(clients, options, words)
     return _why_partitions_refuse(names, clients, limits, options, words)
 
 
-def submit_test_job(
+def _submit_test_job(
     clients: SlurmCommands, options: SlurmOptions, words: Sequence[str]
 ) -> tuple[list[str], SlurmOptions]:
     """Submit and cancel a test job, to see which settings Slurm really gives it.
@@ -260,11 +260,6 @@ def _check_secret_storage(clients: SlurmCommands) -> Finding:
         "keep a secret that they must not see in a file that only you can read, and let the "
         "command read it there",
     )
-
-
-def has_planned_start(clients: SlurmCommands, words: Sequence[str]) -> bool:
-    """Return whether Slurm can name a start time for a job with the `sbatch` options `words`."""
-    return not clients.run("sbatch", "--test-only", *words, script=_EMPTY).code
 
 
 def _dry_run_sbatch(

@@ -1,67 +1,57 @@
-"""Finds out whether a queued job that excludes hosts has another host left in service.
+"""Lets a queued job use the suspected hosts that it excludes, once no other host is left for it.
 
-The job's pending reason cannot tell, and neither can a failed `sbatch --test-only`.  Both are the
-same for hosts that are down as for hosts that are promised to others.  So `sinfo` names the hosts
-that are out of service, and Slurm judges whether it would accept the job without those.
+Slurm gives the same pending reason for hosts that are down as for hosts that are promised to other
+jobs, so `sinfo` decides.  The job is edited in place, and so a wrong guess cancels nothing.
 """
 
-import math
 import re
-from collections.abc import Collection, Sequence
-from functools import lru_cache
-from time import monotonic
+import time
+from collections.abc import Collection, Iterator, Mapping
+from functools import cache, partial
 
-from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.slurm import diagnosis
-from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
-from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, with_excluded_hosts
+from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UNFIT_S
+from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands, failure_of_sbatch
+from cluster_reconciler.executors.providers.slurm.jobs import Job
 
-_OUT_OF_SERVICE = "(down|drain|drng|failg?|inval)[^@^]*"
-"""Matches the states of a host that needs an administrator.  "@" and "^" mark a mere reboot."""
-_NO_FIT = re.compile("configuration (is )?not available|can not be satisfied|More processors")
+_BROKEN = re.compile(r"(?!.*reboot).*\b(down|drain|fail|inval)")
+_UNAVAILABLE = re.compile(rf"{_BROKEN.pattern}|.*(maint|reserved|future)")
 
 
-class ExcludingJobs:
-    """Checks our queued jobs that exclude hosts.  Jobs with equal options share an answer."""
+def is_overdue(job: Job) -> bool:
+    """Return whether the job was submitted so long ago that its suspicions have lapsed."""
+    return job.submitted.isdecimal() and time.time() > int(job.submitted) + UNFIT_S
 
-    def __init__(self, clients: SlurmCommands, gap_s: float) -> None:
-        """Ask Slurm the same question at most once in `gap_s` seconds."""
-        self.options: dict[str, Sequence[str]] = {}
-        """The `sbatch` options of each job, by its id."""
-        self._clients, self._gap_s = clients, gap_s
-        self._answers: dict[object, tuple[float, bool]] = {}
-        self._is_refused = lru_cache(self._submit_trial)
 
-    def needs_hosts(self, job: str, suspects: Collection[str], *, is_overdue: bool) -> bool:
-        """Return whether the job is known to fit no host in service, except among `suspects`.
+def _needs_suspects(job: Job, states: Collection[str]) -> bool:
+    """Return whether to lift the suspicions of a job whose other hosts are in these `states`.
 
-        A reservation may last for ever, so its hosts stop counting once the job `is_overdue`.
-        """
-        words = tuple(word for word in self.options.get(job, ()) if word != "--hold")
-        asked_at, answer = self._answers.get((words, is_overdue), (-math.inf, False))
-        if words and monotonic() >= asked_at + self._gap_s:
-            try:
-                answer = self._ask(words, suspects, _OUT_OF_SERVICE + "|resv" * is_overdue)
-            except ProviderError:
-                answer = False
-            self._answers[words, is_overdue] = monotonic(), answer
-        return answer
+    We cannot tell which hosts fit the job.  So once it is overdue, one unavailable host is enough.
+    """
+    if is_overdue(job):
+        return not states or any(map(_UNAVAILABLE.match, states))
+    return bool(states) and all(map(_BROKEN.match, states))
 
-    def _ask(self, words: Sequence[str], suspects: Collection[str], states: str) -> bool:
-        """Return whether the job needs a suspect, if hosts in these `states` cannot take it."""
-        output = self._clients.output("sinfo", "--all", "--Node", "--noheader", "-ohost|%N|%t")
-        hosts = re.findall(r"(?m)^host\|(\S+)\|(\S+)$", output)
-        out = {host for host, state in hosts if re.fullmatch(states, state)}
-        if not out or out.issuperset(suspects) or diagnosis.has_planned_start(self._clients, words):
-            return False
-        return self._is_refused(tuple(with_excluded_hosts(words, sorted(out))))
 
-    def _submit_trial(self, words: Sequence[str]) -> bool:
-        """Submit and cancel a trial job, and return whether Slurm refused it for lack of hosts."""
-        try:
-            diagnosis.submit_test_job(self._clients, SlurmOptions(), words)
-        except ProviderError as error:
-            if not _NO_FIT.search(str(error)):
-                raise
-            return True
-        return False
+def expand_hosts(clients: SlurmCommands, hosts: str) -> set[str]:
+    """Return the names in a Slurm host list such as "n[1-3]"."""
+    output = clients.output_or_throttle("scontrol", "show", "hostnames", hosts) if hosts else ""
+    return set(re.findall(r"(?m)^[\w.-]+$", output))
+
+
+def lift_suspicions(clients: SlurmCommands, stuck: Mapping[str, Job]) -> Iterator[tuple[Job, bool]]:
+    """Edit the jobs that need their suspects.  Yield each, with whether Slurm allowed the edit."""
+    queue = clients.output("squeue", "--me", "--all", "--noheader", "--format=job|%i|%x")
+    # An old `sinfo` lacks StateComplete.  Without states, a job is edited once it is overdue.
+    listed = clients.run("sinfo", "-ahN", "--Format=NodeList:|,PartitionName:|,StateComplete:|")
+    hosts = re.findall(r"(?m)^(\S+?)\|(\S+?)\|(\S+)\|", listed.stdout)
+    expand = cache(partial(expand_hosts, clients))
+    for job_id, names in re.findall(r"(?m)^job\|(\d+)\|(\S*)", queue):
+        if job := stuck.get(job_id):
+            among, excluded = job.partitions.split(","), expand(names)
+            states = [state for host, at, state in hosts if at in among and host not in excluded]
+            if _needs_suspects(job, states):
+                kept = ",".join(sorted(excluded - job.suspects))
+                done = clients.run("scontrol", "update", f"JobId={job_id}", f"ExcNodeList={kept}")
+                # Yield nothing after an outage, so that the edit is tried again.
+                if not done.code or failure_of_sbatch(done).error.needs_user:
+                    yield job, not done.code

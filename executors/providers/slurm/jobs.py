@@ -69,6 +69,7 @@ _NEVER = {
 }
 SPENT = r"(Assoc|QOS)Grp(\w+(?<!Run)Minutes|Wall)(Limit)?"
 """Matches the pending reasons for limits on cumulative usage, which stay when other jobs end."""
+_NO_HOST = "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*"
 _WAITS = {
     "None|WaitingForScheduling": "Slurm has not looked at it yet",
     "Priority": "other jobs come first",
@@ -81,9 +82,7 @@ _WAITS = {
     "JobHeldAdmin": "an administrator holds it",
     "InvalidAccount": "Slurm does not know its account at present",
     "Partition(Down|Inactive)": "its partition is closed",
-    "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*": (
-        "the hosts that fit are down, drained or reserved"
-    ),
+    _NO_HOST: "the hosts that fit are down, drained or reserved",
     r"(QOS|Assoc)\w+|Max\w+Per(Account|User)": "a limit of its QoS or account is reached",
 }
 _ENDS = {
@@ -149,6 +148,8 @@ class Job(NamedTuple):
     name: str
     tags: dict[str, str]
     note: str
+    suspects: frozenset[str] = frozenset()
+    """The suspected hosts that the job excludes, according to our record of its submission."""
 
     @classmethod
     def from_squeue_line(cls, line: str) -> Self | None:
@@ -164,7 +165,7 @@ class Job(NamedTuple):
             tags, end = json.JSONDecoder().raw_decode(comment, comment.index("{"))
         except ValueError, RecursionError:
             tags, end = {}, 0
-        return cls._make((*fields, tags, comment[end:].partition(NOTE)[2]))
+        return cls._make((*fields, tags, comment[end:].partition(NOTE)[2], frozenset()))
 
     @property
     def is_over(self) -> bool:
@@ -264,6 +265,12 @@ class Job(NamedTuple):
             keys = "`account`"
         cause = f"the allocation of {owner} is spent, or too small for it"
         return f"{cause}; ask the site for more, lower `time`, or change {keys}"
+
+    @property
+    def is_stuck(self) -> bool:
+        """Return whether the job excludes suspected hosts, and Slurm finds no other host for it."""
+        has_no_host = self.state == "PENDING" and re.fullmatch(_NO_HOST, self.reason_code)
+        return bool(self.suspects and has_no_host)
 
     @property
     def is_held(self) -> bool:

@@ -49,6 +49,8 @@ class Submission(msgspec.Struct):
     """The job's id.  Empty until `sbatch` has answered."""
     kept_until: float = 0.0
     """The time before which no listing deletes the record, or 0 if the comment has the tags."""
+    suspects: frozenset[str] = frozenset()
+    """The hosts that the job excludes only because they are suspected of a fault."""
 
     def matches_submit_time(self, job: Job) -> bool:
         """Return whether `job` was submitted at the right time to be the result of this `sbatch`
@@ -81,13 +83,15 @@ class Submissions:
         """
         self._may_remove = False
 
-    def begin(self, name: str, tags: Mapping[str, str], *, must_save: bool = False) -> Submission:
+    def begin(
+        self, name: str, tags: Mapping[str, str], suspects: frozenset[str], *, must_save: bool
+    ) -> Submission:
         """Record a submission before `sbatch` runs, since its answer may get lost.
 
         `must_save` means that nothing else identifies the job.  A record that cannot be saved then
         raises ProviderError.
         """
-        record = Submission(name, dict(tags), time.time() - SKEW_S)
+        record = Submission(name, dict(tags), time.time() - SKEW_S, suspects=suspects)
         record.kept_until = time.time() + SOLE_S if must_save else 0.0
         self._save(record)
         if must_save and not os.path.exists(self._folder / _record_file_name(record)):
@@ -104,6 +108,11 @@ class Submissions:
         """Save the job id that `sbatch` has returned for this submission."""
         record.job, record.latest = job, time.time() + SKEW_S
         self._save(record)
+
+    def clear_suspects(self, job: Job) -> None:
+        """Save that the job no longer excludes its suspected hosts."""
+        for record in [record for record in self._known.values() if record.job == job.id]:
+            self._save(msgspec.structs.replace(record, suspects=frozenset()))
 
     def discard(self, record: Submission) -> None:
         """Forget a submission that Slurm has refused."""
@@ -142,6 +151,7 @@ class Submissions:
             record = by_id.get(job.id, record)
             if record is not None and record.tags == tags:
                 seen.add(record.name)
+                ours[job.id] = job._replace(tags=tags, suspects=record.suspects)
                 self._update_record(record, job, files)
         for file, record in [*self._known.items()]:
             expiry = record.kept_until or record.earliest + UNLISTED_S

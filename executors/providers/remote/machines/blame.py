@@ -98,10 +98,8 @@ class HostBlame:
         Unless the provider knows better, that is due once their hour has passed.
         """
         group = group_key(record.identity)
-        if not (record.suspects and record.machine):
-            return ""
         is_overdue = record.suspects.isdisjoint(self._suspects_of(group))
-        if not self.needs_suspects(record, is_overdue):
+        if not (record.machine and self.needs_suspects(record, is_overdue) and record.suspects):
             return ""
         with self._lock:
             for host in record.suspects:

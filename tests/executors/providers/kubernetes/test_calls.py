@@ -483,9 +483,10 @@ def test_only_a_job_with_a_list_of_providers_reads_the_events_of_a_pending_pod(s
     assert machine.is_placed == has_read == (entries == 2)
 
 
-def exclude_and_wait(server, reason):
+def exclude_and_wait(server, reason, last_resorts=()):
     """Return the machines, whose pod `p` excludes the hosts `a` and `b` and is not scheduled."""
     server.hosts, machines = ["a", "b"], server.machines()
+    machines.last_resorts_of = lambda _tags: last_resorts
     machines.create_avoiding("p", TAGS, SHAPE, ["a", "b"])
     del server.pods["p"]["spec"]["nodeName"]
     condition = {"type": "PodScheduled", "status": "False", "reason": reason}
@@ -503,11 +504,12 @@ def exclude_and_wait(server, reason):
     ],
     ids=["both have left", "one remains", "nodes may not be listed", "a queue holds it"],
 )
-def test_a_pending_pod_is_replaced_only_if_the_new_one_would_exclude_no_host(
-    server, monkeypatch, hosts, reason, stays
+@pytest.mark.parametrize("last_resorts", [(), ("a", "b")], ids=["required", "preferred"])
+def test_a_pending_pod_is_replaced_only_if_the_new_one_would_avoid_no_host(
+    server, monkeypatch, hosts, reason, stays, last_resorts
 ):
     monkeypatch.setattr(departures, "monotonic", lambda: server.now)
-    machines = exclude_and_wait(server, reason)
+    machines = exclude_and_wait(server, reason, last_resorts)
 
     server.hosts = hosts
 
@@ -519,14 +521,14 @@ def test_a_pending_pod_is_replaced_only_if_the_new_one_would_exclude_no_host(
     [
         ("Unschedulable", set(), True, True),
         ("Unschedulable", set(), False, False),
-        ("Unschedulable", {"a", "b"}, True, False),
+        ("Unschedulable", {"a", "b"}, True, True),
         ("SchedulingGated", set(), True, False),
     ],
 )
-def test_a_lapsed_suspicion_replaces_only_a_pod_that_it_keeps_from_a_host(
+def test_a_lapsed_suspicion_replaces_only_an_unschedulable_pod(
     server, reason, last_resorts, is_overdue, is_replaced
 ):
-    machines = exclude_and_wait(server, reason)
+    machines = exclude_and_wait(server, reason, last_resorts)
     machines.list(TAGS)
     record = SimpleNamespace(machine="p", last_resorts=last_resorts)
 

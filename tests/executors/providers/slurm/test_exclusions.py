@@ -1,69 +1,67 @@
-"""Whether a queued job that excludes the host n1 has another host left in service."""
+"""When a queued job that excludes the suspected host n1 is allowed to use it again."""
 
+import time
 from contextlib import closing
 
 import pytest
 
+from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UNFIT_S
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
-from cluster_reconciler.executors.providers.slurm.exclusions import ExcludingJobs
+from cluster_reconciler.executors.providers.slurm.exclusions import lift_suspicions
+from cluster_reconciler.executors.providers.slurm.jobs import BLANK
 
 pytestmark = pytest.mark.server
 
 SLURM = {"hosts": 3}
-RESERVE = "create reservation ReservationName=r Users=root Nodes=n3 Duration=60 StartTime="
+RESERVE = "create reservation ReservationName=r Users=root Nodes=n3 StartTime=now Duration=infinite"
 
 
 @pytest.fixture
-def needs_n1(slurm):
-    """Only n1 and n2 have the feature `ib`, and n2 is drained."""
-
-    def ask(*options, is_overdue=False):
-        jobs.options["1"] = *options, "--exclude=n1"
-        return jobs.needs_hosts("1", {"n1"}, is_overdue=is_overdue)
-
-    for change in "AvailableFeatures=ib", "ActiveFeatures=ib":
-        slurm.admin("scontrol", "update", "NodeName=n[1-2]", change)
-    slurm.admin("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=test")
+def clients(slurm):
     with closing(SlurmCommands(None, "python3", None)) as clients:
-        jobs = ExcludingJobs(clients, gap_s=0)
-        yield ask
+        yield clients
     slurm.admin("scontrol", "delete", "ReservationName=r", check=False)
-    slurm.admin("scontrol", "update", "NodeName=n[1-2]", "State=UNDRAIN", check=False)
+    slurm.admin("scontrol", "update", "NodeName=n3", "State=UNDRAIN", check=False)
 
 
-def test_a_host_in_service_counts_only_if_the_job_fits_it(slurm, needs_n1):
+def submit(clients, excluded):
+    return clients.submit(["--begin=now+600", f"--exclude={excluded}"], "#!/bin/sh\n")
+
+
+def excluded_after_check(clients, job_id, age=0.0):
+    submitted = str(int(time.time() - age))
+    job = BLANK._replace(id=job_id, partitions="p", submitted=submitted, suspects={"n1"})
+    assert all(is_lifted for _, is_lifted in lift_suspicions(clients, {job_id: job}))
+    return clients.output("squeue", "-ho%x", f"--jobs={job_id}").strip()
+
+
+def test_only_the_suspect_is_lifted_and_no_further_job_is_submitted(slurm, clients):
+    job = submit(clients, "n[1-2]")
+    assert excluded_after_check(clients, job, age=2 * UNFIT_S) == "n[1-2]"
+
+    slurm.admin("scontrol", "update", "NodeName=n3", "State=DRAIN", "Reason=test")
+
+    assert excluded_after_check(clients, job) == "n2"
+    assert max(slurm.jobs("all"), key=int) == job
+
+
+def test_a_host_in_service_that_may_not_fit_counts_until_the_job_is_overdue(slurm, clients):
+    job = submit(clients, "n1")
+
+    slurm.admin("scontrol", "update", "NodeName=n3", "State=DRAIN", "Reason=test")
+
+    assert excluded_after_check(clients, job) == "n1"
+    assert excluded_after_check(clients, job, age=2 * UNFIT_S) == ""
+
+
+@pytest.mark.parametrize("flags", ["MAINT,IGNORE_JOBS", "IGNORE_JOBS"])
+def test_a_busy_host_that_is_reserved_counts_until_the_job_is_overdue(slurm, clients, flags):
     slurm.admin("sbatch", "--nodelist=n3", "--exclusive", "--output=/dev/null", "--wrap=sleep 600")
     slurm.until(lambda: slurm.jobs("RUNNING"))
+    job = submit(clients, "n[1-2]")
 
-    assert not needs_n1("--gres=gpu:a100:4")
-    assert needs_n1("--constraint=ib")
-    assert needs_n1("--constraint=ib", "--hold")
-    assert needs_n1("--nodes=2")
+    slurm.admin("scontrol", *RESERVE.split(), f"Flags={flags}")
+    slurm.until(lambda: "RESERVED" in slurm.admin("scontrol", "show", "node", "n3"))
 
-
-def test_a_host_with_a_later_reservation_counts_and_is_tried_only_once(slurm, needs_n1):
-    slurm.admin("scontrol", *f"{RESERVE}now+1800".split())
-    before = slurm.jobs("all")
-
-    assert not needs_n1()
-    assert not needs_n1(is_overdue=True)
-    assert len(slurm.jobs("all").keys() - before.keys()) == 1
-    assert not slurm.jobs()
-
-
-def test_a_host_that_is_reserved_now_counts_until_the_job_is_overdue(slurm, needs_n1):
-    slurm.admin("scontrol", *f"{RESERVE}now".split())
-    slurm.until(lambda: "resv" in slurm.admin("sinfo", "-ho%t"))
-
-    assert not needs_n1()
-    assert needs_n1(is_overdue=True)
-
-
-def test_a_suspect_that_is_out_of_service_too_is_not_needed(slurm, needs_n1):
-    slurm.admin("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=test")
-
-    assert not needs_n1("--constraint=ib")
-
-
-def test_a_refusal_for_another_cause_proves_nothing(needs_n1):
-    assert not needs_n1("--constraint=ib", "--reservation=deleted")
+    assert excluded_after_check(clients, job) == "n[1-2]"
+    assert excluded_after_check(clients, job, age=2 * UNFIT_S) == "n2"

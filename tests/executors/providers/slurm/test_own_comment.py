@@ -15,16 +15,16 @@ def test_a_submission_is_refused_if_its_only_record_cannot_be_saved(tmp_path):
     records = Submissions(tmp_path / "file/records")
 
     with pytest.raises(ProviderError, match="cannot write to"):
-        records.begin("t-0", {RUN: "1"}, must_save=True)
+        records.begin("t-0", {RUN: "1"}, frozenset(), must_save=True)
 
     assert not records.has_unanswered_sbatch(1)
-    assert Submissions(tmp_path).begin("t-0", {RUN: "1"}, must_save=True)
+    assert Submissions(tmp_path).begin("t-0", {RUN: "1"}, frozenset(), must_save=True)
 
 
 def test_a_record_outlasts_the_listings_of_other_clusters_and_processes(tmp_path, monkeypatch):
     now, records = int(time.time()), Submissions(tmp_path)
     monkeypatch.setattr(time, "time", lambda: now)
-    records.record_job_id(records.begin("t-0", {RUN: "1"}, must_save=True), "7")
+    records.record_job_id(records.begin("t-0", {RUN: "1"}, frozenset(), must_save=True), "7")
     ended = Job.from_squeue_line(
         f"7|COMPLETED|n1|1:00|1:00|1|2|N/A|0|0|p|{now}|u|q|a|node=1|None|t-0|mine|"
     )

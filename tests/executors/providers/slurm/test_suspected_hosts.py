@@ -23,19 +23,25 @@ exec python3 "$@"
 """Slurm fills its hosts in order, and something on the first one cancels each job."""
 STEPPED_HOUR = """
 import os
-from cluster_reconciler.executors.providers.remote.machines import blame
-from cluster_reconciler.executors.providers.slurm import machines
-machines.HOSTS_S, now = 0.0, blame.monotonic
-blame.monotonic = lambda: now() + blame.UNFIT_S * os.path.exists("hour-has-passed")
+from cluster_reconciler.executors.providers.slurm import exclusions, machines
+machines.HOSTS_S = 0.0
 
-def why_order_again(self, record, real=blame.HostBlame.why_order_again):
-    is_late, why = os.path.exists("hour-has-passed"), real(self, record)
-    if is_late:
+def is_overdue(job):
+    if is_late := os.path.exists("hour-has-passed"):
         open("checked", "w").close()
-    return why
-blame.HostBlame.why_order_again = why_order_again
+    return is_late
+exclusions.is_overdue = is_overdue
 """
 """A file lets the hour of a suspicion pass, and another says that the job was checked after that."""
+NO_EDITS = """
+def run(self, *words, real=machines.SlurmCommands.run, **others):
+    if words[:2] == ("scontrol", "update"):
+        with open("refusals", "a") as file:
+            file.write("x")
+        words = "sh", "-c", "echo Access/permission denied for job >&2; exit 1"
+    return real(self, *words, **others)
+machines.SlurmCommands.run = run
+"""
 
 
 def write_job(project, slurm, top=""):
@@ -85,13 +91,22 @@ def test_a_job_keeps_its_place_while_the_other_host_is_promised(project, slurm, 
     assert len(jobs_on_bad_host(slurm)) == STRIKES
 
 
-def test_a_job_returns_to_the_suspected_host_once_no_other_is_in_service(project, slurm):
-    # given
+def queue_behind_other_job(project, slurm, patch=""):
+    """Return `up` and its job, which waits for n2 and avoids n1, although n1 has been repaired."""
     write_job(project, slurm)
     slurm.admin("sbatch", "--nodelist=n2", "--exclusive", "--output=/dev/null", "--wrap=sleep 600")
-    project.start("up", patch=STEPPED_HOUR)
+    up = project.start("up", patch=STEPPED_HOUR + patch)
     project.until_waiting("it avoids n1")
     (slurm.home / "repaired").touch()
+    [queued] = slurm.jobs("PENDING")
+    return up, queued
+
+
+def test_a_job_returns_to_the_suspected_host_in_place_even_after_a_takeover(project, slurm):
+    # given
+    up, queued = queue_behind_other_job(project, slurm)
+    up.kill()
+    project.start("up", patch=STEPPED_HOUR)
 
     # when
     slurm.fail_host("n2")
@@ -99,3 +114,20 @@ def test_a_job_returns_to_the_suspected_host_once_no_other_is_in_service(project
     # then
     until((project.folder / "outputs/w-0/host").exists, "it has run")
     assert (slurm.home / "ran").read_text() == "n1\n"
+    assert max(slurm.jobs("all"), key=int) == queued
+
+
+def test_an_overdue_job_is_submitted_again_if_the_site_forbids_edits(project, slurm):
+    # given
+    _, queued = queue_behind_other_job(project, slurm, NO_EDITS)
+    slurm.fail_host("n2")
+    until((project.folder / "refusals").exists, "the edit is refused")
+    assert queued in slurm.jobs("PENDING")
+
+    # when
+    (project.folder / "hour-has-passed").touch()
+
+    # then
+    until((project.folder / "outputs/w-0/host").exists, "it has run")
+    assert (slurm.home / "ran").read_text() == "n1\n"
+    assert (project.folder / "refusals").read_text() == "x"
