@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -17,6 +18,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Collection, Iterator
 
+SHORTAGE_ERRNOS = errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM
+"""The errors by which a machine says that it is out of processes, open files or memory."""
 ENVIRONMENT_FILE = "environment"
 """The file in a node's folder that holds the path of its Python environment."""
 LAYER_FOLDER = "layer"

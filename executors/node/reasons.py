@@ -36,6 +36,11 @@ SOON_S = 10.0
 
 STOPPED = "it was stopped"
 STOPPED_BEFORE_START = "it was stopped before it began"
+SHORTAGE = (
+    "this computer is out of processes, open files or memory; "
+    "end other programs or raise the limit (`ulimit -u`, `ulimit -n` or the cgroup's `pids.max`)"
+)
+POSTPONED = f"its start is postponed, which uses no try: {SHORTAGE}"
 ANOTHER_BOOT = "it was started with another command or environment"
 """The reason for not taking over a running node whose command or environment has changed."""
 NO_OUTPUT = "it printed nothing"

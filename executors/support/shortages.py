@@ -3,11 +3,10 @@
 A shortage passes, and says nothing about a job or its machine.  So the work is tried again.
 """
 
-import errno
-
+from cluster_reconciler.executors.node.machine import SHORTAGE_ERRNOS
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 
-ERRNOS = errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM
+ERRNOS = SHORTAGE_ERRNOS
 IN_OUTPUT = lazy_pattern(
     rb"(?m)^(?:srun: .*pthread_create|runtime: failed to create new OS thread"
     rb"|runtime/cgo: pthread_create failed).*"

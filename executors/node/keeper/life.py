@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         CommandEndReport,
         KeeperLife,
         LifeRecord,
+        Spec,
     )
 
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
@@ -127,6 +128,15 @@ def decide_start(
     if record["digest"] != digest:
         return new_end_record(latest, "outdated", ANOTHER_BOOT)
     return "attach" if runs else _recorded_or_lost_end(record)
+
+
+def may_postpone_start(spec: Spec) -> bool:
+    """Return whether a start that meets a shortage ends as "stopped", and so is repeated for free.
+
+    That is only for local nodes, because a rented machine might bill for ever.  It is not for a
+    gang, whose other members may have begun and would run twice.
+    """
+    return "may_stay" in spec and "life" in spec and not spec["life"]["in_gang"]
 
 
 def read_end_record(folder: str) -> CommandEndReport | None:

@@ -101,7 +101,7 @@ def write_start_record(folder: Path, keeper: KeeperProcess, order: StartSettings
     """
     keeper.identity = process = keeper.identity or read_process_identity(keeper.process.pid)
     if process is None:
-        raise OSError("the node's keeper exited immediately after it was started")
+        return  # The keeper has exited already, and its session will report why.
     start = KeeperStartRecord(VERSION, process, keeper.has_namespace, order)
     write_file(f"{folder}/{START_FILE}", msgspec.json.encode(start), os.O_TRUNC)
 

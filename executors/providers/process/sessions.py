@@ -9,6 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from time import monotonic
 
+from cluster_reconciler.executors.node.keeper.life import may_postpone_start
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.secret_values import parts_to_hide
@@ -163,6 +164,7 @@ class KeeperSessions:
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
             session = LocalSession(keeper, context, str(path), order, is_kept=is_kept)
             session.verifies, session.kind = bool(spec["verify"]), kind
+            session.may_postpone = may_postpone_start(spec)
             self._register_session(session, spec)
         except BaseException:
             keeper.discard()

@@ -1,19 +1,21 @@
 """`up --once` in this process, on a real cluster with a provider in memory."""
 
-import threading
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from loguru import logger
 
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.exit_codes import LEFT_OR_DIED
+from cluster_reconciler.actors.cli.exit_codes import INVALID, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.up.command import up
+from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.embedding.cluster import Cluster
 from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
+from tests.kits.background import refusing_threads
 from tests.kits.cli.cli_kit import SHAPE, report_of
 from tests.kits.cli.fake_internals import start_with
 from tests.kits.waiting import DEADLINE_S
@@ -71,31 +73,37 @@ def test_a_log_on_a_full_disk_is_reported_once_and_the_run_goes_on(run):
     assert errors == "--log: '/dev/full' cannot be written: No space left on device\n"
 
 
-@pytest.mark.parametrize("refused", ["ThreadPoolExecutor", ""], ids=["of up", "any"])
-def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, monkeypatch, refused):
-    # given a machine that has no more threads from the moment when the cluster runs
-    start_cluster, start_thread = PreparedStart.begin, threading.Thread.start
-
-    def refuse(thread):
-        if thread.name.startswith(refused):
-            raise RuntimeError("can't start new thread")
-        start_thread(thread)
+@pytest.mark.parametrize("refused", ["supervisor", ""], ids=["of up", "any"])
+def test_up_warns_and_waits_while_no_thread_can_be_started(run, monkeypatch, refused):
+    # given a machine that has no more threads from the cluster's start until `up` warns of that
+    start_cluster, warn, shortage = PreparedStart.begin, UpScreen.warn, ExitStack()
 
     def start(*given, **options):
         cluster = start_cluster(*given, **options)
         cluster.wait_converged(timeout=DEADLINE_S)
-        monkeypatch.setattr(threading.Thread, "start", refuse)
+        shortage.enter_context(refusing_threads(refused))
         return cluster
 
-    monkeypatch.setattr(PreparedStart, "begin", start)
-    provider = MemoryProvider("process")
-    code, report, _ = run(provider, "--drain-timeout", "20s" if refused else "100ms")
+    def warn_and_end_shortage(screen, text):
+        warn(screen, text)
+        shortage.close()
 
-    # then it gives the cause, and names what could not be ended
-    assert code == report.exit_code == LEFT_OR_DIED
-    assert report.error.startswith("the reconciler cannot start a thread: raise the limit")
-    assert len(report.left) == provider.world.size
-    assert report.drained or not refused
+    monkeypatch.setattr(PreparedStart, "begin", start)
+    monkeypatch.setattr(UpScreen, "warn", warn_and_end_shortage)
+    with shortage:
+        code, report, errors = run(MemoryProvider("process"))
+
+    # then the run goes on to its normal end
+    assert (code, report.error, report.drained) == (0, None, True)
+    assert "events cannot start, because the system refuses a new thread" in errors
+
+
+def test_up_gives_cause_and_remedy_if_the_cluster_gets_no_thread(run):
+    with refusing_threads("driver"):
+        code, report, _ = run(MemoryProvider("process"))
+    assert code == INVALID
+    assert "can't start new thread: this computer is out of processes" in report.error
+    assert report.error.endswith("`pids.max`), and run `up` again")
 
 
 def test_up_with_the_once_flag_reports_a_machine_that_belongs_to_no_node(run):
