@@ -139,9 +139,9 @@ def test_a_postponed_job_can_be_cancelled(start_in_shortage, tmp_path):
     ids=["no shortage", "a gang"],
 )
 def test_other_failed_starts_are_not_repeated(start_in_shortage, number, settings):
-    with start_in_shortage("subprocess.Popen", number, **settings) as cluster:
-        with pytest.raises(JobsFailed, match="cannot be started"):
-            cluster.wait_finished(DEADLINE_S)
+    cluster = start_in_shortage("subprocess.Popen", number, **settings)
+    with cluster, pytest.raises(JobsFailed, match="cannot be started"):
+        cluster.wait_finished(DEADLINE_S)
 
 
 def test_a_local_job_keeps_its_only_try_if_unshare_cannot_fork(tmp_path):
