@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     ProgramResult,
     ProgramRunner,
 )
-from cluster_reconciler.executors.providers.slurm.jobs import ONE_HOST, SPENT
+from cluster_reconciler.executors.providers.slurm.jobs import SPENT
 from cluster_reconciler.executors.providers.slurm.login_shell import read_environments
 from cluster_reconciler.executors.providers.slurm.peers import HostAddressResolver
 from cluster_reconciler.executors.providers.slurm.settings import UserSettings
@@ -129,6 +129,7 @@ _KEYS = {
 match wins.
 """
 _ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
+_ONE_HOST = "the reconciler passes --nodes=1, so add --nodes=N to `sbatch` if the job needs N hosts"
 _SPANS_HOSTS = re.compile(r"--(ntasks=(?!1$)|gpus=|nodelist=)|SBATCH_GPUS$")
 """Matches the options and settings for which plain `sbatch` takes as many hosts as it needs."""
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
@@ -403,5 +404,5 @@ def failure_of_sbatch(
     is_ours = [word for word in options if word.startswith("--nodes=")] == ["--nodes=1"]
     may_span = "Node count" in text or any(map(_SPANS_HOSTS.match, (*options, *settings)))
     if is_ours and may_span and re.search(r"(?i)node (configuration|count)|processors", text):
-        advice = f"{ONE_HOST}, or {advice}"
+        advice = f"{_ONE_HOST}, or {advice}"
     return ProviderError(f"Slurm refuses the job: {text}", needs_user=True, advice=advice)

@@ -40,7 +40,6 @@ FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
 
 _RECONCILER_JOB_NAME = re.compile(r"\.reconciler\.[0-9a-f]+(\.probe)?$")
 """Matches the name of a pass or of its trial job, to which a group's keys do not apply."""
-ONE_HOST = "the reconciler passes --nodes=1, so add --nodes=N to `sbatch` if the job needs N hosts"
 _NEVER = {
     "PartitionTimeLimit": "its time is above the partition's limit; lower `time`",
     "PartitionConfig|PartitionM..Nodes|BadConstraints": (
