@@ -709,7 +709,7 @@ class KubernetesProvider(MachinesProvider):
         self.machines.last_resorts_of = self._last_resorts_for_tags
         self._leases.orders.blame.needs_suspects = self.machines.needs_suspects
 
-    def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:  # noqa: ARG002
+    def watch_demand(self, run_id: RunId, demand: NodeDemand) -> None:
         """Register `demand`, which tells whether a pod's task could move to another provider."""
 
         def has_other_providers(tags: Mapping[str, str]) -> bool:
@@ -717,6 +717,7 @@ class KubernetesProvider(MachinesProvider):
             identity = self._ownership.identity_from_tags(tags)
             return identity is not None and job_has_several_providers(demand, identity.node)
 
+        super().watch_demand(run_id, demand)
         self.machines.may_move = has_other_providers
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
