@@ -35,6 +35,7 @@ from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
 )
 from cluster_reconciler.executors.providers.remote.batch.stored_starts import (
     UnattendedStarts,
+    can_start_unattended,
     queue_wait_naming_suspects,
 )
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_with
@@ -133,10 +134,13 @@ class SchedulerMachineSource:
         return deferred
 
     def starts_alone(self, spec: LogicalNodeSpec | RunNodeGroupSpec) -> bool:
-        """Return whether such nodes start without a connection.  A gang must also share one job."""
+        """Return whether such nodes can start without a connection, if jobs may finish unattended.
+
+        A gang can do so only if its members share one job.
+        """
         job = spec.boot.lifecycle
         is_split = job and job.together and not self.can_share_job(spec.shape, spec.boot)
-        return bool(self._stored and self._stored.supports(spec.boot) and not is_split)
+        return bool(self._stored and can_start_unattended(spec.boot) and not is_split)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Request a machine for this node from the batch scheduler."""
