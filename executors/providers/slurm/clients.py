@@ -228,9 +228,12 @@ class SlurmCommands:
         """Load PATH and Slurm's variables from a login shell, and return the new `env` prefix.
 
         Many sites add Slurm to the PATH in login scripts, which ssh skips when it runs a command.
+        If only a command such as `sacct` is missing, stay on the cluster that has our jobs.
         """
-        lines = map("=".join, read_environments(self._programs)[1].items())
-        self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
+        lacks_slurm = self._programs.run((*_ENV, "squeue", "--version"), name="squeue").code == 127
+        wanted = f"PATH|{_CLUSTER}" if lacks_slurm else "PATH"
+        login = read_environments(self._programs)[1]
+        self._env = *_ENV, *(f"{n}={login[n]}" for n in login if re.fullmatch(wanted, n))
         return self._env
 
     def user_settings(self) -> UserSettings:

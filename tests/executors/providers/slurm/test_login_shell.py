@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.providers.remote.transport.programs import NotRun
 from cluster_reconciler.executors.providers.slurm import clients as clients_module
 from cluster_reconciler.executors.providers.slurm import login_shell
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
@@ -109,3 +110,17 @@ def test_the_cluster_of_a_login_shell_is_used_with_its_path_and_otherwise_named_
     named = [text.partition(" of your")[0] for text in clients.warnings]
     expected = ("\n", [f"ignoring {name}"]) if is_on_path else ("other\n", [])
     assert (clients.output("squeue"), named) == expected
+
+
+def test_a_missing_optional_command_does_not_switch_to_the_cluster_of_a_login_shell(
+    clients, tmp_path, monkeypatch
+):
+    (tmp_path / "squeue").write_text('#!/bin/sh\necho "cluster=$SLURM_CLUSTERS"\n')
+    (tmp_path / "squeue").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    write_profile(tmp_path, f"export SLURM_CLUSTERS=other PATH={tmp_path}:$PATH")
+
+    with pytest.raises(NotRun, match="`sabsent` is not found"):
+        clients.run("sabsent")
+
+    assert clients.output("squeue") == "cluster=\n"
