@@ -227,7 +227,7 @@ def test_a_finished_run_that_is_kept_names_down_and_no_pid_between_passes(tmp_pa
 
 def test_the_next_pass_knows_whether_a_submission_was_answered(tmp_path):
     records = Submissions(tmp_path)
-    record = records.begin("t-0", {"cluster-reconciler-run": "1"})
+    record = records.begin("t-0", {"cluster-reconciler-run": "1"}, frozenset(), must_save=False)
     assert Submissions(tmp_path).has_unanswered_sbatch(1)
     records.discard(record)
     assert not Submissions(tmp_path).has_unanswered_sbatch(1)
