@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import resource
 from contextlib import suppress
-from typing import Iterator
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Iterator
 
 
 def tightest_process_limit(root: str = "") -> tuple[int, int, str] | None:
