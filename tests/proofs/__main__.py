@@ -248,6 +248,9 @@ PROOFS = {
     "edit-loop": Proof(
         "editing and running, compared with rsync and ssh", "tests.proofs.edit_loop"
     ),
+    "gpu-waits": Proof(
+        "how long a GPU waits for files, compared with ssh and rsync", "tests.proofs.gpu_waits"
+    ),
     "many-files": Proof(
         "`validate` and `up` with 20 000 files, in turns with 0.9.0", "tests.proofs.many_files"
     ),

@@ -1,6 +1,8 @@
 """A ProxyCommand with a limited rate and a delay, which counts the bytes that go to the host.
 
-python slow_line.py ADDRESS PORT BYTES_PER_SECOND SECONDS_EACH_WAY COUNT_FILE
+python slow_line.py ADDRESS PORT RATE RATE_BACK SECONDS_EACH_WAY COUNT_FILE
+
+Rates are in bytes per second.
 """
 
 import os
@@ -15,15 +17,20 @@ from contextlib import contextmanager, suppress
 TRICKLE_RATE = 50_000
 
 
+def proxy_command(counts, rate, round_trip, rate_back=None):
+    """Return the line for an SSH configuration.  The rate back from the host defaults to `rate`."""
+    program = shlex.join([sys.executable, "-IS", __file__])
+    return f"ProxyCommand {program} %h %p {rate} {rate_back or rate} {round_trip / 2} {counts}"
+
+
 class SlowLine:
     """Puts one between the lab's user and a host."""
 
-    def __init__(self, lab, host, rate=10**12, round_trip=0.0):
+    def __init__(self, lab, host, rate=10**12, round_trip=0.0, rate_back=None):
         self._counts = lab.folder / f"{host.name}.sent"
         self._counts.touch()
-        program = shlex.join([sys.executable, "-IS", __file__])
-        words = f"{program} %h %p {rate} {round_trip / 2} {self._counts}"
-        lab.configure_first(f"Host {host.name}\n ProxyCommand {words}")
+        proxy = proxy_command(self._counts, rate, round_trip, rate_back)
+        lab.configure_first(f"Host {host.name}\n {proxy}")
 
     @contextmanager
     def trickling_after(self, size, *, from_host=False):
@@ -45,8 +52,8 @@ class SlowLine:
         return sum(map(int, self._counts.with_suffix(".sent-back").read_text().split()))
 
 
-def _relay(address, port, rate, delay, counts):
-    def carry(read, write, counts):
+def _relay(address, port, rate, rate_back, delay, counts):
+    def carry(read, write, rate, counts):
         under_way = queue.Queue(1000 if float(delay) else 1)
 
         def take():
@@ -75,8 +82,9 @@ def _relay(address, port, rate, delay, counts):
 
     line = socket.create_connection((address, int(port)))
     line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    threading.Thread(target=carry, args=(line.recv, to_user, f"{counts}-back"), daemon=True).start()
-    carry(lambda size: os.read(0, size), line.sendall, counts)
+    back = line.recv, to_user, rate_back, f"{counts}-back"
+    threading.Thread(target=carry, args=back, daemon=True).start()
+    carry(lambda size: os.read(0, size), line.sendall, rate, counts)
 
 
 if __name__ == "__main__":
