@@ -20,6 +20,9 @@ or a reboot frees the slot without anybody's help.  A directory with the record 
 `keeper/life.py`) is alive until it is removed, because its next life, its result and its outputs
 need it.  The record of its current task counts too.  A dead directory stays taken while its run may
 be taken over, because its node would then start there again.
+
+A job that has ended releases its slot before its outputs are downloaded.  Its record then has
+`NO_SLOT` and does not count, which earlier releases also read as using no capacity.
 """
 
 from __future__ import annotations
@@ -86,6 +89,8 @@ HANDOVER_S = 15.0
 """The seconds for which a restarting node's GPUs stay reserved after a new reconciler has taken
 over the run, so that the node can claim them again.
 """
+NO_SLOT = -1
+"""The slot of an ended job whose directory stays only until its outputs are downloaded."""
 ENDED_MAX = 20
 LOCK_S = 2.0
 """The timeout in seconds for the lock that guards a host's node directories.  It is short, because
@@ -242,14 +247,11 @@ class NodeDirectories:
         with self._lock_root():
             existing = self._directory_info(name)
             earlier = takes if takes and self._directory_info(takes) else name
-            slot = (
-                existing["slot"]
-                if existing and existing["taken"]
-                else self._choose_slot(slots, earlier)
-            )
+            kept = existing["slot"] if existing and existing["taken"] else NO_SLOT
+            slot = self._choose_slot(slots, earlier) if kept == NO_SLOT else kept
             if slot is None:
                 return None
-            if not (existing and existing["taken"]):
+            if kept == NO_SLOT:
                 os.makedirs(self.folder(name), 0o700, exist_ok=True)
                 tags = {**existing["tags"], **tags} if existing else tags
                 record = {"tags": tags, "slot": slot, "counts": slots is not None}
@@ -261,10 +263,31 @@ class NodeDirectories:
 
     def held_slot(self, name: str) -> int | None:
         """Return the node's index among the nodes on this host (its slot).  Return None if this
-        process has not locked the node's directory.
+        process has not locked the node's directory, or the node has released its slot.
         """
         entry = self._directory_info(name) if name in self._held else None
-        return entry["slot"] if entry else None
+        return entry["slot"] if entry and entry["slot"] != NO_SLOT else None
+
+    def release_slot(self, name: str) -> bool:
+        """Let another node have the slot of the ended job `name`, and return whether it is free.
+        The directory stays, and a further start there must claim a slot again.
+
+        The job keeps its slot while it may have a process.  It also keeps it while the slot's
+        previous job has a directory, or else slow downloads would fill the disk.
+        """
+        has_ended = self.read(name, STATE_FILE).get("clean") and not self.has_keeper(name)
+        if not has_ended or self.current_task_directory(name) != name:
+            return False
+        with self._lock_root():
+            record = self.read(name, RECORD_FILE)
+            if (slot := record.get("slot", NO_SLOT)) == NO_SLOT:
+                return True
+            others = (self.read(other, RECORD_FILE) for other in os.listdir(self.root))
+            if any(other.get("former_slot") == slot for other in others):
+                return False
+            released = {"slot": NO_SLOT, "former_slot": slot, "counts": False}
+            self.write(name, RECORD_FILE, {**record, **released})
+        return True
 
     def _choose_slot(self, slots: int | None, earlier: str) -> int | None:
         """Pick an unused index (a slot) for a new node on this host.  Return None if the host
@@ -277,7 +300,7 @@ class NodeDirectories:
         before = entries.pop(earlier, None)
         used = {entry["slot"]: entry["counts"] for entry in entries.values() if entry["taken"]}
         has_capacity = slots is None or sum(used.values()) < slots
-        if before and before["slot"] not in used:
+        if before and before["slot"] not in (NO_SLOT, *used):
             is_within = slots is not None and before["counts"] and before["slot"] < slots
             if has_capacity or (before["taken"] and is_within):
                 return before["slot"]

@@ -17,7 +17,7 @@ class HostView(Struct, frozen=True):
     labels: tuple[str, ...] = ()
     slots: int = 0
     nodes: tuple[str, ...] = ()
-    """The nodes of this run that have a slot on the host."""
+    """The nodes of this run on the host."""
     kept_for: tuple[str, ...] = ()
     """The restarting nodes of this run for which the host reserves slots."""
     others: int = 0
@@ -33,6 +33,8 @@ class HostView(Struct, frozen=True):
     """The service nodes that remain on this host although it is being drained, because no other
     host or listed provider has capacity for them.
     """
+    downloading: tuple[str, ...] = ()
+    """The `nodes` that have released their slots and GPUs, and only await a download."""
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):

@@ -46,7 +46,7 @@ from cluster_reconciler.executors.node.agent.uploads import Upload
 from cluster_reconciler.executors.node.agent.usage import measure_node_usage
 from cluster_reconciler.executors.node.checkpoints import fingerprint_checkpoints, is_life_running
 from cluster_reconciler.executors.node.directories import START_FILE, NodeDirectories
-from cluster_reconciler.executors.node.exec.records import stop_exec_commands
+from cluster_reconciler.executors.node.exec.records import has_exec_commands, stop_exec_commands
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels, wait_for_exits
 from cluster_reconciler.executors.node.files import (
     STRAYS_MAX,
@@ -318,6 +318,15 @@ class Agent:
                 raise
         return {"slot": self._directories.claim(*asked)}
 
+    def on_release_slot(self, request: Message) -> Message:
+        """Free the slot and GPUs of an ended job whose directory stays for its outputs, and report
+        whether that was possible.  An `exec` command may be using the GPUs, and so prevents it.
+        """
+        name, folder = request["name"], self._directories.folder(request["name"])
+        if is_released := not has_exec_commands(folder) and self._directories.release_slot(name):
+            self._gpus.release_gpus_of_folder(folder)
+        return {"is_released": is_released}
+
     def on_enter(self, request: Message) -> None:
         """Create the directory of the next task on a reused machine, in a worker process."""
         self._run_in_worker(request)
@@ -373,12 +382,11 @@ class Agent:
         self._gpus.reserve_gpus(request["turn"], request["uuids"])
         return {}
 
-    def on_let_go_gpus(self, request: Message) -> Message:
+    def on_let_go_gpus(self, request: Message) -> None:
         """Release the locks with which this agent reserves GPUs under `request["key"]`.  See
         `GpuLedger.release_locks`.
         """
         self._gpus.release_locks(request["key"])
-        return {}
 
     def on_attach(self, request: Message) -> Message | None:
         """Connect the reconciler to a node's supervisor process, if there is one, and reply with

@@ -304,14 +304,21 @@ def _exec_command(order: ExecRequest, streams: list[int], key: str) -> NoReturn:
 
 
 def _command_env_variables(order: ExecRequest) -> dict[str, str]:
-    login = {}
+    login, withheld = {}, {}
     if order.get("is_remote"):
-        from cluster_reconciler.executors.node.directories import RECORD_FILE  # noqa: PLC0415
+        from cluster_reconciler.executors.node.directories import (  # noqa: PLC0415
+            NO_SLOT,
+            RECORD_FILE,
+        )
 
         login = inherited_variables()
-        if "slot" in (record := read_json_object(order["folder"], RECORD_FILE)):
-            login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
-    env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
+        slot = read_json_object(order["folder"], RECORD_FILE).get("slot")
+        if slot == NO_SLOT:
+            # Hide the GPUs that the job had, because they may now belong to the next task.
+            withheld = {"CUDA_VISIBLE_DEVICES": "", "CLUSTER_RECONCILER_GPUS": ""}
+        elif slot is not None:
+            login["CLUSTER_RECONCILER_SLOT"] = str(slot)
+    env = {**login, **order["env"], **withheld, LEASE_VARIABLE: order["folder"]}
     active = activated_variables(
         env,
         python_environment_path(order["folder"]),

@@ -71,6 +71,11 @@ class ExecLock:
             os.unlink(self._path)
 
 
+def has_exec_commands(folder: str) -> bool:
+    """Return whether an `exec` command may be running on the node in `folder`."""
+    return bool(names_in(os.path.join(folder, _RECORDS)))
+
+
 def stop_exec_commands(*folders: str, is_removed: bool) -> None:
     """Stop the `exec` commands of the nodes in these folders, and wait for them to exit.
 

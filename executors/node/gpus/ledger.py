@@ -63,7 +63,7 @@ class GpuLedger:
     """Tracks which node uses each GPU of this machine (a claim) and which group gets it next (a
     reservation), in files that all of this user's runs share.
 
-    Only `survey` is thread-safe.  Methods raise OSError.
+    Calls for the same key must not overlap.  Methods raise OSError.
     """
 
     def __init__(self) -> None:
@@ -157,6 +157,15 @@ class GpuLedger:
                 claim = _read_claim(ledger, uuid)
                 if claim and claim["key"] == key:
                     os.unlink(os.path.join(ledger, uuid))
+
+    def release_gpus_of_folder(self, folder: str) -> None:
+        """Free the GPUs of the ended job in `folder`, although the folder stays."""
+        ledger, uuids = _ledger_folder(), assigned_gpu_uuids(folder)
+        for claim in [_read_claim(ledger, uuid) for uuid in uuids]:
+            if claim and claim["home"] == folder:
+                self.release_gpus(claim["key"], uuids)
+        with suppress(FileNotFoundError):
+            os.unlink(os.path.join(folder, GPUS_FILE))
 
     def forget(self, key: str) -> None:
         """Withdraw all GPU claims of the node `key`, which no longer exists."""

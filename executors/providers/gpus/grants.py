@@ -105,6 +105,24 @@ class GpuGrants:
         self.by_key[key], grant.is_lent = grant, False
         return grant.site.claim_gpus(self._build_claim(grant), grant.uuids)
 
+    def renew_claim(self, identity: AttemptIdentity) -> GpuGrant | None:
+        """Claim the node's GPUs on their machine again.  Return them, or None if they are lost.
+
+        Call this without `lock`, so that other nodes do not wait for the round trip.  Raises
+        ProviderError.
+        """
+        with self.lock:
+            if (grant := self.find(identity)) is None:
+                return None
+            grant.is_lent = False
+        is_claimed = grant.site.claim_gpus(self._build_claim(grant), grant.uuids)
+        # If the GPUs were dropped meanwhile, the claim may have locked them again.
+        if (key := self.claim_key(identity)) not in self.by_key:
+            with self.lock:
+                if key not in self.by_key:
+                    grant.site.release_locks(key)
+        return grant if is_claimed and self.find(identity) else None
+
     def lend(self, grant: GpuGrant) -> None:
         """Let other nodes use the GPUs of an idle node for now.  Errors are ignored, and leave
         `grant.is_lent` unchanged.

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import cast
 
 from msgspec import Struct
@@ -60,11 +61,10 @@ class SshHostGpus(Struct, frozen=True):
     def release_locks(self, key: str) -> None:
         """Release the GPUs that are held on the host under the id `key`.
 
-        Errors are ignored.  If the host is unreachable, our helper process there soon exits, which
-        has the same effect.
+        This does not wait, since later requests arrive after this one.  If the host is unreachable,
+        our helper process there soon exits, which has the same effect.
         """
-        with suppress(ProviderError):
-            self._ask_host_agent("let_go_gpus", key=key)
+        self.links.call_soon(partial(self.link.notify, "let_go_gpus", key=key))
 
     def _ask_host_agent(self, request: str, **fields: object) -> Message:
         """Send a request to our helper program on the SSH host, and wait for its answer."""
