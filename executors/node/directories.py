@@ -83,6 +83,8 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 
+    Recycle = Callable[[Collection[str]], object]
+
 RECORD_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 UNTIL_FILE, NEXT, BUSY = "until.json", "next-", "busy"
 HANDOVER_S = 15.0
@@ -389,11 +391,14 @@ class NodeDirectories:
             has_term |= not os.path.isdir(self.folder(name))
             _kill_marked_processes(self.folder(name), kill_at, has_term=has_term)
 
-    def remove(self, name: str, *, keep: bool = True, node: str = "") -> dict[str, Any]:
+    def remove(
+        self, name: str, *, keep: bool = True, node: str = "", recycle: Recycle = len
+    ) -> dict[str, Any]:
         """Delete the directory of the stopped node `name`.
 
         The logs of a failed node are saved first.  Unless `keep` is false, so is a working folder
         with unfetched outputs, or else the unlisted files of the job that the user knows as `node`.
+        `recycle(paths)` may take the files at or below `paths`, which are about to be deleted.
 
         The result may have these keys.  "kept" is the path to which the working folder was moved,
         and "expiring" that of the unlisted files.  "made" and "lost" name some of the unlisted
@@ -407,7 +412,7 @@ class NodeDirectories:
             work = find_work_folder(folder)
             if keep and is_worth_keeping(self.folder(user), work, self.folder(KEPT)):
                 answer["made"] = files_outside_outputs(self.folder(user), work)
-                spare = spare_inputs(self.folder(user), work, folder)
+                recycle(spare := spare_inputs(self.folder(user), work, folder))
                 answer["kept"] = self._preserve_files(name, partial(os.rename, work))
                 remove_spare_inputs(answer["kept"], spare)
             else:
@@ -415,6 +420,7 @@ class NodeDirectories:
                 answer = set_aside_unlisted_files(
                     self.folder(user), work, store, node or name, within
                 )
+                recycle([""])
             move_back_from_stable_path(folder)
             # The node is listed for as long as `RECORD_FILE` exists.  Delete that file last, so
             # that the node stays listed if its working folder cannot be deleted.
@@ -428,7 +434,9 @@ class NodeDirectories:
             self._remove_expired()
         return answer
 
-    def remove_task_directory(self, name: str, *, keep: bool, node: str = "") -> dict[str, Any]:
+    def remove_task_directory(
+        self, name: str, *, keep: bool, node: str = "", recycle: Recycle = len
+    ) -> dict[str, Any]:
         """Clean up after the stopped task `name`, leaving its machine ready for the next task.
 
         This removes the task's directory, and the files that the task added to the machine's
@@ -452,6 +460,7 @@ class NodeDirectories:
                         folder, real, store, node or name, paths if keep else []
                     )
                 )
+                recycle(paths)
             for path in paths:
                 full = os.path.join(work, path)
                 if "kept" in answer:

@@ -29,7 +29,12 @@ from cluster_reconciler.executors.node.agent.caches import (
     evict_kept_caches,
     limit_retention,
 )
-from cluster_reconciler.executors.node.agent.send import pack_outputs_if_small, send_outputs
+from cluster_reconciler.executors.node.agent.recycling import (
+    cache_name_of_node,
+    offer_outputs,
+    recycle_files,
+)
+from cluster_reconciler.executors.node.agent.send import pack_outputs_if_small, serve_download
 from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
 from cluster_reconciler.executors.node.agent.stored_start import (
     bypass_stored_start,
@@ -93,6 +98,7 @@ from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
     boot_id,
     close_inherited_descriptors,
+    names_in,
     read_json_object,
     workdir_of,
 )
@@ -112,6 +118,7 @@ from cluster_reconciler.executors.node.spoiled import (
 )
 from cluster_reconciler.executors.node.sync import decode_node_path, serve_copy_request
 from cluster_reconciler.executors.node.task_directories import begin_task, machine_folder_of_task
+from cluster_reconciler.executors.node.trees.cache import SPARES_MAX
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered_version
 from cluster_reconciler.executors.node.trees.listing import unpack_entries
 from cluster_reconciler.executors.node.trees.renewal import (
@@ -123,6 +130,7 @@ from cluster_reconciler.executors.node.trees.shared_code import (
     create_shared_code_folder,
     remove_shared_code,
 )
+from cluster_reconciler.executors.node.trees.spares import OUTPUT, SPARES
 from cluster_reconciler.executors.node.workdirs import check_workdir, use_workdir
 
 TYPE_CHECKING = False
@@ -659,6 +667,11 @@ class Agent:
         self._caches.hold(self._directories, request["cache"])
         return {}
 
+    def on_spare_outputs(self, request: Message) -> Message:
+        """Return the names of the outputs that earlier steps have left in a run's upload cache."""
+        names = names_in(f"{cache_path(self._directories, request['cache'])}/{SPARES}")
+        return {"names": [name for name in names if name.endswith(OUTPUT)][:SPARES_MAX]}
+
     def on_limit_cache(self, request: Message) -> None:
         """Limit how long a run's upload cache is kept after the run, to `request["seconds"]`."""
         limit_retention(cache_path(self._directories, request["cache"]), request["seconds"])
@@ -808,13 +821,21 @@ class Agent:
         safely."""
         mark_outputs_fetched(self._directories.folder(request["name"]), request["paths"])
         self._presence.stay_up_for_fetch(0)
-        if not request.get("asks_for_others"):
+        if request.get("offers_as"):
+            cache = cache_name_of_node(self._directories, request["name"])
+            self._caches.hold(self._directories, cache)
+        elif not request.get("asks_for_others"):
             return {}
         self._run_in_worker(request)
         return None
 
     def do_fetched(self, request: Message) -> Message:
-        """Report whether the job has created other files, which saves most jobs a rescue."""
+        """On a shared host, offer the outputs to later steps.  Elsewhere, report whether the job
+        has created other files, which saves most jobs a rescue.
+        """
+        if top := request.get("offers_as"):
+            offer_outputs(self._directories, request["name"], request["paths"], top)
+            return {}
         folder = self._directories.folder(request["name"])
         return {"has_others": bool(files_outside_outputs(folder, f"{folder}/work", 1))}
 
@@ -883,9 +904,7 @@ class Agent:
 
     def on_send(self, request: Message) -> NoReturn:
         """Use this connection to send the node's outputs, then exit."""
-        self._directories.root, name = request["root"], request["name"]
-        folder, work = self._directories.folder(name), self._directories.working_folder(name)
-        run_transfer_and_exit(request, partial(send_outputs, folder, work, request))
+        serve_download(request)
 
     def on_small_outputs(self, request: Message) -> None:
         """Reply with the contents of the node's output files, if they are small enough to need no
@@ -989,9 +1008,10 @@ class Agent:
                 mark_outputs_fetched(
                     directories.folder(directories.current_task_directory(name)), request["fetched"]
                 )
+            recycle = partial(recycle_files, directories, name)
             if name == machine_folder_of_task(name):
-                return directories.remove(name, keep=stays, node=node)
-            answer = directories.remove_task_directory(name, keep=stays, node=node)
+                return directories.remove(name, keep=stays, node=node, recycle=recycle)
+            answer = directories.remove_task_directory(name, keep=stays, node=node, recycle=recycle)
             protect_unfetched_results(None)
             return answer
         except OSError as error:

@@ -24,8 +24,10 @@ from cluster_reconciler.executors.node.trees.cache import (
     EvictableCacheItem,
     cached_files,
     clear_cache,
+    limit_spares,
     lock_cache,
 )
+from cluster_reconciler.executors.node.trees.spares import SPARES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -82,7 +84,7 @@ def _discard_modified_files(folder: str) -> None:
         sealed_at = os.stat(f"{folder}/{SEAL_FILE}").st_mtime_ns
     except FileNotFoundError:
         return
-    for file in cached_files(folder):
+    for file in cached_files(folder, but=SPARES):
         if file.stat(follow_symlinks=False).st_ctime_ns > sealed_at:
             os.unlink(file.path)
     os.unlink(f"{folder}/{SEAL_FILE}")
@@ -113,13 +115,16 @@ def caches_kept_after_runs(directories: NodeDirectories) -> list[EvictableCacheI
 
 
 def evict_kept_caches(directories: NodeDirectories) -> bool:
-    """Free disk space by emptying all upload caches that have `keep_cache` set.  If they
-    are empty, delete the expiring files of earlier jobs.
+    """Free disk space by deleting all spares, and emptying the upload caches that have `keep_cache`
+    set.  If there is nothing to delete, delete the expiring files of earlier jobs.
 
     Return whether any file was removed.
     """
-    kept = filter(_read_retention, _all_caches(directories))
-    has_freed = sum(map(_empty_cache, kept)) > 0
+    has_freed = False
+    for folder in _all_caches(directories):
+        with suppress(OSError), lock_cache(folder, waits=False):
+            has_freed |= limit_spares(folder, 0)
+        has_freed |= bool(_read_retention(folder)) and _empty_cache(folder)
     return has_freed or enforce_limits(directories.folder(EXPIRING), is_disk_full=True)
 
 
@@ -179,6 +184,7 @@ def _clear_cache_if_expired(folder: str) -> None:
 
     That time starts when this function first sees the cache unused.
     """
+    limit_spares(folder, 0)
     record = _read_retention(folder)
     if "idle_since" in record:
         stays = abs(time.time() - record["idle_since"]) < record["seconds"]

@@ -12,10 +12,13 @@ The protocol extends that of `trees/stream.py` with sections before and after th
 from __future__ import annotations
 
 import base64
+import json
 import os
 import time
 from contextlib import suppress
+from functools import partial
 
+from cluster_reconciler.executors.node.agent.bulk import run_transfer_and_exit
 from cluster_reconciler.executors.node.checkpoints import completeness_report
 from cluster_reconciler.executors.node.directories import START_FILE
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
@@ -35,7 +38,7 @@ from cluster_reconciler.executors.node.written import ExpectedOutputs, OutputBas
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Iterable, Iterator
+    from typing import Any, Callable, Iterable, Iterator, NoReturn
 
     from cluster_reconciler.executors.node.agent.bulk import BulkPeer
     from cluster_reconciler.executors.node.files import Outputs
@@ -47,6 +50,21 @@ SMALL_BYTES_MAX, SMALL_PATHS_MAX = 128 * 1024, 200
 """The maximum size and file count of outputs that are sent without opening a separate connection.
 At 1 Mbit/s, they block the main connection for less than two seconds.
 """
+
+
+def main() -> NoReturn:
+    """Serve one download as a program of its own, which is smaller than the agent."""
+    with open(0, "rb", closefd=False) as lines:
+        request = json.loads(lines.readline())
+    os.set_blocking(0, False)
+    os.set_blocking(1, False)
+    serve_download(request)
+
+
+def serve_download(request: dict[str, Any]) -> NoReturn:
+    """Send the requested outputs over non-blocking standard input and output, then exit."""
+    folder = os.path.join(request["root"], request["name"])
+    run_transfer_and_exit(request, partial(send_outputs, folder, f"{folder}/work", request))
 
 
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: BulkPeer) -> None:

@@ -48,7 +48,8 @@ def replace_versions(
     if record == earlier:
         return
     if outdated := _all_keys(earlier) - _all_keys(record):
-        _remove_files(file for file in cached_files(folder) if file.name in outdated)
+        # The name of an input's spare is its key and a suffix.
+        _remove_files(f for f in cached_files(folder) if f.name.partition(".")[0] in outdated)
     # Delete the record first, because ext4 flushes to disk when a rename replaces a file.
     with suppress(FileNotFoundError):
         os.unlink(f"{folder}/{kind}.versions")

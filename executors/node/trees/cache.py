@@ -2,6 +2,7 @@
 
     CACHE/lock         locked by whoever receives, delivers or removes
     CACHE/BOOT/KEY     a whole or partial file; not synced, so valid only until a reboot
+    CACHE/spares/      files that nodes have left; see `spares.py`
 
 The key of an input comes from its path and metadata, which identify its content only on one
 computer.  So in a cache that outlasts its run, BOOT also has an id of the uploading computer.
@@ -21,7 +22,7 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 
-from cluster_reconciler.executors.node.machine import boot_id
+from cluster_reconciler.executors.node.machine import boot_id, names_in
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import copy_file
 from cluster_reconciler.executors.node.trees.listing import (
@@ -30,11 +31,12 @@ from cluster_reconciler.executors.node.trees.listing import (
     Tree,
     disk_bytes_needed,
 )
+from cluster_reconciler.executors.node.trees.spares import SPARES, Spares
 from cluster_reconciler.executors.node.trees.stream import Receiver, free_bytes, set_mode_and_mtime
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable, Collection, Iterator, Sequence
+    from typing import Callable, Collection, Iterator, Mapping, Sequence
 
     from cluster_reconciler.executors.node.trees.stream import TransferProgress
 
@@ -42,6 +44,8 @@ BYTES_MAX = 200 * 10**9
 """The maximum size of a machine's upload cache.  The cache is also limited to half of the disk
 space available to it.
 """
+SPARES_MAX = 20_000
+"""The most spares in a cache.  Their names must fit into one message."""
 LOCK = "lock"
 _MODE, _TIME_NS = stat.S_IFREG | 0o400, 10**18
 _HOUR_NS = 3600 * 10**9
@@ -92,27 +96,39 @@ class UploadCache:
         instead of copied.  Files that came from another `sender` are discarded.
         """
         self._files = os.path.join(folder, (boot_id() or _boot_id_without_proc()) + sender)
-        self._keeps = is_shared
+        self._folder, self._keeps = folder, is_shared
+        self._spares: Spares | None = None
         self._needed = [_NO_CONTENT if entry in present else entry for entry in entries]
         self._uses = Counter(entry.key for entry in self._needed)
         self.tree = Tree([*entries], _CachePaths(self._files))
         if not os.path.isdir(self._files):
-            clear_cache(folder)
+            clear_cache(folder, but=SPARES)
             os.mkdir(self._files, 0o700)
 
     def evict_and_open_receiver(
-        self, progress: TransferProgress, idle: Sequence[EvictableCacheItem] = ()
+        self,
+        progress: TransferProgress,
+        idle: Sequence[EvictableCacheItem] = (),
+        digests: Mapping[str, str] = {},
     ) -> Receiver:
         """Free disk space for an upload, and return the object that receives the files that the
-        cache lacks.  The least recently used files and `idle` caches are deleted first.
+        cache lacks.  Spares are deleted first, then the longest unused files and `idle` caches.
+
+        `digests` has the hashes, by key, of the earlier steps' outputs that may be spares here.
         """
+        limit_spares(self._folder)
+        self._spares = Spares(self._folder, progress)
+        for entry in self._needed if digests else ():
+            if entry.key in digests:
+                stored, full = _entry_as_cached(entry), f"{self._files}/{entry.key}"
+                self._spares.copy_output(entry, digests[entry.key], stored, full)
         receiver = Receiver(
             self._files, self._needed, progress, _entry_as_cached, is_synced=not self._keeps
         )
         copies, free = disk_bytes_needed(self._needed), free_bytes(self._files)
         if receiver.wanted or copies > free:
             others, cached_bytes = self._evictable_files()
-            others = sorted([*others, *idle], reverse=True)
+            others = [*sorted([*others, *idle], reverse=True), *_newest_spares(self._folder)]
             capacity = free + cached_bytes + sum(other.size for other in others)
             bound = min(BYTES_MAX, capacity // 2)
             self._keeps &= copies <= bound
@@ -140,10 +156,11 @@ class UploadCache:
         """Copy the cached file `source` to the path `full`.  If the cached file will not be needed
         again, move it instead.
         """
-        if self._keeps or self._uses[entry.key] > 1:
-            copy_file(entry, source, full)
-        elif os.path.lexists(full):
+        if os.path.lexists(full):
             raise FileExistsError(full)
+        if self._keeps or self._uses[entry.key] > 1:
+            if not (self._spares and self._spares.move_input(entry, source, full)):
+                copy_file(entry, source, full)
         else:
             try:
                 os.rename(source.path, full)
@@ -153,6 +170,30 @@ class UploadCache:
                 os.unlink(source.path)
             set_mode_and_mtime(full, entry)
         self._uses[entry.key] -= 1
+
+
+def limit_spares(folder: str, most: int = SPARES_MAX) -> bool:
+    """Delete the oldest spares of the locked cache `folder`, until at most `most` are left, and
+    running jobs have three quarters of the free disk space.  Return whether any were deleted.
+    """
+    spares = _newest_spares(folder)
+    allowed = min(BYTES_MAX, (free_bytes(folder) + sum(spare.size for spare in spares)) // 4)
+    has_freed = False
+    for index, spare in enumerate(spares):
+        if index < most and spare.size <= allowed:
+            allowed -= spare.size
+        else:
+            spare.remove(spare.path)
+            has_freed = True
+    return has_freed
+
+
+def _newest_spares(folder: str) -> list[EvictableCacheItem]:
+    """Return all spares of the locked cache `folder`, the newest first."""
+    paths = (f"{folder}/{SPARES}/{name}" for name in names_in(f"{folder}/{SPARES}"))
+    infos = ((path, os.lstat(path)) for path in paths)
+    spares = (EvictableCacheItem(i.st_ctime, 512 * i.st_blocks, p, os.unlink) for p, i in infos)
+    return sorted(spares, reverse=True)
 
 
 def is_intact_in_cache(path: str, entry: Entry) -> bool:
@@ -217,18 +258,20 @@ def lock_cache(folder: str, *, waits: bool = True) -> Iterator[None]:
                 return
 
 
-def cached_files(folder: str) -> Iterator[os.DirEntry[str]]:
-    """Yield the whole and partial files of an upload cache."""
+def cached_files(folder: str, but: str = "") -> Iterator[os.DirEntry[str]]:
+    """Yield the whole, partial and spare files of an upload cache, except its subfolder `but`."""
     for boot in [*os.scandir(folder)]:
-        if boot.is_dir(follow_symlinks=False):
+        if boot.is_dir(follow_symlinks=False) and boot.name != but:
             with os.scandir(boot.path) as files:
                 yield from files
 
 
-def clear_cache(folder: str) -> None:
-    """Remove all files of an upload cache.  Call this only inside `with lock_cache(folder)`."""
+def clear_cache(folder: str, but: str = "") -> None:
+    """Remove all files of an upload cache, except its subfolder `but`.  Call this only inside
+    `with lock_cache(folder)`.
+    """
     for boot in os.scandir(folder):
-        if boot.is_dir(follow_symlinks=False):
+        if boot.is_dir(follow_symlinks=False) and boot.name != but:
             for file in os.scandir(boot.path):
                 os.unlink(file.path)
             with suppress(OSError):

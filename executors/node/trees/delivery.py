@@ -117,7 +117,7 @@ def copy_file(entry: Entry, source: FileSource, full: str, *, is_synced: bool = 
     """
     descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        if entry.size > PIECE_BYTES and _try_reflink(entry, source, descriptor):
+        if entry.size > PIECE_BYTES and try_reflink(entry, source, descriptor):
             set_mode_and_mtime(descriptor, entry)
         else:
             _write_pieces(descriptor, entry, read_file_pieces(entry, source), is_synced=is_synced)
@@ -152,7 +152,7 @@ def _write_pieces(
     set_mode_and_mtime(descriptor, entry)
 
 
-def _try_reflink(entry: Entry, source: FileSource, descriptor: int) -> bool:
+def try_reflink(entry: Entry, source: FileSource, descriptor: int) -> bool:
     """Make the open file a copy-on-write clone of `source`, and return whether that worked."""
     if sys.platform != "linux":
         return False

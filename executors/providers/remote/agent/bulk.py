@@ -14,7 +14,10 @@ from contextlib import AsyncExitStack, contextmanager, suppress
 from cluster_reconciler.executors.node.agent.bulk import BEGIN, FAILED
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.keeper_program import agent_program
+from cluster_reconciler.executors.providers.common.keeper_program import (
+    agent_program,
+    download_program,
+)
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
 from cluster_reconciler.executors.providers.remote.transport.channel import (
     PYTHON_START_S,
@@ -79,9 +82,12 @@ class BulkConnection:
         The caller must not send file data before then, because the agent would parse it as
         requests.
         """
+        # Give a relayed machine the whole agent, of which a login host's relay has a copy.
+        is_download = request["t"] == "send" and not self._link.is_relayed
+        program = download_program() if is_download else agent_program()
         # Ignore write errors, because `_read_into_buffer` reports the broken connection.
         with suppress(OSError):
-            self._channel.write(agent_program() + encode_json_line(request))
+            self._channel.write(program + encode_json_line(request))
         data, seconds = b"", max(PYTHON_START_S, self._channel.connect_timeout)
         # Our remote program prints BEGIN when it is ready.  Discard any earlier output, which comes
         # from the user's login scripts.

@@ -18,10 +18,13 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from cluster_reconciler.executors.node.agent.caches import cache_name_from_tags
+from cluster_reconciler.executors.node.agent.uploads import ADVANCED
 from cluster_reconciler.executors.node.reasons import full_disk_advice
+from cluster_reconciler.executors.node.spoiled import compress_json
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.delivery import CODE
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, FileSource, Tree
+from cluster_reconciler.executors.node.trees.spares import SPARE_BYTES_MIN, spare_name_of_output
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import upload_progress_text
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk_connection
@@ -301,6 +304,7 @@ class _Upload:
         """
         self.has_begun = True
         try:
+            await self._hash_outputs_on_host()
             try:
                 await self._send()
             except AgentFailed as error:
@@ -319,6 +323,30 @@ class _Upload:
         except OSError as error:
             # This happens, for example, if a file's path is too long or too deeply nested to send.
             raise ProviderError(f"{self._cargo.title} cannot be copied: {error}") from error
+
+    async def _hash_outputs_on_host(self) -> None:
+        """Hash the outputs of earlier steps that the host still has, so that it can verify and use
+        its own copies.  See `node/trees/spares.py`.
+        """
+        outputs = [e for e in self._tree.entries if e.size and e.path.startswith("outputs/")]
+        if not self._request["cache"] or sum(entry.size for entry in outputs) < SPARE_BYTES_MIN:
+            return
+        names = {*(await self._link.ask("spare_outputs", cache=self._request["cache"]))["names"]}
+
+        def hash_outputs(cancelled: threading.Event) -> str:
+            digests = {}
+            for entry in (entry for entry in outputs if spare_name_of_output(entry.path) in names):
+                digest = stream.Digest()
+                for offset, piece in _read_file_or_abort(entry, self._tree.sources[entry.key], 0):
+                    if cancelled.is_set():
+                        return ""
+                    digest.add(offset, piece)
+                    self._note_progress()
+                digests[entry.key] = digest.value().hex()
+            return compress_json(digests)
+
+        if names:
+            self._request["digests"] = await _run_in_thread(hash_outputs)
 
     async def _send(self) -> None:
         """Upload the files over the open connection, or over a new one if they are too large."""
@@ -402,7 +430,7 @@ class _Upload:
             entries = self._tree.entries
             for block in self._encoded_file_list():
                 bulk.write(block)
-            wanted = stream.decode_wanted_files(reader.read_section(), entries)
+            wanted = stream.decode_wanted_files(self._read_past_progress(reader), entries)
             self._lacking = min(self._lacking, self._remaining_bytes(wanted))
             for block in stream.encode_content(
                 self._tree, wanted, self._progress, _read_file_or_abort
@@ -410,6 +438,13 @@ class _Upload:
                 bulk.write(block)
             for _ in reader.read_section():
                 self._note_progress()
+
+    def _read_past_progress(self, reader: stream.SectionReader) -> Iterator[bytes]:
+        """Yield the blocks of the machine's next section, except its reports of progress."""
+        for block in reader.read_section():
+            self._note_progress()
+            if block != ADVANCED:
+                yield block
 
 
 def _read_file_or_abort(

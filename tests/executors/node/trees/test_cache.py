@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster_reconciler.executors.node.agent.caches import UploadCacheLocks
+from cluster_reconciler.executors.node.agent.caches import UploadCacheLocks, evict_kept_caches
 from cluster_reconciler.executors.node.trees import cache, shared_code, stream
 from cluster_reconciler.executors.node.trees.delivery import deliver
 from tests.kits.trees import tree_of
@@ -56,6 +56,45 @@ def test_an_upload_too_large_for_the_cache_succeeds_and_leaves_the_cache_unchang
     bring(tmp_path, "a", "first")
 
     bring(tmp_path, "b", "second")
+
+    assert held(tmp_path) == [100_000]
+
+
+def add_spare(tmp_path, name, size):
+    (tmp_path / "cache/spares").mkdir(parents=True, exist_ok=True)
+    (tmp_path / "cache/spares" / name).write_bytes(b"s" * size)
+
+
+def test_a_full_upload_cache_evicts_a_new_spare_before_an_old_upload(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "BYTES_MAX", 300_000)
+    make(tmp_path, a=100_000, b=110_000)
+    bring(tmp_path, "a", "first")
+    add_spare(tmp_path, "key.1", 95_000)
+
+    bring(tmp_path, "b", "second")
+
+    assert held(tmp_path) == [100_000, 110_000]
+
+
+def test_spares_take_at_most_a_quarter_of_the_free_disk_space(tmp_path, monkeypatch):
+    for number in range(10):
+        add_spare(tmp_path, f"key.{number}", 2**16)
+    monkeypatch.setattr(cache, "free_bytes", lambda _: 3 * 2**16)
+
+    cache.limit_spares(str(tmp_path / "cache"))
+
+    assert held(tmp_path) == [2**16] * 3
+
+
+def test_a_full_quota_deletes_the_spares_of_a_running_run_but_not_its_uploads(tmp_path):
+    make(tmp_path, a=100_000)
+    bring(tmp_path, "a", "first")
+    add_spare(tmp_path, "key.1", 95_000)
+    directories = SimpleNamespace(folder=lambda _: str(tmp_path / "caches"))
+    (tmp_path / "caches").mkdir()
+    (tmp_path / "caches/run").symlink_to(tmp_path / "cache")
+
+    assert evict_kept_caches(directories)
 
     assert held(tmp_path) == [100_000]
 
