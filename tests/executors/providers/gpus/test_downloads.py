@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -238,3 +239,30 @@ def test_cancelling_a_job_during_its_download_leaves_the_next_task_its_gpus(swee
     assert len(sweeps.started()) == 2
     sweeps.hold.unlink()
     sweeps.finish(run)
+
+
+def test_down_during_two_downloads_of_one_slot_brings_both_results(sweeps, bench):
+    run = sweeps.up("a", 2, ALL_GPUS)
+    sweeps.await_downloads(2, run)
+
+    with ThreadPoolExecutor() as pool:
+        down = pool.submit(bench.cli, "down", "a")
+        sweeps.await_downloads(2, run)
+        sweeps.speed_up()
+        down.result()
+
+    fetched = {path.read_bytes() for path in run.file.parent.glob("**/w-?/model")}
+    assert fetched == {(bench.shared / name / "model").read_bytes() for name in sweeps.started()}
+    assert (len(fetched), sweeps.folders()) == (2, [])
+
+
+def test_a_drained_host_is_not_empty_until_a_job_without_a_slot_is_downloaded(sweeps, bench):
+    run = sweeps.up("a", 1)
+    sweeps.await_downloads(1, run)
+
+    bench.cli("hosts", "-r", "a", "drain", "h0", "--no-wait")
+
+    [host] = json.loads(bench.cli("hosts", "-r", "a", "--json"))["hosts"]
+    assert (host["state"], host["downloading"], host["slots_taken"]) == ("draining", ["w-0"], 0)
+    sweeps.finish(run)
+    assert sweeps.started() == ["a/w-0"]

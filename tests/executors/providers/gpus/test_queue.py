@@ -1,6 +1,8 @@
 """Who gets which device, and who waits.  Leases are made here, and no command is started."""
 
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -9,11 +11,11 @@ from msgspec.structs import replace
 from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.providers.gpus import queue as gpu_queue
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
-from cluster_reconciler.messages import Room
+from cluster_reconciler.messages import AttemptIdentity, Room
 from tests.kits.clouds.machines_kit import Told
 from tests.kits.gpus.queue import Run
 from tests.kits.provider_faults import warning_while_broken
-from tests.kits.waiting import NEVER_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 
 @pytest.fixture
@@ -222,3 +224,33 @@ def test_a_look_shows_whether_enough_gpus_are_free_and_claims_none(machine, run)
     until(lambda: looking.query_capacity() is Room.FULL, "the other run's GPUs are seen")
     assert looking.waits_for == {}
     assert run("without").query_capacity() is Room.FREE
+
+
+@pytest.mark.process
+def test_a_slow_renewal_of_a_claim_delays_no_other_node_and_leaks_no_gpu(run, monkeypatch):
+    # given a node whose claim is being renewed
+    first, claim_gpus = run("first", gpu=2), sites.LocalGpuHost.claim_gpus
+    assert first.ask(0) == "0,1"
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def claim_slowly(*arguments):
+        if not has_begun.is_set():
+            has_begun.set()
+            may_end.wait(DEADLINE_S)
+        return claim_gpus(*arguments)
+
+    monkeypatch.setattr(sites.LocalGpuHost, "claim_gpus", claim_slowly)
+    with ThreadPoolExecutor() as pool:
+        renewal = pool.submit(first.provider._gpus.confirm_claim, AttemptIdentity(1, "w-0", 1))
+        until(has_begun.is_set)
+
+        # when another node starts, and the first one is removed
+        assert first.ask(1) == "2,3"
+        first.group = replace(first.group, count=0)
+        first.end(0)
+        assert not renewal.done()
+        may_end.set()
+
+        # then
+        assert isinstance(renewal.exception(), gpu_queue.GpusLost)
+    assert run("second", gpu=2).ask() == "0,1"
