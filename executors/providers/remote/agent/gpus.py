@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import cast
 
 from msgspec import Struct
@@ -64,7 +63,7 @@ class SshHostGpus(Struct, frozen=True):
         This does not wait, since later requests arrive after this one.  If the host is unreachable,
         our helper process there soon exits, which has the same effect.
         """
-        self.links.call_soon(partial(self.link.notify, "let_go_gpus", key=key))
+        self.links.call_soon(lambda: self.link.notify("let_go_gpus", key=key))
 
     def _ask_host_agent(self, request: str, **fields: object) -> Message:
         """Send a request to our helper program on the SSH host, and wait for its answer."""
