@@ -201,10 +201,10 @@ class Run:
         self.bench, self.name, self.file, self.process = bench, name, file, None
         self.log, self.env = file.with_name("log"), env
 
-    def up(self, *words):
+    def up(self, *words, prefix=()):
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "cluster_reconciler", "up", self.file, *words],
+                [*prefix, sys.executable, "-m", "cluster_reconciler", "up", self.file, *words],
                 env=self.bench.env | self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
         return self

@@ -1,6 +1,7 @@
 """On an SSH host, the next task gets the slot and GPUs of a job whose outputs are downloading."""
 
 import json
+import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.kits.gpus.kit import lines
+from tests.kits.ssh.hosts import lacks
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -266,3 +268,36 @@ def test_a_drained_host_is_not_empty_until_a_job_without_a_slot_is_downloaded(sw
     assert (host["state"], host["downloading"], host["slots_taken"]) == ("draining", ["w-0"], 0)
     sweeps.finish(run)
     assert sweeps.started() == ["a/w-0"]
+
+
+def test_a_full_local_disk_stops_a_sweep_after_two_tasks_and_loses_no_result(sweeps, bench):
+    # given a disk for the outputs that is smaller than one model
+    if os.getuid() != 0:
+        lacks("root, for a mount namespace")
+    (disk := bench.folder / "disk").mkdir()
+    script = 'mount -t tmpfs -o size=4m none "$0" && echo && cat'
+    words, pipe = ["unshare", "--mount", "sh", "-c", script, disk], subprocess.PIPE
+    holder = bench.enter_context(subprocess.Popen(words, stdin=pipe, stdout=pipe))
+    assert holder.stdout.readline()
+    inside = ["nsenter", "--mount", f"--target={holder.pid}", f"--wd={bench.folder}"]
+    sweeps.speed_up()
+
+    # when
+    run = bench.run("a", "ssh", f"count = 3\noutputs = ['model']\noutputs_to = '{disk}'")
+    run.up(prefix=inside)
+    # Make space after a failure too, because `down` would wait for it.
+    enlarge = [*inside, "mount", "-o", "remount,size=64m", disk]
+    bench.callback(subprocess.run, enlarge, check=True)
+    until(lambda: sum("space" in str(node["error"]) for node in run.nodes()) == 2, run.nodes)
+
+    # then
+    assert [node["result"] for node in run.nodes()] == [None] * 3
+    assert len(sweeps.folders()) == len(sweeps.started()) == 2
+
+    # when there is space again, then
+    subprocess.run(enlarge, check=True)
+    assert run.process.wait(DEADLINE_S) == 0, run.log.read_text()
+    assert len(sweeps.started()) == 3
+    for node in run.nodes():
+        original = bench.shared / "a" / node["node"] / "model"
+        subprocess.run([*inside, "cmp", original, f"{node['outputs']}/model"], check=True)
