@@ -4,6 +4,7 @@ import fnmatch
 import os
 import re
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,16 +18,29 @@ _STAR = {"*": "[^/]*"}
 class Rule(Struct, frozen=True):
     """One line of a `.gitignore`."""
 
-    path: re.Pattern[str]
+    pattern: re.Pattern[str]
+    start: int | None
+    """Where `pattern` begins in a path, which is after the rule's folder.  If None, `pattern`
+    applies to the name alone.
+    """
     only_folders: bool
     ignores: bool
 
+    def matches(self, path: str, name: str) -> bool:
+        """Return whether the pattern matches `path`, whose last part is `name`."""
+        if self.start is None:
+            return self.pattern.fullmatch(name) is not None
+        return self.pattern.fullmatch(path, self.start) is not None
+
 
 def is_ignored(entry: os.DirEntry[str], rules: list[Rule]) -> bool:
-    """Return whether the rules ignore this file or folder.  The last matching rule decides."""
-    is_dir = entry.is_dir(follow_symlinks=False)
+    """Return whether the rules ignore this file or folder.  The last matching rule decides.
+
+    The entry must be inside the folder of every rule.
+    """
+    is_dir, path, name = entry.is_dir(follow_symlinks=False), entry.path, entry.name
     for rule in reversed(rules):
-        if (is_dir or not rule.only_folders) and rule.path.fullmatch(entry.path):
+        if (is_dir or not rule.only_folders) and rule.matches(path, name):
             return rule.ignores
     return False
 
@@ -44,10 +58,11 @@ def pattern_matcher(folder: str, patterns: Iterable[str]) -> Callable[[str], boo
     def matches(path: str) -> bool:
         part = path
         while rules and part:
-            matched = (rule for rule in rules if rule.path.fullmatch(part))
+            parent, _, name = part.rpartition("/")
+            matched = (rule for rule in rules if rule.matches(part, name))
             if any(not rule.only_folders or part != path or is_folder(path) for rule in matched):
                 return True
-            part = part.rpartition("/")[0]
+            part = parent
         return False
 
     return matches
@@ -85,9 +100,16 @@ def _strip_trailing_spaces(line: str) -> str:
 
 def _parse_rule(folder: str, line: str, flags: int = 0) -> Rule:
     glob = line.removeprefix("!").removesuffix("/")
-    glob = glob.removeprefix("/") if "/" in glob else f"**/{glob}"
-    path = re.escape(os.path.join(folder, "")) + _to_regex(_PART.findall(glob), _GLOBSTARS, _STAR)
-    return Rule(re.compile(path, re.DOTALL | flags), line.endswith("/"), not line.startswith("!"))
+    start = len(os.path.join(folder, "")) if "/" in glob else None
+    pattern = _compile_glob(glob.removeprefix("/"), flags)
+    return Rule(pattern, start, line.endswith("/"), not line.startswith("!"))
+
+
+# Compile a glob once for all folders.  Every nested repository reads the user's global list, and
+# many have the same `.gitignore`.
+@lru_cache(maxsize=10_000)
+def _compile_glob(glob: str, flags: int) -> re.Pattern[str]:
+    return re.compile(_to_regex(_PART.findall(glob), _GLOBSTARS, _STAR), re.DOTALL | flags)
 
 
 def _to_regex(parts: list[str], *levels: dict[str, str]) -> str:

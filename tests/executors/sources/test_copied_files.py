@@ -1,6 +1,7 @@
 """In a repository, the copy has the files that git tracks or does not ignore."""
 
 import os
+import re
 
 import pytest
 
@@ -71,6 +72,21 @@ def test_the_global_ignore_list_leaves_out_files_unless_the_project_keeps_them(
     assert files_to_copy(app / "src") == ["b.py"]
     assert newly_ignored_paths(str(app)) == {".env", "src/.env"}
     assert ".env" in paths_to_copy(app, selection=Selection.WITH_TRACKED)
+
+
+def test_a_pattern_is_compiled_once_for_all_nested_repositories(tmp_path, monkeypatch):
+    write(tmp_path, {"git/ignore": "*.everywhere\n/top.everywhere.only"})
+    others = "a.everywhere", "top.everywhere.only", "src/top.everywhere.only"
+    app = repository(tmp_path / "app", "", [])
+    for name in "abc":
+        repository(app / name, "", [], others)
+    compiled, original = [], re.compile
+    monkeypatch.setattr(re, "compile", lambda *args: compiled.append(args[0]) or original(*args))
+
+    copied = [path for path in files_to_copy(app) if "everywhere" in path]
+
+    assert copied == [f"{name}/src/top.everywhere.only" for name in "abc"]
+    assert len([pattern for pattern in compiled if "everywhere" in pattern]) <= 2
 
 
 def test_the_global_ignore_list_does_not_apply_outside_a_repository(tmp_path):
