@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import cache
 from itertools import islice
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from cluster_reconciler.executors.node.globs import is_generated_folder
 from cluster_reconciler.executors.provider import ProviderError
@@ -28,6 +28,8 @@ class SecretFinder(Struct, frozen=True):
     """The real paths that the shape file names with `file:`."""
     is_for_controller: bool
     """Whether the files go by way of a controller, which never gets those two kinds of files."""
+    _describe: Callable[..., str] = field(default_factory=lambda: cache(describe_secret))
+    """Reads each file once, however many groups copy it."""
 
     def find_in_copy(self, group: RunNodeGroupSpec, shape: ClusterShape) -> dict[str, str]:
         """Search the files that the group's `copy` sends."""
@@ -68,9 +70,9 @@ class SecretFinder(Struct, frozen=True):
                 continue
             sent = sent_for(file, path) if sent_for else path
             what = "is named with file:" if sent in self.referenced else ""
-            what = what or describe_secret(path, is_env_file=sent in self.env_files, target=sent)
+            what = what or self._describe(path, is_env_file=sent in self.env_files, target=sent)
             if not what and sent != path:
-                what = describe_secret(sent)
+                what = self._describe(sent)
             # Ask in the file's own folder, which may belong to a nested repository.
             if what and sent not in tracked_in(os.path.dirname(sent)):
                 secrets[file] = what

@@ -9,6 +9,7 @@ from cluster_reconciler.actors.service.changes.file_edits import ShapeFileCheck
 from cluster_reconciler.actors.shapes.checks.secret_search import SecretFinder
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.hazards import HazardName
+from cluster_reconciler.executors.redaction import secret_files
 from tests.kits.file_trees import write
 from tests.kits.hazards import hazards_of
 
@@ -198,6 +199,17 @@ def test_a_secret_is_found_even_if_every_search_with_a_time_limit_is_too_slow(
     monkeypatch.setattr(threading.Thread, "join", lambda *_: None)
 
     assert hazards_of(tmp_path / "cluster.toml", **options)
+
+
+def test_a_file_is_read_once_for_all_groups_that_copy_it(tmp_path, monkeypatch):
+    groups = "".join(COPIED.replace("groups.t", f"groups.{name}") for name in "abc")
+    read, original = [], secret_files.read_small_file
+    monkeypatch.setattr(secret_files, "read_small_file", lambda at: read.append(at) or original(at))
+
+    said = hazards(tmp_path, {"deploy_key": KEY}, groups)
+
+    assert said.count('"deploy_key" has a private key') == 3
+    assert read.count(str(tmp_path / "deploy_key")) == 1
 
 
 def test_the_poll_for_edits_does_not_search_for_secrets(tmp_path, monkeypatch):
