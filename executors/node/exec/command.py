@@ -329,12 +329,16 @@ def _command_env_variables(order: ExecRequest) -> dict[str, str]:
 
 
 def _run_in_forked_child(work: Callable[[], object]) -> int:
-    """Call `work` in a forked child process that then exits, and return the child's pid."""
+    """Call `work` in a forked child process that then exits, and return the child's pid.
+
+    If `work` raises, the child exits with 126, as a shell does for a command that it cannot run.
+    """
     if pid := os.fork():
         return pid
     try:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         work()
-    finally:
         os._exit(0)
+    finally:
+        os._exit(126)
