@@ -82,6 +82,8 @@ class GpuLedger:
         for device in survey["devices"]:
             device["holder"] = _find_holder(ledger, device["uuid"])
             device["turn"] = _read_reservation(ledger, device["uuid"])
+            if not device["holder"]:
+                device["left_by"] = _find_finished_job(ledger, device["uuid"])
         return survey
 
     def claim_gpus(self, claim: GpuClaim, uuids: Sequence[str]) -> bool:
@@ -304,6 +306,13 @@ def _find_holder(ledger: str, uuid: str, asking: GpuClaim | None = None) -> GpuH
         group = claim["title"].partition(" ")[0].rpartition("-")[0]
         return {**holder, "state": "blocked", "way_out": f"stop -r {run} {group}" if run else ""}
     return {**holder, "state": "ends"} if claim.get("is_job") else holder
+
+
+def _find_finished_job(ledger: str, uuid: str) -> str:
+    """Return the key of the finished job whose folder still lists the free GPU `uuid`, or ""."""
+    claim = _read_claim(ledger, uuid)
+    is_listed = claim and _has_finished(claim) and uuid in assigned_gpu_uuids(claim["home"])
+    return claim["key"] if claim and is_listed else ""
 
 
 def _node_exists(claim: GpuClaim, uuid: str, *, is_held: bool = False) -> bool | None:

@@ -187,6 +187,7 @@ def _parse_device(*row: str) -> Device:
         "user": f"{in_use} MiB in use" if in_use > idle else "",
         "holder": None,
         "turn": None,
+        "left_by": "",
     }
 
 

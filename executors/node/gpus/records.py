@@ -94,6 +94,8 @@ class Device(TypedDict):
     """
     holder: GpuHolder | None
     turn: GpuReservation | None
+    left_by: str
+    """The key of a job that has finished on this GPU without releasing it, or ""."""
 
 
 class GpuSurvey(TypedDict):

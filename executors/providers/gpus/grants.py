@@ -148,6 +148,12 @@ class GpuGrants:
         provider has assigned are marked as taken.  The snapshot may predate those assignments.
         """
         devices = {device["uuid"]: device for device in survey["devices"]}
+        for uuid, device in devices.items():
+            # After a takeover, a finished job keeps its GPU from this run's next task until it is
+            # released.  Otherwise each takeover would add to the folders that await a download.
+            if identity := self.leased.get(key := device["left_by"]):
+                holder = build_gpu_holder(key, self.claim_title(identity), "ends")
+                devices[uuid] = {**device, "holder": holder}
         for key, grant in [*self.by_key.items()]:
             if grant.is_lent:
                 continue
