@@ -70,6 +70,7 @@ from cluster_reconciler.executors.node.task_directories import (
     reset_after_task,
 )
 from cluster_reconciler.executors.node.trees.delivery import is_folder, path_and_parents
+from cluster_reconciler.executors.node.trees.headroom import headroom
 from cluster_reconciler.executors.node.trust import (
     VARIABLE,
     make_private_folder,
@@ -270,26 +271,36 @@ class NodeDirectories:
         entry = self._directory_info(name) if name in self._held else None
         return entry["slot"] if entry and entry["slot"] != NO_SLOT else None
 
-    def release_slot(self, name: str) -> bool:
-        """Let another node have the slot of the ended job `name`, and return whether it is free.
-        The directory stays, and a further start there must claim a slot again.
-
-        The job keeps its slot while it may have a process.  It also keeps it while the slot's
-        previous job has a directory, or else slow downloads would fill the disk.
+    def may_release_slot(self, name: str) -> bool:
+        """Return whether the job `name` has left no process, and its slot's previous job has left
+        no directory.  Without the second rule, slow downloads would fill the disk.
         """
         has_ended = self.read(name, STATE_FILE).get("clean") and not self.has_keeper(name)
         if not has_ended or self.current_task_directory(name) != name:
             return False
+        slot = self.read(name, RECORD_FILE).get("slot", NO_SLOT)
+        return all(record["former_slot"] != slot for record in self._released_records())
+
+    def release_slot(self, name: str, size: int) -> bool:
+        """Let another node have the slot of the ended job `name`, whose files take `size` bytes.
+        The directory stays, and a further start there must claim a slot again.
+
+        Return False instead if such directories would take too much of the disk.
+        """
         with self._lock_root():
             record = self.read(name, RECORD_FILE)
             if (slot := record.get("slot", NO_SLOT)) == NO_SLOT:
                 return True
-            others = (self.read(other, RECORD_FILE) for other in os.listdir(self.root))
-            if any(other.get("former_slot") == slot for other in others):
+            awaiting = size + sum(other["size"] for other in self._released_records())
+            if awaiting > headroom(self.root, awaiting):
                 return False
-            released = {"slot": NO_SLOT, "former_slot": slot, "counts": False}
+            released = {"slot": NO_SLOT, "former_slot": slot, "counts": False, "size": size}
             self.write(name, RECORD_FILE, {**record, **released})
         return True
+
+    def _released_records(self) -> list[dict[str, Any]]:
+        records = (self.read(name, RECORD_FILE) for name in os.listdir(self.root))
+        return [record for record in records if "former_slot" in record]
 
     def _choose_slot(self, slots: int | None, earlier: str) -> int | None:
         """Pick an unused index (a slot) for a new node on this host.  Return None if the host
@@ -392,7 +403,7 @@ class NodeDirectories:
             _kill_marked_processes(self.folder(name), kill_at, has_term=has_term)
 
     def remove(
-        self, name: str, *, keep: bool = True, node: str = "", recycle: Recycle = len
+        self, name: str, *, keep: bool = True, node: str = "", recycle: Recycle = lambda _: None
     ) -> dict[str, Any]:
         """Delete the directory of the stopped node `name`.
 
@@ -412,9 +423,9 @@ class NodeDirectories:
             work = find_work_folder(folder)
             if keep and is_worth_keeping(self.folder(user), work, self.folder(KEPT)):
                 answer["made"] = files_outside_outputs(self.folder(user), work)
-                recycle(spare := spare_inputs(self.folder(user), work, folder))
+                recycle(unchanged := spare_inputs(self.folder(user), work, folder))
                 answer["kept"] = self._preserve_files(name, partial(os.rename, work))
-                remove_spare_inputs(answer["kept"], spare)
+                remove_spare_inputs(answer["kept"], unchanged)
             else:
                 store, within = self.folder(EXPIRING), [""] if keep else []
                 answer = set_aside_unlisted_files(
@@ -435,7 +446,7 @@ class NodeDirectories:
         return answer
 
     def remove_task_directory(
-        self, name: str, *, keep: bool, node: str = "", recycle: Recycle = len
+        self, name: str, *, keep: bool, node: str = "", recycle: Recycle = lambda _: None
     ) -> dict[str, Any]:
         """Clean up after the stopped task `name`, leaving its machine ready for the next task.
 

@@ -283,6 +283,14 @@ def read_file(path: str, bytes_max: int = sys.maxsize) -> bytes:
         return b""
 
 
+def mount_entry(path: str) -> str:
+    """Return the line of /proc/self/mountinfo for the disk of `path`, or "".  Raises OSError."""
+    device = os.stat(path).st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    lines = read_text("/proc/self/mountinfo").split("\n")
+    return next((line for line in lines if line.split()[2:3] == [number]), "")
+
+
 def read_text(path: str) -> str:
     """Return the file's text without surrounding whitespace, or "" if it cannot be read."""
     return read_file(path).decode("utf-8", "replace").strip()

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.files import is_fetch_pending
 from cluster_reconciler.executors.node.keeper.logs import encode_json_line, try_write_atomically
-from cluster_reconciler.executors.node.machine import read_json_object, read_text
+from cluster_reconciler.executors.node.machine import mount_entry, read_json_object
 from cluster_reconciler.executors.node.trees.delivery import (
     INPUTS,
     path_and_parents,
@@ -53,10 +53,7 @@ def spare_inputs(folder: str, work: str, machine: str) -> set[str]:
 
 def _hides_mapped_writes(path: str) -> bool:
     """Return whether `path` is on a tmpfs, where a write through a memory map changes no time."""
-    device = os.stat(path).st_dev
-    number = f"{os.major(device)}:{os.minor(device)}"
-    mounts = read_text("/proc/self/mountinfo").split("\n")
-    return any(line.split()[2] == number for line in mounts if " - tmpfs " in line)
+    return " - tmpfs " in mount_entry(path)
 
 
 def remove_spare_inputs(kept: str, spare: set[str]) -> None:

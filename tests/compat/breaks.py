@@ -41,6 +41,10 @@ BREAKS = [
         "docs/upgrading.md#slurm-jobs-keep-your-settings",
     ),
     Break(
+        "On an SSH host, a slot can have two working folders at once.",
+        "docs/upgrading.md#the-next-task-starts-during-a-download",
+    ),
+    Break(
         "A cluster without a state file is drained when its program ends.",
         "docs/upgrading.md#programs-that-leave-a-cluster-open",
     ),

@@ -65,7 +65,11 @@ class Sweep(ExitStack):
     def up(self):
         with (self.folder / "log").open("a") as log:
             self.reconciler = subprocess.Popen(
-                [*self.program, "up"], env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*self.program, "up"],
+                env=self.env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
         self.enter_context(self.reconciler)
         self.callback(self.reconciler.kill)

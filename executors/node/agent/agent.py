@@ -29,6 +29,7 @@ from cluster_reconciler.executors.node.agent.caches import (
     evict_kept_caches,
     limit_retention,
 )
+from cluster_reconciler.executors.node.agent.early_release import release_early
 from cluster_reconciler.executors.node.agent.recycling import (
     cache_name_of_node,
     offer_outputs,
@@ -51,7 +52,7 @@ from cluster_reconciler.executors.node.agent.uploads import Upload
 from cluster_reconciler.executors.node.agent.usage import measure_node_usage
 from cluster_reconciler.executors.node.checkpoints import fingerprint_checkpoints, is_life_running
 from cluster_reconciler.executors.node.directories import START_FILE, NodeDirectories
-from cluster_reconciler.executors.node.exec.records import has_exec_commands, stop_exec_commands
+from cluster_reconciler.executors.node.exec.records import stop_exec_commands
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels, wait_for_exits
 from cluster_reconciler.executors.node.files import (
     STRAYS_MAX,
@@ -326,14 +327,13 @@ class Agent:
                 raise
         return {"slot": self._directories.claim(*asked)}
 
-    def on_release_slot(self, request: Message) -> Message:
-        """Free the slot and GPUs of an ended job whose directory stays for its outputs, and report
-        whether that was possible.  An `exec` command may be using the GPUs, and so prevents it.
-        """
-        name, folder = request["name"], self._directories.folder(request["name"])
-        if is_released := not has_exec_commands(folder) and self._directories.release_slot(name):
-            self._gpus.release_gpus_of_folder(folder)
-        return {"is_released": is_released}
+    def on_release_slot(self, request: Message) -> None:
+        """Free an ended job's slot and GPUs before its download, in a worker process."""
+        self._run_in_worker(request)
+
+    def do_release_slot(self, request: Message) -> Message:
+        """Report the result of `release_early`."""
+        return {"release": release_early(self._directories, request["name"], request["paths"])}
 
     def on_enter(self, request: Message) -> None:
         """Create the directory of the next task on a reused machine, in a worker process."""

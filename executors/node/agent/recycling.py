@@ -1,7 +1,7 @@
 """Leaves a node's inputs and outputs in its run's upload cache, as spares; see `trees/spares.py`.
 
-Adding a spare needs no lock, because it only renames a file.  No function raises OSError, since a
-missing spare only costs time.
+Adding a spare needs no lock, because it only renames a file.  No public function raises OSError,
+since a missing spare only costs time.
 """
 
 from __future__ import annotations

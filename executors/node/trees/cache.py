@@ -25,6 +25,7 @@ from functools import lru_cache
 from cluster_reconciler.executors.node.machine import boot_id, names_in
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import copy_file
+from cluster_reconciler.executors.node.trees.headroom import headroom
 from cluster_reconciler.executors.node.trees.listing import (
     Entry,
     FileSource,
@@ -174,10 +175,10 @@ class UploadCache:
 
 def limit_spares(folder: str, most: int = SPARES_MAX) -> bool:
     """Delete the oldest spares of the locked cache `folder`, until at most `most` are left, and
-    running jobs have three quarters of the free disk space.  Return whether any were deleted.
+    they are within the disk's headroom.  Return whether any were deleted.
     """
     spares = _newest_spares(folder)
-    allowed = min(BYTES_MAX, (free_bytes(folder) + sum(spare.size for spare in spares)) // 4)
+    allowed = min(BYTES_MAX, headroom(folder, sum(spare.size for spare in spares)) if spares else 0)
     has_freed = False
     for index, spare in enumerate(spares):
         if index < most and spare.size <= allowed:

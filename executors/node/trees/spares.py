@@ -7,8 +7,8 @@
 A command has had these files, so their metadata proves nothing: it may miss a write through a
 memory map, or within one tick of the clock.  An input is compared with the cached file before it is
 used, and an output with the hash of the file that would be uploaded.  So any spare may be missing,
-outdated or damaged.  `agent/recycling.py` adds spares.  Only the holder of the cache's lock removes
-them.
+outdated or damaged.  `agent/recycling.py` adds and replaces spares.  Deleting one needs the
+cache's lock.
 """
 
 from __future__ import annotations
@@ -84,7 +84,11 @@ class Spares:
         return False
 
     def _is_like_a_new_copy(self, spare: str, entry: Entry, cached: FileSource) -> bool:
-        if not is_unshared(spare) or _attributes(spare) != _attributes(cached.path):
+        if not is_unshared(spare):
+            return False
+        # Use the same mode for the comparison, because an ACL attribute includes the mode.
+        os.chmod(spare, os.stat(cached.path).st_mode)
+        if _attributes(spare) != _attributes(cached.path):
             return False
         # Clone the cached file if the file system can, which is faster than reading both files.
         os.chmod(spare, 0o600)

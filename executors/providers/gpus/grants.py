@@ -32,7 +32,8 @@ class GpuGrants:
     """Tracks which GPUs are assigned to which of a provider's nodes.  Also records each assignment
     on the GPUs' machine, so that other runs respect it.
 
-    Callers must hold `lock` to change anything.  See `GpuQueue` for the constructor's arguments.
+    Callers must hold `lock` to change anything, except through `renew_claim`.  See `GpuQueue` for
+    the constructor's arguments.
     """
 
     def __init__(

@@ -76,10 +76,10 @@ def test_a_full_upload_cache_evicts_a_new_spare_before_an_old_upload(tmp_path, m
     assert held(tmp_path) == [100_000, 110_000]
 
 
-def test_spares_take_at_most_a_quarter_of_the_free_disk_space(tmp_path, monkeypatch):
+def test_spares_stay_within_the_disk_s_headroom(tmp_path, monkeypatch):
     for number in range(10):
         add_spare(tmp_path, f"key.{number}", 2**16)
-    monkeypatch.setattr(cache, "free_bytes", lambda _: 3 * 2**16)
+    monkeypatch.setattr(cache, "headroom", lambda *_: 3 * 2**16)
 
     cache.limit_spares(str(tmp_path / "cache"))
 

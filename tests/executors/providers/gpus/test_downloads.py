@@ -117,6 +117,28 @@ def test_one_more_task_runs_during_a_download_and_neither_succeeds_before_its_ou
     assert sorted(bench.starts()) == [(f"a/w-{index}", ["0"]) for index in range(4)]
 
 
+@pytest.mark.parametrize("link", ["ln", "ln -s"])
+def test_a_job_keeps_its_slot_if_the_next_task_could_overwrite_its_output(sweeps, link):
+    sweeps.end_tasks_with(f'cat model >"$SHARED/scratch"; rm model; {link} "$SHARED/scratch" model')
+    run = sweeps.up("a", 2)
+
+    sweeps.await_downloads(1, run)
+
+    assert len(sweeps.folders()) == 1
+    sweeps.finish(run)
+
+
+def test_a_job_in_a_workdir_keeps_its_slot_from_another_run(sweeps, bench):
+    (workdir := bench.folder / "workdir").mkdir()
+    first = sweeps.up("a", 1, f"workdir = '{workdir}'")
+    sweeps.await_downloads(1, first)
+
+    second = sweeps.up("b", 1, f"workdir = '{workdir}'")
+
+    until(lambda: [node["wait_kind"] for node in second.nodes()] == ["slot"], second.nodes)
+    sweeps.finish(first, second)
+
+
 def test_a_takeover_downloads_both_folders_of_a_slot_and_adds_no_third(sweeps):
     run = sweeps.up("a", 3)
     sweeps.await_downloads(2, run)

@@ -2,6 +2,7 @@
 
 import os
 import random
+import struct
 import sys
 from pathlib import Path
 
@@ -105,8 +106,20 @@ def test_the_next_task_gets_a_clean_input_after_a_task_has_changed_its_own(user,
     assert all((moved / "x").exists() for moved in host.home.glob("moved.*"))
 
 
+def test_inputs_are_passed_on_below_a_folder_with_a_default_acl(user, lab):
+    # The owner, the user 1234, the group, the mask and the others, as `setfacl -d` stores them.
+    rules = (1, 7, -1), (2, 5, 1234), (4, 5, -1), (16, 7, -1), (32, 0, -1)
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *rule) for rule in rules)
+    os.setxattr(lab.host().home, "system.posix_acl_default", acl)
+    write_project(user.folder, lab, {"job": reader(user, count=6)}, "slots = 1")
+
+    user("up")
+
+    assert copies_used("job") <= 2
+
+
 def test_a_write_through_a_memory_map_on_a_tmpfs_does_not_reach_the_next_task(user, lab):
-    lab.small_host(200)
+    lab.small_host(2000)
     write_project(user.folder, lab, {"job": reader(user, MAPPED_WRITE, count=4)}, "slots = 1")
 
     user("up")
@@ -240,6 +253,33 @@ def test_a_fan_in_that_nearly_fills_the_disk_succeeds(user, lab):
     write_project(user.folder, lab, {"train": train, "score": scorer(user, "train")}, "slots = 1")
 
     assert "score-0 succeeded" in user("up")
+
+
+def test_a_sweep_succeeds_on_a_disk_that_holds_only_one_working_folder(user, lab):
+    SlowLine(lab, lab.small_host(30), rate=10 * MB)
+    job = JOB | {"count": 2, "command": f"head -c {18 * MB} /dev/urandom >out"}
+    write_project(user.folder, lab, {"job": job}, "slots = 1")
+
+    assert "2 of 2 jobs succeeded" in user("up")
+
+
+@pytest.mark.parametrize("retries", [0, 1], ids=["as it grows", "after its failure"])
+def test_spares_make_way_for_a_job_that_needs_nearly_the_whole_disk(user, lab, retries):
+    has_spare = f"find {cache_pattern(lab.small_host(1050))}/spares -type f | grep -q ."
+    pause = "true" if retries else wait_for(f"! {has_spare}")
+    fill = f"fallocate -l {548 * MB}"
+    command = (
+        f"trap 'rm a b' EXIT; [ -e ~/tried ] || {wait_for(has_spare)}; touch ~/tried; "
+        f"{fill} a && {pause} && {fill} b && touch out"
+    )
+    groups = {
+        "train": JOB | {"command": WRITE},
+        "large": JOB | {"command": command, "restart": "on-failure", "retries": retries},
+        "score": scorer(user, "train", "large"),
+    }
+    write_project(user.folder, lab, groups, "slots = 2")
+
+    assert "3 of 3 jobs succeeded" in user("up")
 
 
 def test_nodes_are_removed_and_steps_succeed_if_no_spare_can_be_left(user, lab):
