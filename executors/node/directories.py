@@ -285,14 +285,15 @@ class NodeDirectories:
         """Let another node have the slot of the ended job `name`, whose files take `size` bytes.
         The directory stays, and a further start there must claim a slot again.
 
-        Return False instead if such directories would take too much of the disk.
+        Return False instead if such directories would take too much of the disk, or if
+        `may_release_slot` no longer holds.
         """
         with self._lock_root():
             record = self.read(name, RECORD_FILE)
             if (slot := record.get("slot", NO_SLOT)) == NO_SLOT:
                 return True
             awaiting = size + sum(other["size"] for other in self._released_records())
-            if awaiting > headroom(self.root, awaiting):
+            if awaiting > headroom(self.root, awaiting) or not self.may_release_slot(name):
                 return False
             released = {"slot": NO_SLOT, "former_slot": slot, "counts": False, "size": size}
             self.write(name, RECORD_FILE, {**record, **released})

@@ -687,15 +687,11 @@ def is_kept_folder_below_limits(kept: str) -> bool:
 
 @lru_cache(maxsize=KEPT_MAX)
 def _size_of(folder: str, _changed: int) -> int:
-    """Return `folder_size(folder)` from a cache, because many tasks ask about the same folder.
+    """Return the total size of the files under `folder`, counting at most 100 000 of them.
 
-    `_changed` is only part of the cache key: a new value forces a recount.
+    The result is cached, because many tasks ask about the same folder.  `_changed` is only part of
+    the cache key: a new value forces a recount.
     """
-    return folder_size(folder)
-
-
-def folder_size(folder: str) -> int:
-    """Return the total size of the files under `folder`, counting at most 100 000 of them."""
     size = 0
     paths = (os.path.join(above, name) for above, _, names in os.walk(folder) for name in names)
     for _, path in zip(range(100_000), paths):

@@ -83,6 +83,7 @@ class Sweep(ExitStack):
             [*self.program, *words], env=self.env, capture_output=True, text=True,
             timeout=DEADLINE_S, check=False,
         )  # fmt: skip
+        assert done.returncode == 0 or words[0] == "status", done.stdout + done.stderr
         return done.stdout
 
     def nodes(self):
@@ -151,6 +152,11 @@ def test_every_result_is_right_despite_kills_restarts_cancels_and_a_full_disk(sw
     with sweep.during_download() as (ended, _):
         sweep.run("cancel", ended)
 
+    # when the running task is cancelled
+    with sweep.during_download() as (_, cancelled):
+        sweep.run("cancel", cancelled)
+    until(lambda: sweep.starts()[-1] != cancelled, sweep.said)
+
     # when the task that downloads is restarted
     with sweep.during_download() as (restarted, _):
         sweep.run("restart", restarted, "--no-wait")
@@ -166,10 +172,6 @@ def test_every_result_is_right_despite_kills_restarts_cancels_and_a_full_disk(sw
         until(lambda: {node["wait_kind"] for node in sweep.nodes()} & {"gpus", "slot"}, sweep.nodes)
         assert len(sweep.host.places()) == 2
     until(lambda: sweep.starts()[-1] != running and sweep.has_result(running), sweep.said)
-
-    # when the running task is cancelled
-    with sweep.during_download() as (_, cancelled):
-        sweep.run("cancel", cancelled)
 
     # when the other tasks end
     names = [f"trial-{number}" for number in range(TASKS)]

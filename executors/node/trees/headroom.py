@@ -13,13 +13,15 @@ FREE_BYTES_MIN = 10**9
 """The free space that does not count, because a job can fill it between two checks of the disk."""
 QUOTA_BYTES_MAX = 10**9
 """The limit where a quota may apply, since the free space does not show a quota."""
-_MAY_HAVE_QUOTA = r" - (nfs|lustre|gpfs|beegfs|wekafs|panfs|cifs|fuse)|,\w*(?<!no)quota"
+_MAY_HAVE_QUOTA = (
+    r" - (nfs|lustre|gpfs|beegfs|wekafs|panfs|ceph|afs|cifs|smb|9p|virtiofs|fuse)|,\w*(?<!no)quota"
+)
 
 
 def headroom(folder: str, own: int) -> int:
     """Return how many bytes such files may take on the disk of `folder`, where they now take `own`.
 
-    That leaves three quarters of the free space to running jobs.  Raises OSError.
+    Raises OSError.
     """
     room = max(0, free_bytes(folder) + own - FREE_BYTES_MIN) // 4
     return min(room, QUOTA_BYTES_MAX) if re.search(_MAY_HAVE_QUOTA, mount_entry(folder)) else room
