@@ -30,6 +30,7 @@ ON_THE_OLDEST = (
     "executors/providers/remote/machines/test_timers.py",
     "executors/providers/ssh/test_conformance.py",
     "executors/providers/ssh/test_ready_and_stop.py",
+    "executors/providers/ssh/test_spares.py",
     "executors/providers/ssh/test_uploads.py",
     "executors/providers/ssh/test_workdir.py",
 )
