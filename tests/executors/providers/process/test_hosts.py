@@ -147,7 +147,8 @@ def test_an_application_bundled_as_an_executable_starts_nodes_with_python3_from_
 def test_a_running_process_provider_starts_nodes_after_the_package_files_disappear(
     ground, monkeypatch, tmp_path
 ):
-    keeper_program.keeper_program.cache_clear()
+    for name in "keeper_program", "source_of", "_bytecode_of":
+        getattr(keeper_program, name).cache_clear()
     monkeypatch.setattr(keeper_program, "files", lambda _package: tmp_path)
     monkeypatch.setattr(keeper_program, "find_spec", lambda _name: None)
 
