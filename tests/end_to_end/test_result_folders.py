@@ -519,7 +519,8 @@ def copy_and_edit(project):
 
 def restore(_):
     os.rename("outputs", "../old")
-    shutil.copytree("../old", "outputs", copy_function=shutil.copyfile)
+    # The live reconciler may create the folder of its records meanwhile.
+    shutil.copytree("../old", "outputs", copy_function=shutil.copyfile, dirs_exist_ok=True)
 
 
 @pytest.mark.parametrize("copy", ["code", "."])
