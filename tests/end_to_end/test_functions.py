@@ -328,6 +328,8 @@ def test_an_edit_gets_no_old_result_and_deletes_none_and_ctrl_c_ends_the_run(use
 
     with script(GATED.replace("0.5}", "0.25}"), 2) as process:
         assert process.stdout.readline() == "0.25\n"
+        # CPython overlooks a signal that arrives just before it begins to wait for a lock.
+        until(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text())
         process.send_signal(signal.SIGINT)
         assert process.wait(DEADLINE_S) == -signal.SIGINT
 
