@@ -225,7 +225,7 @@ def write_waiting_job(mac, lab, *, top="", restart="never"):
 
 @pytest.mark.server
 def test_a_mac_stays_awake_while_a_job_needs_it_and_no_longer(mac, lab):
-    go = write_waiting_job(mac, lab)
+    go = write_waiting_job(mac, lab, top="unattended = '5m'")
 
     mac("up", "-d", "--keep")
     [run] = json.loads(mac("ps", "--json"))["runs"]
@@ -265,7 +265,7 @@ def test_a_service_does_not_keep_a_mac_awake(mac, lab):
 
 @pytest.mark.proof
 def test_without_caffeinate_a_job_runs_with_one_warning(mac, lab):
-    go = write_waiting_job(mac, lab)
+    go = write_waiting_job(mac, lab, top="unattended = '5m'")
     mac.caffeinate.unlink()
 
     mac("up", "-d", "--keep")
