@@ -1,8 +1,8 @@
 """The optional part of a provider that reads `summary` files while their job runs.
 
-A provider only lists files and reads spans of them.  `actors/records/live_copy.py` decides what to
-read, in the same way for all kinds.  An exec session could do the reading too, but would start a
-Python and the user's `shell` for each job in each round.
+A provider only lists files and reads spans of them.  `actors/results/records/live_copy.py` decides
+what to read, in the same way for all kinds.  An exec session could do the reading too, but would
+start a Python and the user's `shell` for each job in each round.
 """
 
 from collections.abc import Callable, Sequence

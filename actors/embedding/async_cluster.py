@@ -45,8 +45,8 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.control.api.reports import LogLine
-    from cluster_reconciler.actors.control.api.result_table import ResultTable
+    from cluster_reconciler.actors.runs.control.api.reports import LogLine
+    from cluster_reconciler.actors.runs.control.api.result_table import ResultTable
 
 LINES_AT_ONCE = 1000
 LOGS_POLL_S = 0.1

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import has_run_folder
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.own_files import OwnRunFiles
+    from cluster_reconciler.actors.runs.manager.own_files import OwnRunFiles
 
 
 def start_without_state_file(
@@ -41,13 +41,13 @@ def start_without_state_file(
     @cache
     def open_files() -> "OwnRunFiles":
         """Return the object through which this cluster's results and logs are read."""
-        from cluster_reconciler.actors.service.own_files import files_of_unsaved_run
+        from cluster_reconciler.actors.runs.manager.own_files import files_of_unsaved_run
 
         return files_of_unsaved_run(cluster, launch.shape, project, logs)
 
     def encode_results_file(folders: Mapping[str, str | None]) -> bytes:
         """Build the JSON `results_file` that tells a pipeline step about the jobs before it."""
-        from cluster_reconciler.actors.service.step_table import build_results_file
+        from cluster_reconciler.actors.runs.manager.step_table import build_results_file
 
         return build_results_file(open_files(), folders)
 
@@ -59,13 +59,13 @@ def _start_unless_run_id_in_use(launch: PreparedStart) -> RunningCluster:
     """Start the cluster.  If another run has the same id, raise an error that names that run."""
     run_id = launch.shape.run_id
     if _is_run_id_stored(run_id):
-        from cluster_reconciler.actors.service.id_conflicts import start_unless_id_taken
+        from cluster_reconciler.actors.runs.manager.id_conflicts import start_unless_id_taken
 
         return start_unless_id_taken(launch.begin, run_id, launch.providers, store=None)
     try:
         return launch.begin()
     except RunLocked as locked:
-        from cluster_reconciler.actors.service.id_conflicts import raise_with_lock_holder
+        from cluster_reconciler.actors.runs.manager.id_conflicts import raise_with_lock_holder
 
         raise_with_lock_holder(locked, run_id)
         raise

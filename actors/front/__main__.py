@@ -2,7 +2,7 @@
 
 import sys
 
-from cluster_reconciler.actors.cli.program import run
+from cluster_reconciler.actors.interfaces.cli.program import run
 
 if __name__ == "__main__":
     sys.exit(run())

@@ -8,9 +8,13 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, active_run_folders, runs_dir
 from cluster_reconciler.actors.functions import call_files
+from cluster_reconciler.actors.runs.control.errors import RequestRefused
+from cluster_reconciler.actors.runs.control.run_dir.folder import (
+    RunFolder,
+    active_run_folders,
+    runs_dir,
+)
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.provider import ProviderError
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.control.run_dir.locations import locate_run
-from cluster_reconciler.actors.records.finder import find_records
-from cluster_reconciler.actors.resume.history import reusable_jobs
+from cluster_reconciler.actors.results.records.finder import find_records
+from cluster_reconciler.actors.runs.control.run_dir.locations import locate_run
+from cluster_reconciler.actors.runs.resume.history import reusable_jobs
 
 
 def local_python_command(run: str, home: str) -> str:

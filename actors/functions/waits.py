@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.runs.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 
 WORKING = {"running", "setup", "finishing"}

@@ -6,13 +6,13 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.shape_edits import with_kept_services
-from cluster_reconciler.actors.shapes.faults import Hazard, ShapeFileError
-from cluster_reconciler.actors.shapes.hazards import (
+from cluster_reconciler.actors.runs.shape_files.faults import Hazard, ShapeFileError
+from cluster_reconciler.actors.runs.shape_files.hazards import (
     Override,
     as_faults,
     remembered_hazards,
 )
+from cluster_reconciler.actors.runtime.shape_edits import with_kept_services
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.provider import Provider
@@ -62,7 +62,7 @@ class HazardGate(Struct, frozen=True):
     def check_uploads(self, shape: ClusterShape, names: Container[str]) -> None:
         """Raise ShapeFileError if the named groups would now send a secret to a rented machine."""
         if groups := [group for group in self._uploading_groups(shape) if group.group_id in names]:
-            from cluster_reconciler.actors.shapes.checks import uploaded_secrets  # noqa: PLC0415  # slow
+            from cluster_reconciler.actors.runs.shape_files.checks import uploaded_secrets  # noqa: PLC0415  # slow
 
             uploads = uploaded_secrets.find_secret_uploads("", groups, shape)
             if faults := as_faults((each.as_hazard() for each in uploads), Override.ARGUMENT):

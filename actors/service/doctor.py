@@ -1,5 +1,5 @@
 """The documented import path of `diagnose`."""
 
-from cluster_reconciler.actors.checks.doctor import diagnose
+from cluster_reconciler.actors.runs.doctor.doctor import diagnose
 
 __all__ = ["diagnose"]

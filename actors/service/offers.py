@@ -1,5 +1,5 @@
 """The documented import path of `offers_for`."""
 
-from cluster_reconciler.actors.prices.offers import offers_for
+from cluster_reconciler.actors.runs.prices.offers import offers_for
 
 __all__ = ["offers_for"]

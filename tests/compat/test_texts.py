@@ -5,11 +5,11 @@ Only add to these lists.  Each also holds the wording that is written today.
 
 import pytest
 
-from cluster_reconciler.actors.logs.journal import RENUMBERED
-from cluster_reconciler.actors.records.details import TEXTS_HIDDEN
-from cluster_reconciler.actors.records.summary import NOT_FETCHED
-from cluster_reconciler.actors.records.untracked import NOT_SOURCE
 from cluster_reconciler.actors.reports.staleness import GONE, PARTLY_GONE, REWRITTEN
+from cluster_reconciler.actors.results.logs.journal import RENUMBERED
+from cluster_reconciler.actors.results.records.details import TEXTS_HIDDEN
+from cluster_reconciler.actors.results.records.summary import NOT_FETCHED
+from cluster_reconciler.actors.results.records.untracked import NOT_SOURCE
 from cluster_reconciler.messages.uncoded import has_hidden_texts, is_mid_run_summary
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
 from tests.kits.cli.reconciler_clock import ReconcilerClock
 from tests.kits.clouds.rented_job import (

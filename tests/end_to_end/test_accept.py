@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.runs.control.client.selection import find_run
+from cluster_reconciler.actors.runs.control.run_dir.stored import StoredSource
 from tests.kits.exec_kit import provider_table
 from tests.kits.file_trees import write
 from tests.kits.waiting import until

@@ -7,7 +7,7 @@ import zipfile
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.node_python import node_python
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until

@@ -11,7 +11,7 @@ from http.client import HTTPConnection, HTTPException
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.runs.control.run_dir.folder import runs_dir
 from cluster_reconciler.executors.sources.snapshot_store import is_intact
 from tests.kits.docker.engines import need
 from tests.kits.docker.fixtures import engine

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cluster_reconciler import ClusterExecutor
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from cluster_reconciler.executors.node.environments import conda, software
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.providers.state_dir import default_state_dir

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cluster_reconciler import Group
-from cluster_reconciler.actors.shapes.faults import ShapeFileError
+from cluster_reconciler.actors.runs.shape_files.faults import ShapeFileError
 from cluster_reconciler.messages import BootSpec
 from cluster_reconciler.messages.boot import boot_setting_errors
 from tests.kits.file_trees import write

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.file_trees import write
 
 pytestmark = pytest.mark.process

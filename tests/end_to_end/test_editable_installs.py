@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from cluster_reconciler import ClusterExecutor, Group, up
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.variants import proofs
 from tests.kits.wheels import UV
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir import archive, archiving
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
+from cluster_reconciler.actors.runs.control.run_dir import archive, archiving
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, runs_dir
 
 TWO_DAYS_NS = 2 * 86400 * 10**9
 TABLE = """

@@ -30,7 +30,7 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.actors.functions import call_run
 from cluster_reconciler.actors.functions.call_run import CallRun, call_ids_from_rented_machines
-from cluster_reconciler.actors.start import background
+from cluster_reconciler.actors.runs.start import background
 from tests.kits.exec_kit import provider_table
 from tests.kits.releases import released_build
 from tests.kits.schedulers.alice import alice_on

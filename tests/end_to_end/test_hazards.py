@@ -14,7 +14,7 @@ from cluster_reconciler import (
     load_shape,
     up,
 )
-from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
+from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
 from tests.kits.cli.process_kit import command
 from tests.kits.waiting import until
 

@@ -6,7 +6,7 @@ import zipfile
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.cli.fake_terminal import terminal
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.lab_project import TRAIN, builds, models, offline, write_lab, write_wheels

@@ -5,7 +5,7 @@ import venv
 import pytest
 
 from cluster_reconciler import load_shape
-from cluster_reconciler.actors.checks.doctor import diagnose
+from cluster_reconciler.actors.runs.doctor.doctor import diagnose
 from tests.kits.node_python import node_python
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.wheels import wheel

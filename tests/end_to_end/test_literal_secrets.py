@@ -31,8 +31,8 @@ SHAPE = 'run_id = 7\n[retry]\ninitial_delay = "1h"\n' + "".join(
 SECRETS = ("hunter2secret", "8839201775", "pwpw12345", "kkkk12345", "tttt12345")
 WITH_STEPPED_TIMEOUT = f"""
 import os, sys, time
-from cluster_reconciler.actors.cli.program import run
-from cluster_reconciler.actors.service import startup
+from cluster_reconciler.actors.interfaces.cli.program import run
+from cluster_reconciler.actors.runs.manager import startup
 
 startup.monotonic = lambda: time.monotonic() + ({NEVER_S} if os.path.exists("expired") else 0)
 sys.exit(run())

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import active_run_folders
+from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
 from tests.kits.exec_kit import PIPES, PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_clock import OutageClock

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.client import exec as client
-from cluster_reconciler.actors.control.client.run import connection_of
+from cluster_reconciler.actors.runs.control.client import exec as client
+from cluster_reconciler.actors.runs.control.client.run import connection_of
 from cluster_reconciler.executors.inside import Run
 from tests.kits.control.jobs import spawn
 from tests.kits.ssh.hosts import Lab

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from tests.kits.control.jobs import starts
 from tests.kits.waiting import until
 

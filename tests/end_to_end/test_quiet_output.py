@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.cli.fake_terminal import terminal
 from tests.kits.control.fixtures import user
 from tests.kits.ssh.fixtures import lab, own_user

@@ -10,7 +10,7 @@ import zipfile
 import pytest
 
 from cluster_reconciler import ClusterExecutor, Group, up
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.cli.fake_terminal import terminal
 from tests.kits.clouds.vast_kit import project_at_vast

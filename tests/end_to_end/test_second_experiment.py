@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli import output
+from cluster_reconciler.actors.interfaces.cli import output
 
 pytestmark = pytest.mark.process
 

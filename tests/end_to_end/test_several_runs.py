@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.suggestions import CommandSuggestions
-from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.interfaces.cli.suggestions import CommandSuggestions
+from cluster_reconciler.actors.runs.control.client.selection import find_run
+from cluster_reconciler.actors.runs.control.run_dir.folder import runs_dir
 
 pytestmark = pytest.mark.process
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from tests.kits.cli.process_kit import Command
 from tests.kits.ports import free_port
 from tests.kits.waiting import DEADLINE_S, until

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Group
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from tests.kits.control.fixtures import user
 from tests.kits.waiting import until
 

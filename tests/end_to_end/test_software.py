@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import INVALID, JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import INVALID, JOBS_FAILED
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.conda_channel import micromamba, publish, write_environment
 from tests.kits.waiting import until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
 from tests.kits.control.fixtures import user
 from tests.kits.file_trees import write
 

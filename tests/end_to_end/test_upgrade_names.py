@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, LATER_BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.compat.runs import Place, until

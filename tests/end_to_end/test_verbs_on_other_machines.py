@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.runs.control.run_dir.folder import runs_dir
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.shapes.checks import jobs
+from cluster_reconciler.actors.runs.shape_files.checks import jobs
 from tests.kits.waiting import DEADLINE_S
 
 

@@ -1,7 +1,7 @@
 """Finds the hazards of a shape file, for the tests of the checks."""
 
-from cluster_reconciler.actors.shapes.faults import Hazard
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.faults import Hazard
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 
 
 def hazards_of(file, **options):

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cluster_reconciler import MetricsCollector
-from cluster_reconciler.actors.metrics.samples import PREFIX
+from cluster_reconciler.actors.interfaces.prometheus.samples import PREFIX
 from cluster_reconciler.actors.runtime.monitors import usage
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from tests.kits.decider.renting import RentingProvider

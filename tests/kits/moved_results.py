@@ -22,7 +22,7 @@ from unittest.mock import patch
 import msgspec
 
 from cluster_reconciler import ControlError, connect
-from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.interfaces.cli.main import main
 from tests.kits.waiting import until
 
 TASKS = "a-0", "a-1", "b-0"

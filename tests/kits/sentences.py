@@ -18,9 +18,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterEvent, EventKind
-from cluster_reconciler.actors.control.server import Server
-from cluster_reconciler.actors.logs.journal import Journal, OutputReader
 from cluster_reconciler.actors.reports.reasons import failure_event, retry_event
+from cluster_reconciler.actors.results.logs.journal import Journal, OutputReader
+from cluster_reconciler.actors.runs.control.server import Server
 from cluster_reconciler.actors.runtime.errors import _remaining_machine_of
 from cluster_reconciler.actors.swarm.members import SwarmMembers
 from cluster_reconciler.actors.system.describe import describe

@@ -31,10 +31,10 @@ CORES_MAX = 8
 """The most cores to use.  Each worker collects all tests, which takes time and memory."""
 PORTABLE = (
     "actors/driver/",
-    "actors/logs/",
-    "actors/numbers/",
+    "actors/results/logs/",
+    "actors/results/series/",
     "actors/reports/",
-    "actors/shapes/syntax/",
+    "actors/runs/shape_files/syntax/",
     "actors/store/",
     "decider/",
     "executors/operations/",

@@ -5,7 +5,7 @@ import pickle
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent
+from cluster_reconciler.actors.runs.control.api.reports import NodeView, RunEvent
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Step, WaitKind
 from cluster_reconciler.messages.uncoded import command_and_output, split_reason

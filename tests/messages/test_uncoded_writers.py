@@ -10,10 +10,10 @@ from functools import cache, partial
 
 import pytest
 
-from cluster_reconciler.actors.logs.journal import UNREAD
-from cluster_reconciler.actors.records.details import TEXTS_HIDDEN
-from cluster_reconciler.actors.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.reports.events import late_report_text
+from cluster_reconciler.actors.results.logs.journal import UNREAD
+from cluster_reconciler.actors.results.records.details import TEXTS_HIDDEN
+from cluster_reconciler.actors.results.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.system.describe import describe
 from cluster_reconciler.actors.testing.words import SESSION, op
 from cluster_reconciler.executors.kinds.slurm import _validate_slurm_name

@@ -16,28 +16,28 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.actors.bench.report import BenchReport
-from cluster_reconciler.actors.checks.conformance import ConformanceReport
-from cluster_reconciler.actors.checks.disk import DiskReport
-from cluster_reconciler.actors.checks.doctor import DoctorReport
-from cluster_reconciler.actors.cli.dashboard import DashboardReport
-from cluster_reconciler.actors.cli.trace.document import (
+from cluster_reconciler.actors.interfaces.bench.report import BenchReport
+from cluster_reconciler.actors.interfaces.cli.dashboard import DashboardReport
+from cluster_reconciler.actors.interfaces.cli.trace.document import (
     Entry,
     HeaderEntry,
     ReplayReport,
     TraceSummary,
 )
-from cluster_reconciler.actors.cli.up.screen import EventLine
-from cluster_reconciler.actors.cli.usage import UsageFault
-from cluster_reconciler.actors.cli.validate import ValidateReport
-from cluster_reconciler.actors.control.api import reports
-from cluster_reconciler.actors.control.api.host_reports import HostList
-from cluster_reconciler.actors.control.api.result_table import ResultTable
-from cluster_reconciler.actors.prices.offers import OffersReport
+from cluster_reconciler.actors.interfaces.cli.up.screen import EventLine
+from cluster_reconciler.actors.interfaces.cli.usage import UsageFault
+from cluster_reconciler.actors.interfaces.cli.validate import ValidateReport
 from cluster_reconciler.actors.reports.acceptances import AcceptReport
-from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
-from cluster_reconciler.actors.service.report import UpReport
-from cluster_reconciler.actors.shapes.plans import PlanReport
+from cluster_reconciler.actors.runs.control.api import reports
+from cluster_reconciler.actors.runs.control.api.host_reports import HostList
+from cluster_reconciler.actors.runs.control.api.result_table import ResultTable
+from cluster_reconciler.actors.runs.doctor.conformance import ConformanceReport
+from cluster_reconciler.actors.runs.doctor.disk import DiskReport
+from cluster_reconciler.actors.runs.doctor.doctor import DoctorReport
+from cluster_reconciler.actors.runs.manager.changes.file_watcher import ShapeLine
+from cluster_reconciler.actors.runs.manager.report import UpReport
+from cluster_reconciler.actors.runs.prices.offers import OffersReport
+from cluster_reconciler.actors.runs.shape_files.plans import PlanReport
 from cluster_reconciler.decider import ROWS
 from cluster_reconciler.messages.facts import NodeStage
 from tests.kits.decider.decider_walk import walk

@@ -102,7 +102,7 @@ def looks_for_a_phrase(node):
 def test_cli_and_service_code_do_not_depend_on_the_wording_of_our_messages(repository):
     found = [
         path.name
-        for folder in ("actors/cli", "actors/service")
+        for folder in ("actors/interfaces/cli", "actors/runs/manager")
         for path in (repository / folder).rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if looks_for_a_phrase(node)

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import actors, load_shape
-from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
+from cluster_reconciler.actors.runs.shape_files.schema.json_schema import json_schema
 from cluster_reconciler.messages import ShapeRefused
 from tests.kits.documents import FILE, HERE, anchor_of, blocks, copy_examples, read, script
 from tests.project.lifecycle_documents import DRAWN, filled

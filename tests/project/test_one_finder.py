@@ -1,4 +1,4 @@
-"""Only `actors/records/finder.py` decides which folders hold a run's results."""
+"""Only `actors/results/records/finder.py` decides which folders hold a run's results."""
 
 import ast
 
@@ -6,31 +6,38 @@ import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.scan]
 
-FINDER = "actors/records/finder.py"
+FINDER = "actors/results/records/finder.py"
 USERS = {
     # Reading the records of some folders.
     "read_records": {FINDER},
     # A run's own files: its notes in the state directory, and the records that wait there.
     # `own_results.py` only asks which files among the code the run has written, and shows none.
     "read_records_file": {
-        "actors/records/own_results.py",
-        "actors/records/reader.py",
-        "actors/records/start_files.py",
-        "actors/records/writer.py",
+        "actors/results/records/own_results.py",
+        "actors/results/records/reader.py",
+        "actors/results/records/start_files.py",
+        "actors/results/records/writer.py",
     },
     # A folder that is given: by the user, or by the download that has just filled it.
-    "records_beside": {"actors/cli/origin.py", "actors/ssh_controller/download.py"},
+    "records_beside": {
+        "actors/interfaces/cli/origin.py",
+        "actors/interfaces/controller/download.py",
+    },
     # The files that a start's own reconcilers have written, to continue or to keep them.
     "records_written_by": {
-        "actors/control/run_dir/archive.py",
-        "actors/control/run_dir/recorded.py",
-        "actors/records/start_files.py",
+        "actors/runs/control/run_dir/archive.py",
+        "actors/runs/control/run_dir/recorded.py",
+        "actors/results/records/start_files.py",
     },
     # The list of a project's runs.
-    "find_project_records": {"actors/control/run_dir/recorded.py"},
-    "searched_folders": {FINDER, "actors/control/run_dir/recorded.py"},
+    "find_project_records": {"actors/runs/control/run_dir/recorded.py"},
+    "searched_folders": {FINDER, "actors/runs/control/run_dir/recorded.py"},
     # The field is written, checked, and used to rank the folders that the finder has chosen.
-    "former_outputs_to": {FINDER, "actors/records/format.py", "actors/records/reader.py"},
+    "former_outputs_to": {
+        FINDER,
+        "actors/results/records/format.py",
+        "actors/results/records/reader.py",
+    },
 }
 ADVICE = "use `find_records` or `find_records_to_show`, so that all subcommands agree"
 

@@ -40,9 +40,9 @@ from msgspec.structs import replace
 from cluster_reconciler import ClusterExecutor
 from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
-from cluster_reconciler.actors.records.contents import with_file_listing
-from cluster_reconciler.actors.records.format import encode_record
-from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.results.records.contents import with_file_listing
+from cluster_reconciler.actors.results.records.format import encode_record
+from cluster_reconciler.actors.results.records.reader import read_records
 from cluster_reconciler.executors import origins
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PR_SET_CHILD_SUBREAPER, collect_all, cpu_of, give_up, started

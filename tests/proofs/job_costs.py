@@ -20,9 +20,9 @@ from loguru import logger
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, RetryPolicy
-from cluster_reconciler.actors.bench.loop import DriverLoop
-from cluster_reconciler.actors.bench.replies import shape_of, simulated_success_replies
-from cluster_reconciler.actors.bench.stopwatch import gc_disabled
+from cluster_reconciler.actors.interfaces.bench.loop import DriverLoop
+from cluster_reconciler.actors.interfaces.bench.replies import shape_of, simulated_success_replies
+from cluster_reconciler.actors.interfaces.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import (
     BootSpec,
     CommandEnded,

@@ -43,7 +43,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.actors.bench.local import process_memory_bytes, process_tree
+from cluster_reconciler.actors.interfaces.bench.local import process_memory_bytes, process_tree
 from tests.proofs.command_line import parser_of
 
 ROWS = {

@@ -40,13 +40,12 @@ GROWTH_MAX = 1.3
 OWN_ENV = "inherit_env = false\n"
 """Saves the notice that the tasks do not get PYTHONPATH."""
 BENCH = f"""
-from cluster_reconciler.actors.bench.cycles import cycle_cost
-from cluster_reconciler.actors.bench.loop import converge
-from cluster_reconciler.actors.bench.replies import shape_of
 try:
-    from cluster_reconciler.actors.bench.stopwatch import gc_disabled
-except ImportError:  # Releases up to 0.8.0 have another name for it.
-    from cluster_reconciler.actors.bench.stopwatch import quiet as gc_disabled
+    from cluster_reconciler.actors.interfaces.bench import cycles, loop, replies, stopwatch
+except ImportError:  # Releases up to 0.11.0 have it in another place.
+    from cluster_reconciler.actors.bench import cycles, loop, replies, stopwatch
+cycle_cost, converge, shape_of = cycles.cycle_cost, loop.converge, replies.shape_of
+gc_disabled = getattr(stopwatch, "gc_disabled", None) or stopwatch.quiet  # `quiet` up to 0.8.0
 
 with gc_disabled():
     ready, work = converge(shape_of({NODES}, in_flight={NODES}), one_at_a_time=True)

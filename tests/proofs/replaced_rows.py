@@ -66,7 +66,9 @@ class Host:
 
 @cache
 def _host(folder, is_simulated):
-    logger.disable("cluster_reconciler.actors.shapes")  # Each shape would get advice on `parallel`.
+    logger.disable(
+        "cluster_reconciler.actors.runs.shape_files"
+    )  # Each shape would get advice on `parallel`.
     os.chdir(folder)
     os.environ["XDG_STATE_HOME"] = f"{folder}/state"
     return Host(folder, InstantProvider(history_max=100) if is_simulated else ProcessProvider())

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import with_file_listing
-from cluster_reconciler.actors.records.format import encode_record
-from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.results.records.contents import with_file_listing
+from cluster_reconciler.actors.results.records.format import encode_record
+from cluster_reconciler.actors.results.records.reader import read_records
 from cluster_reconciler.executors import origins
 from tests.proofs.command_line import parser_of
 

@@ -45,7 +45,10 @@ def tap(log):
 
 
 if __name__ == "__main__":
-    from cluster_reconciler.actors.cli.program import run
+    try:
+        from cluster_reconciler.actors.interfaces.cli.program import run
+    except ModuleNotFoundError:  # `--build` may be a release up to 0.11.0.
+        from cluster_reconciler.actors.cli.program import run
 
     _, path, fault, *sys.argv[1:] = sys.argv
     tap(path)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver import driver
-from cluster_reconciler.actors.service.costs import needs
+from cluster_reconciler.actors.runs.manager.costs import needs
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.testing import cluster
 from cluster_reconciler.decider import budget, limits, plan

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver import driver
-from cluster_reconciler.actors.service.costs import needs
+from cluster_reconciler.actors.runs.manager.costs import needs
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import budget, incremental, plan, transitions

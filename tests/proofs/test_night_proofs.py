@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir import pass_waits
-from cluster_reconciler.actors.service import leaving_answer as answer
+from cluster_reconciler.actors.runs.control.run_dir import pass_waits
+from cluster_reconciler.actors.runs.manager import leaving_answer as answer
 from cluster_reconciler.actors.store import tracker
 from cluster_reconciler.decider import checkpoints, tries
 from cluster_reconciler.decider.folding import lives

@@ -19,9 +19,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.records import live
-from cluster_reconciler.actors.records.live_copy import Interrupted, SummaryFilesMirror, files_below
-from cluster_reconciler.actors.records.summary import read_summary
+from cluster_reconciler.actors.results.records import live
+from cluster_reconciler.actors.results.records.live_copy import (
+    Interrupted,
+    SummaryFilesMirror,
+    files_below,
+)
+from cluster_reconciler.actors.results.records.summary import read_summary
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.life import RUNNING

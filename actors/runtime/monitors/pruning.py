@@ -11,11 +11,11 @@ from functools import cache
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.records.pruning_notes import (
+from cluster_reconciler.actors.results.records.pruning_notes import (
     describe_pruning_obstacles,
     unequal_epochs_text,
 )
-from cluster_reconciler.actors.records.recorder import Recorder
+from cluster_reconciler.actors.results.records.recorder import Recorder
 from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
     LogCurveReader,
     MetricSource,

@@ -8,13 +8,13 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.logs.journal import node_log_folder
-from cluster_reconciler.actors.logs.scalars import PrintedMetricsReader
-from cluster_reconciler.actors.numbers.printed import STEP, MetricScanner
-from cluster_reconciler.actors.numbers.series import Series
-from cluster_reconciler.actors.records.homes import logs_folder
-from cluster_reconciler.actors.records.live import live_summary_copies
-from cluster_reconciler.actors.records.summary import SummaryReader
+from cluster_reconciler.actors.results.logs.journal import node_log_folder
+from cluster_reconciler.actors.results.logs.scalars import PrintedMetricsReader
+from cluster_reconciler.actors.results.records.homes import logs_folder
+from cluster_reconciler.actors.results.records.live import live_summary_copies
+from cluster_reconciler.actors.results.records.summary import SummaryReader
+from cluster_reconciler.actors.results.series.printed import STEP, MetricScanner
+from cluster_reconciler.actors.results.series.series import Series
 from cluster_reconciler.decider.pruning import MetricCurve
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.origins import Listing

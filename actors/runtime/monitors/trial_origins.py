@@ -5,8 +5,8 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
-from cluster_reconciler.actors.records.recorder import Recorder
+from cluster_reconciler.actors.results.records.judge import FreshnessJudge, sources_by_group
+from cluster_reconciler.actors.results.records.recorder import Recorder
 from cluster_reconciler.decider.trials import TrialVersions, trial_version_key
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.messages import ClusterShape

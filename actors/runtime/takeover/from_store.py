@@ -16,8 +16,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.spend import with_recorded_spend
-from cluster_reconciler.actors.records.writer import read_start_record
+from cluster_reconciler.actors.results.records.spend import with_recorded_spend
+from cluster_reconciler.actors.results.records.writer import read_start_record
 from cluster_reconciler.actors.runtime.errors import (
     LeftLease,
     RunLocked,

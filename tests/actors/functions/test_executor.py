@@ -24,18 +24,18 @@ from cluster_reconciler import (
     RequestRefused,
     RunEnded,
 )
-from cluster_reconciler.actors.control.api.reports import (
+from cluster_reconciler.actors.functions import call_run, executor, follower, outcomes
+from cluster_reconciler.actors.functions.calls import CallPacker
+from cluster_reconciler.actors.functions.errors import UntrustedValue
+from cluster_reconciler.actors.functions.reuse import ReuseSummary
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
+from cluster_reconciler.actors.runs.control.api.reports import (
     NodeView,
     RunEvent,
     RunInfo,
     RunStatus,
     SpendView,
 )
-from cluster_reconciler.actors.functions import call_run, executor, follower, outcomes
-from cluster_reconciler.actors.functions.calls import CallPacker
-from cluster_reconciler.actors.functions.errors import UntrustedValue
-from cluster_reconciler.actors.functions.reuse import ReuseSummary
-from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
 from tests.kits.background import refusing_threads

@@ -2,10 +2,10 @@
 
 import pytest
 
-from cluster_reconciler.actors.cli.formatting import node_table_lines
-from cluster_reconciler.actors.control.api.jobs import failover_text
+from cluster_reconciler.actors.interfaces.cli.formatting import node_table_lines
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
+from cluster_reconciler.actors.runs.control.api.jobs import failover_text
 from cluster_reconciler.decider.state import Availability
 from cluster_reconciler.messages import Room
 from tests.kits.decider.several_providers import Several, entry, sweep

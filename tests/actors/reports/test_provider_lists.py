@@ -6,14 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group
-from cluster_reconciler.actors.cli.up.live_table import table_lines
-from cluster_reconciler.actors.control.api.costs import cost_line
-from cluster_reconciler.actors.control.api.reports import SpendView
-from cluster_reconciler.actors.control.run_dir.summaries import JobRow, build_result_table
+from cluster_reconciler.actors.interfaces.cli.up.live_table import table_lines
 from cluster_reconciler.actors.reports.events import EventKind, state_word
 from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
+from cluster_reconciler.actors.runs.control.api.costs import cost_line
+from cluster_reconciler.actors.runs.control.api.reports import SpendView
+from cluster_reconciler.actors.runs.control.run_dir.summaries import JobRow, build_result_table
+from cluster_reconciler.actors.runs.manager.status_view import nodes_yet_to_start
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
-from cluster_reconciler.actors.service.status_view import nodes_yet_to_start
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.machines import NoRoom, Throttled

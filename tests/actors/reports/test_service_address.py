@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, ReadyCheck, connect
-from cluster_reconciler.actors.control.api.reports import NodeView
+from cluster_reconciler.actors.runs.control.api.reports import NodeView
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.messages import HostEndpoint, LocalEndpoint, OrderNodes, SshEndpoint

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import NodeView
-from cluster_reconciler.actors.control.api.stale_jobs import (
+from cluster_reconciler.actors.reports.staleness import stale_reason_text, verdicts_text
+from cluster_reconciler.actors.runs.control.api.reports import NodeView
+from cluster_reconciler.actors.runs.control.api.stale_jobs import (
     result_notes,
     stale_summary_lines,
     with_staleness_verdict,
 )
-from cluster_reconciler.actors.reports.staleness import stale_reason_text, verdicts_text
 from cluster_reconciler.messages.verdicts import (
     CodeChanged,
     Done,

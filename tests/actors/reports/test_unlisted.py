@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
 from cluster_reconciler.actors.reports import unlisted
 from cluster_reconciler.actors.reports.events import state_word
-from cluster_reconciler.actors.service.status_view import describe_node_counts
+from cluster_reconciler.actors.runs.manager.status_view import describe_node_counts
 from cluster_reconciler.messages import OrderNodes
 from tests.kits.decider.lives_kit import World, job
 

@@ -7,7 +7,7 @@ from loguru import logger
 from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, ProviderLimits
-from cluster_reconciler.actors.cli.formatting import describe_drain_waits
+from cluster_reconciler.actors.interfaces.cli.formatting import describe_drain_waits
 from cluster_reconciler.actors.testing.words import cluster, group, ready, shape
 from cluster_reconciler.messages import Drain
 from tests.kits.runtime.cluster_kit import started

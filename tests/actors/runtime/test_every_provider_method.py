@@ -529,22 +529,24 @@ CASES = {
     "kept_of": Awaited("last-listing"),
     "list_hosts": Awaited("takeover"),
     "close": Awaited("close"),
-    "diagnose": Commands("checks/doctor.py"),
-    **dict.fromkeys(["list_runs", "destroy_namesake"], Commands("checks/orphans.py")),
-    **dict.fromkeys(["list_offers", "first_offers", "shape_to_rent"], Commands("prices/offers.py")),
-    "read_ends": Commands("start/waiting_results.py"),
-    "credit": Commands("service/costs/quotes.py"),
-    **dict.fromkeys(["open_node", "sync_node"], Commands("service/exec.py")),
-    **dict.fromkeys(["mark_host", "kept_outputs"], Commands("service/hosts.py")),
-    **dict.fromkeys(["owns", "tries"], Commands("service/given_up.py")),
+    "diagnose": Commands("runs/doctor/doctor.py"),
+    **dict.fromkeys(["list_runs", "destroy_namesake"], Commands("runs/doctor/orphans.py")),
     **dict.fromkeys(
-        ["finish_jobs", "change_settings"], Commands("service/changes/live_settings.py")
+        ["list_offers", "first_offers", "shape_to_rent"], Commands("runs/prices/offers.py")
+    ),
+    "read_ends": Commands("runs/start/waiting_results.py"),
+    "credit": Commands("runs/manager/costs/quotes.py"),
+    **dict.fromkeys(["open_node", "sync_node"], Commands("runs/manager/exec.py")),
+    **dict.fromkeys(["mark_host", "kept_outputs"], Commands("runs/manager/hosts.py")),
+    **dict.fromkeys(["owns", "tries"], Commands("runs/manager/given_up.py")),
+    **dict.fromkeys(
+        ["finish_jobs", "change_settings"], Commands("runs/manager/changes/live_settings.py")
     ),
     **dict.fromkeys(
-        ["why_never_starts", "why_never_starts_unwatched"], Commands("service/later_steps.py")
+        ["why_never_starts", "why_never_starts_unwatched"], Commands("runs/manager/later_steps.py")
     ),
-    "work_on_login": Commands("service/changes/desired_shape.py"),
-    "send_unread_to": Commands("service/run_service.py"),
+    "work_on_login": Commands("runs/manager/changes/desired_shape.py"),
+    "send_unread_to": Commands("runs/manager/run_service.py"),
 }
 
 

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from cluster_reconciler.actors.records.recorder import wait_unless_stalled
+from cluster_reconciler.actors.results.records.recorder import wait_unless_stalled
 
 
 @pytest.mark.parametrize(("counts", "is_done"), [((0, 1, 2, 3), True), ((0, 1, 1, 3), False)])

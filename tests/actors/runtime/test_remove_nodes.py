@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, ShapeRefused
-from cluster_reconciler.actors.service.stored_run import _skipped_node_indexes
+from cluster_reconciler.actors.runs.manager.stored_run import _skipped_node_indexes
 from cluster_reconciler.actors.testing.world import SteppingWorld
 
 

@@ -12,10 +12,10 @@ from unittest.mock import patch
 import pytest
 
 from cluster_reconciler import ClusterShape, DriverDied, EventKind, Group
-from cluster_reconciler.actors.records import recorder, start_files
-from cluster_reconciler.actors.records.job_records import JobRecords
-from cluster_reconciler.actors.records.reader import read_records
-from cluster_reconciler.actors.records.start_files import RunRecordWriter
+from cluster_reconciler.actors.results.records import recorder, start_files
+from cluster_reconciler.actors.results.records.job_records import JobRecords
+from cluster_reconciler.actors.results.records.reader import read_records
+from cluster_reconciler.actors.results.records.start_files import RunRecordWriter
 from cluster_reconciler.actors.runtime import assembly
 from cluster_reconciler.actors.runtime.monitors.live import LiveSummaryCopier
 from cluster_reconciler.actors.store.file import RunStore

@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, EventKind, Group, ProviderError, RetryPolicy
-from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.reports.wall_clock import WallClock
-from cluster_reconciler.actors.service.status_view import job_views
+from cluster_reconciler.actors.runs.manager.status_view import job_views
 from cluster_reconciler.actors.system.clock import END_OF_TIME, SystemClock
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.runtime.cluster_kit import first, nodes, start, started

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.start_cluster import state_store_for_run
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runs.manager.start_cluster import state_store_for_run
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.actors.testing.words import shape
 from tests.kits.decider.lives_kit import job
 from tests.kits.runtime.keeping import Keeping

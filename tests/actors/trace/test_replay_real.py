@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cluster_reconciler.actors import Cluster, RetryPolicy
-from cluster_reconciler.actors.cli.trace.document import TraceSummary
+from cluster_reconciler.actors.interfaces.cli.trace.document import TraceSummary
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.executors.providers.memory import MemoryProvider

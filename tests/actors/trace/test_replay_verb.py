@@ -11,7 +11,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.interfaces.cli.output import Output
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.messages import Disposition
 from tests.kits.trace.goldens import compare

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Group
+from cluster_reconciler.actors.runs.shape_files.faults import ShapeFileError
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
-from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.executors.node import files

@@ -7,8 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.provider_lists import listed_provider_text
+from cluster_reconciler.actors.runs.manager.changes.provisioning_errors import (
+    ProvisioningErrorMonitor,
+)
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
-from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrorMonitor
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import update_pins

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.versions import CodeVersionComparer
-from cluster_reconciler.actors.service.changes.no_restart import reverted_jobs
+from cluster_reconciler.actors.runs.manager.changes.no_restart import reverted_jobs
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import jobs_with_old_settings

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.resume.keeping import (
+from cluster_reconciler.actors.runs.resume.keeping import (
     EarlierWork,
     StateFileCompleteness,
     decide_which_jobs_to_reuse,

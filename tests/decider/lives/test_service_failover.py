@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import failover_text
+from cluster_reconciler.actors.runs.control.api.jobs import failover_text
 from cluster_reconciler.messages import EndCause, OrderNodes, Room
 from tests.kits.decider.listed_services import (
     HOUR,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.logs.journal import OutputReader
-from cluster_reconciler.actors.records.reader import read_records
+from cluster_reconciler.actors.results.logs.journal import OutputReader
+from cluster_reconciler.actors.results.records.reader import read_records
 from cluster_reconciler.executors.node.machine import descendants
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import REGION, SECRET

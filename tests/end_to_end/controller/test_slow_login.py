@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster_reconciler.actors.ssh_controller import dial
-from cluster_reconciler.actors.ssh_controller.requests import MARK
+from cluster_reconciler.actors.interfaces.controller import dial
+from cluster_reconciler.actors.interfaces.controller.requests import MARK
 from tests.kits.ssh.hosts import QUICK, Lab
 
 pytestmark = pytest.mark.server

@@ -16,10 +16,10 @@ from cluster_reconciler import (
     Run,
     connect,
 )
-from cluster_reconciler.actors.cli.exec.terminal import HungUp, handle_escape_keys
-from cluster_reconciler.actors.control import server
-from cluster_reconciler.actors.control.api import protocol
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.interfaces.cli.exec.terminal import HungUp, handle_escape_keys
+from cluster_reconciler.actors.runs.control import server
+from cluster_reconciler.actors.runs.control.api import protocol
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from tests.kits.background import SteppedRunner
 from tests.kits.exec_kit import SHAPE, echo_server, rest_of
 from tests.kits.runtime.cluster_kit import started

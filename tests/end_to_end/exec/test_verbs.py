@@ -14,8 +14,8 @@ from contextlib import ExitStack
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.server import CLIENTS_MAX
+from cluster_reconciler.actors.interfaces.cli.main import main
+from cluster_reconciler.actors.runs.control.server import CLIENTS_MAX
 from cluster_reconciler.executors.node import sync
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.ports import free_port

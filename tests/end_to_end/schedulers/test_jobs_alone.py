@@ -572,7 +572,7 @@ def test_a_failed_job_whose_folder_has_become_unwritable_still_releases_its_slur
 
 OVERTAKEN = """
 import subprocess, sys
-from cluster_reconciler.actors.cli.up import detached
+from cluster_reconciler.actors.interfaces.cli.up import detached
 def launch_late(*words, launch=detached.launch_reconciler):
     subprocess.run([sys.executable, "-m", "cluster_reconciler", "up"], check=True)
     return launch(*words)

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import INVALID, JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.exit_codes import INVALID, JOBS_FAILED
 from tests.kits.schedulers.alice import Alice
 from tests.kits.schedulers.box import HOME, INSIDE
 from tests.kits.waiting import until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.conformance_file import anonymize
+from cluster_reconciler.actors.interfaces.cli.conformance_file import anonymize
 from cluster_reconciler.executors.conformance import LAWS
 from cluster_reconciler.executors.conformance.meter import CostMeter
 from cluster_reconciler.executors.conformance.paid_run import (

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from cluster_reconciler import Group, MachinesProvider, ProviderError
-from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.shapes.comparison import plan_shape_file_changes
-from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS
-from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
+from cluster_reconciler.actors.runs.manager import run_identity
+from cluster_reconciler.actors.runs.shape_files.comparison import plan_shape_file_changes
+from cluster_reconciler.actors.runs.shape_files.schema.group_keys import GROUP_KEYS
+from cluster_reconciler.actors.runs.shape_files.schema.json_schema import json_schema
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry

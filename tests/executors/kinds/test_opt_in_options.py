@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import BootSpec, Cluster, Group, RunNodeGroupSpec, load_shape
-from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.shapes.checks import jobs, omitted_paths
+from cluster_reconciler.actors.interfaces.cli.main import main
+from cluster_reconciler.actors.runs.shape_files.checks import jobs, omitted_paths
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import RequestRefused, UntrustedValue, connect
-from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.run_dir.found import trusted_opener
 from cluster_reconciler.actors.functions.outcomes import read_outcome
-from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.actors.interfaces.cli.main import main
+from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
+from cluster_reconciler.actors.runs.shape_files.syntax.reading import read_document
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.node.call import OUTCOME
 from cluster_reconciler.executors.node.directories import NodeDirectories

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from cluster_reconciler.actors.records.contents import OutputFilesChecker, with_file_listing
-from cluster_reconciler.actors.records.same_code import CodeHashEquivalence
+from cluster_reconciler.actors.results.records.contents import OutputFilesChecker, with_file_listing
+from cluster_reconciler.actors.results.records.same_code import CodeHashEquivalence
 from cluster_reconciler.executors.made_from import Fingerprinter, InputUse, Sources
 from cluster_reconciler.executors.sources import code, fingerprints
 from cluster_reconciler.executors.sources.input_hashes import InputFiles, scan_metadata

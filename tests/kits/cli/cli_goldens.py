@@ -22,9 +22,9 @@ import tempfile
 from pathlib import Path
 from unittest.mock import patch
 
-from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.interfaces.cli.main import main
 
-GOLDENS = Path(__file__).resolve().parents[2] / "actors" / "cli" / "goldens"
+GOLDENS = Path(__file__).resolve().parents[2] / "actors/interfaces/cli/goldens"
 SURROUNDINGS = {"GOLDEN_SET": "1", "GOLDEN_SET_TOO": "2", "NO_COLOR": "1", "TERM": "xterm"}
 
 _FILE = re.compile(r"^--- ([^ ]+)(?: \((latin-1|directory)\))? ---\n", re.MULTILINE)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.service.report import UpReport
+from cluster_reconciler.actors.runs.manager.report import UpReport
 from tests.kits.waiting import DEADLINE_S, until
 
 SHAPE = "run_id: 7\ngroups:\n- {group_id: w, role: r, count: 1, provider: process}\n"
@@ -26,10 +26,10 @@ from cluster_reconciler.actors import (  # `*` would bring the runtime, too
     ClusterError, ClusterEvent, ClusterStatus, DrainIncomplete, DriverDied, EventKind,
     LeftLease, NodeStatus, NotConverged, RunLocked, StatusCounts,
 )
-from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output, open_missing_std_streams
-from cluster_reconciler.actors.cli.up.command import up
+from cluster_reconciler.actors.interfaces.cli.up.screen import UpScreen
+from cluster_reconciler.actors.interfaces.cli.arguments import Options, make_parser
+from cluster_reconciler.actors.interfaces.cli.output import Output, open_missing_std_streams
+from cluster_reconciler.actors.interfaces.cli.up.command import up
 from cluster_reconciler.messages import NodeIntent, NodeStage
 from tests.kits.cli.fake_internals import fake_internals, start_with
 from tests.kits.waiting import NEVER_S

@@ -15,11 +15,11 @@ import pytest
 from loguru import logger
 
 from cluster_reconciler.actors import ClusterStatus, NotConverged
-from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.up.command import UpSession
+from cluster_reconciler.actors.interfaces.cli.arguments import Options, make_parser
+from cluster_reconciler.actors.interfaces.cli.output import Output
+from cluster_reconciler.actors.interfaces.cli.up.command import UpSession
 from cluster_reconciler.actors.reports.status import StatusCounts
-from cluster_reconciler.actors.service.changes import file_watcher
+from cluster_reconciler.actors.runs.manager.changes import file_watcher
 from cluster_reconciler.messages import ClusterShape
 from tests.kits.cli.fake_internals import fake_internals, start_with
 from tests.kits.waiting import DEADLINE_S, until

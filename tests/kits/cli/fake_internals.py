@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 
-from cluster_reconciler.actors.cli.up import command
+from cluster_reconciler.actors.interfaces.cli.up import command
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.plan import expand_shape
 from cluster_reconciler.executors.support.background import BackgroundRunner

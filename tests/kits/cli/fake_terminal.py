@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster_reconciler.actors.cli import output
-from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.interfaces.cli import output
+from cluster_reconciler.actors.interfaces.cli.up.screen import UpScreen
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
-from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.interfaces.cli.main import main
 
 
 def printed_by(*words, folder, **variables):

@@ -3,7 +3,7 @@
 import tempfile
 from pathlib import Path
 
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 
 GROUP = 'group_id = "w"\nrole = "r"\ncount = 1\nprovider = "process"\n'
 TOML = f"run_id = 1\n[[groups]]\n{GROUP}"

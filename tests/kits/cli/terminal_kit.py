@@ -33,9 +33,9 @@ sys.path.append({str(Path(__file__).parents[3])!r})
 """
     """
 from cluster_reconciler.actors import ClusterError, ClusterEvent, EventKind, LeftLease
-from cluster_reconciler.actors.cli.arguments import Options, make_parser
-from cluster_reconciler.actors.cli.output import Output, open_missing_std_streams
-from cluster_reconciler.actors.cli.up.command import up
+from cluster_reconciler.actors.interfaces.cli.arguments import Options, make_parser
+from cluster_reconciler.actors.interfaces.cli.output import Output, open_missing_std_streams
+from cluster_reconciler.actors.interfaces.cli.up.command import up
 from tests.kits.cli import live_words
 from tests.kits.cli.fake_internals import fake_internals, start_with
 

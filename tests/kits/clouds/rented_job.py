@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from tests.kits.clouds.cloud_clock import PRICE, CloudClock
 from tests.kits.clouds.ec2_kit import project_at_ec2

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.folder import active_run_folders, runs_dir
+from cluster_reconciler.actors.interfaces.cli.main import main
+from cluster_reconciler.actors.runs.control.client.selection import find_run
+from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders, runs_dir
 from tests.kits.waiting import until
 
 COMMAND = "echo up $WORD; exec sleep 300"

@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from cluster_reconciler.actors.control.client.launch import PROGRAM
+from cluster_reconciler.actors.runs.control.client.launch import PROGRAM
 from tests.kits.process.process_kit import paths_under
 
 TASK = "echo $CLUSTER_RECONCILER_NODE >> {here}/witness; "

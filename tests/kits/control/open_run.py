@@ -10,18 +10,18 @@ from unittest.mock import Mock
 from msgspec.structs import replace
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.resume.keeping import (
+from cluster_reconciler.actors.runs.manager.run_identity import run_folder_of_file
+from cluster_reconciler.actors.runs.manager.run_service import RunSettings
+from cluster_reconciler.actors.runs.manager.supervisor import RunEnd, Supervisor
+from cluster_reconciler.actors.runs.resume.keeping import (
     EarlierWork,
     ReuseCandidate,
     StateFileCompleteness,
     decide_which_jobs_to_reuse,
     empty_stored_state,
 )
-from cluster_reconciler.actors.service.run_identity import run_folder_of_file
-from cluster_reconciler.actors.service.run_service import RunSettings
-from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
+from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.waiting import DEADLINE_S, until

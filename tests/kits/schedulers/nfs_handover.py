@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.agent import stored_start
 from cluster_reconciler.executors.node.keeper import life
 from cluster_reconciler.executors.node.shared_directories import (

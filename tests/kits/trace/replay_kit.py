@@ -2,7 +2,7 @@
 
 import msgspec
 
-from cluster_reconciler.actors.cli.trace.document import ReplayReport
+from cluster_reconciler.actors.interfaces.cli.trace.document import ReplayReport
 from cluster_reconciler.actors.trace.format import ChecksumChain
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay

@@ -11,10 +11,13 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench.replies import simulated_outcome, simulated_session_id
-from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.interfaces.bench.replies import (
+    simulated_outcome,
+    simulated_session_id,
+)
+from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.system.actor import ActorSystem

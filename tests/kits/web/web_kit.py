@@ -7,7 +7,7 @@ import threading
 from contextlib import contextmanager
 from urllib.parse import urlencode
 
-from cluster_reconciler.actors.web.server import Dashboard
+from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard
 from tests.kits.runtime.cluster_kit import started
 from tests.kits.waiting import DEADLINE_S, until
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
-from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.executors.providers.common.keeper_program import (
     fork_server_program,
     keeper_program,

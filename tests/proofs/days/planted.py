@@ -43,11 +43,11 @@ def _one(*_):
 
 
 FAULTS = {
-    "copies": ("actors.records.reader.Records._match_folder_versions", _only_labelled),
+    "copies": ("actors.results.records.reader.Records._match_folder_versions", _only_labelled),
     "steps": ("messages.freshness._CurrentSources._changed_upstream_steps", _nothing),
     "overwrite": ("executors.providers.common.outputs.move_to_earlier", _delete),
     "commands": ("messages.freshness.needs_run_for_own_sake", _keep_old_commands),
-    "dashboard": ("actors.web.runs._merge_staleness_check", _no_findings),
+    "dashboard": ("actors.interfaces.dashboard.runs._merge_staleness_check", _no_findings),
     "spoiled": ("executors.providers.process.working_folder.file_guard_for", _none),
     "empty": ("messages.lifecycle.Lifecycle.lacking", _nothing),
     "no-limit": ("decider.lives.groups.max_failures_of", _none),

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler import DesiredNodeShape, ProviderError
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.records import live_copy
-from cluster_reconciler.actors.records.live import (
+from cluster_reconciler.actors.results.records import live_copy
+from cluster_reconciler.actors.results.records.live import (
     find_live_summary_files,
     read_live_copy_label,
     write_live_copy_label,

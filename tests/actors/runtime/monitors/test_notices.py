@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.service.status_view import describe_node_counts
+from cluster_reconciler.actors.runs.manager.status_view import describe_node_counts
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.runtime.cluster_kit import first, identity, started

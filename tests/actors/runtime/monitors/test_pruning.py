@@ -9,16 +9,20 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Group, ShapeFileError
-from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.logs.journal import Journal
-from cluster_reconciler.actors.numbers.rows import FileMetrics
-from cluster_reconciler.actors.numbers.series import SeriesCollector
-from cluster_reconciler.actors.records.format import GroupRecord, decode_record, encode_record
-from cluster_reconciler.actors.records.live import LiveCopyLabel, write_live_copy_label
-from cluster_reconciler.actors.records.pruning_notes import describe_pruning
-from cluster_reconciler.actors.records.summary import SummaryReader
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.results.logs.journal import Journal
+from cluster_reconciler.actors.results.records.format import (
+    GroupRecord,
+    decode_record,
+    encode_record,
+)
+from cluster_reconciler.actors.results.records.live import LiveCopyLabel, write_live_copy_label
+from cluster_reconciler.actors.results.records.pruning_notes import describe_pruning
+from cluster_reconciler.actors.results.records.summary import SummaryReader
+from cluster_reconciler.actors.results.series.rows import FileMetrics
+from cluster_reconciler.actors.results.series.series import SeriesCollector
+from cluster_reconciler.actors.runs.control.api.reports import RunEvent
 from cluster_reconciler.actors.runtime.monitors.pruning import TrialPruner
 from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
     MetricSource,

@@ -6,12 +6,15 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.running.tables import single_node_status_lines, status_lines
-from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
+from cluster_reconciler.actors.interfaces.cli.running.tables import (
+    single_node_status_lines,
+    status_lines,
+)
 from cluster_reconciler.actors.reports.status import NodeUsage
+from cluster_reconciler.actors.runs.control.api.reports import RunInfo, RunStatus
+from cluster_reconciler.actors.runs.manager.status_view import _node_view
 from cluster_reconciler.actors.runtime.monitors import usage
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsageMonitor
-from cluster_reconciler.actors.service.status_view import _node_view
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from cluster_reconciler.messages import Lifecycle

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from cluster_reconciler import DesiredNodeShape, DockerProvider, ProcessProvider, SshProvider
-from cluster_reconciler.actors.control.client.exec import ClientSessions
-from cluster_reconciler.actors.control.errors import ControlError, NodeError, RequestRefused
+from cluster_reconciler.actors.runs.control.client.exec import ClientSessions
+from cluster_reconciler.actors.runs.control.errors import ControlError, NodeError, RequestRefused
 from cluster_reconciler.executors.conformance import Subject, clean_up
 from cluster_reconciler.executors.conformance.trial import SLEEP_COMMAND, Trial
 from cluster_reconciler.executors.inside import Run, Sync, Visit, VisitFailed

@@ -16,7 +16,7 @@ import pytest
 
 import cluster_reconciler
 from cluster_reconciler import ProcessProvider, SshProvider
-from cluster_reconciler.actors.control.client import sync as client_sync
+from cluster_reconciler.actors.runs.control.client import sync as client_sync
 from cluster_reconciler.executors.conformance.trial import SLEEP_COMMAND, Lease
 from cluster_reconciler.executors.inside import Visit, VisitFailed
 from cluster_reconciler.executors.node import sync

@@ -9,11 +9,11 @@ import pytest
 import yaml
 
 from cluster_reconciler import DesiredNodeShape, KubernetesProvider, ProviderError
-from cluster_reconciler.actors.shapes.comparison import (
+from cluster_reconciler.actors.runs.shape_files.comparison import (
     describe_node_changes,
     plan_shape_file_changes,
 )
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers.kubernetes import states
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import resolve_target

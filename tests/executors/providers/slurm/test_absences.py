@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from cluster_reconciler.actors.service.leaving.facts import unattended_behaviour_of
+from cluster_reconciler.actors.runs.manager.leaving.facts import unattended_behaviour_of
 from cluster_reconciler.decider.leaving import NodeProgress, SafeToLeave, outlook_if_user_leaves
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UNFIT_S
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.builds import (
     LoginNodeEnvironmentBuilds,

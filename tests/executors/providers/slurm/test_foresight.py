@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.service.later_steps import refuse_unstartable_run
+from cluster_reconciler.actors.runs.control.errors import RequestRefused
+from cluster_reconciler.actors.runs.manager.later_steps import refuse_unstartable_run
 from cluster_reconciler.executors.providers.remote.transport.programs import ProgramResult
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider

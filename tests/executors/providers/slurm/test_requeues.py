@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from cluster_reconciler.actors.control.api.reports import NodeView
-from cluster_reconciler.actors.control.run_dir.passes import SlurmQueueState
+from cluster_reconciler.actors.runs.control.api.reports import NodeView
+from cluster_reconciler.actors.runs.control.run_dir.passes import SlurmQueueState
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.jobs import BLANK
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler import SlurmProvider, connect
-from cluster_reconciler.actors.web.history import build_node_timeline
+from cluster_reconciler.actors.interfaces.dashboard.history import build_node_timeline
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.providers.slurm.clients import SlurmCommands
 from cluster_reconciler.executors.providers.slurm.request import with_excluded_hosts

@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler import load_shape
-from cluster_reconciler.actors.checks.doctor import diagnose
+from cluster_reconciler.actors.runs.doctor.doctor import diagnose
 from tests.kits.ssh.outage_kit import write_project
 
 pytestmark = pytest.mark.server

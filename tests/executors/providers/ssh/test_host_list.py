@@ -5,10 +5,13 @@ import json
 import pytest
 
 from cluster_reconciler import Group, SshHost, SshProvider
-from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.service.run_identity import to_json_without_webhook_urls
-from cluster_reconciler.actors.shapes.comparison import describe_change, plan_shape_file_changes
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.interfaces.cli.main import main
+from cluster_reconciler.actors.runs.manager.run_identity import to_json_without_webhook_urls
+from cluster_reconciler.actors.runs.shape_files.comparison import (
+    describe_change,
+    plan_shape_file_changes,
+)
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers.ssh.host_list import (
     expand_host_arguments,

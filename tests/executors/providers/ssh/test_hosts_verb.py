@@ -6,11 +6,11 @@ from unittest.mock import Mock, patch
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
-from cluster_reconciler.actors.cli.running.hosts import host_lines
-from cluster_reconciler.actors.control.api.host_reports import HostView
-from cluster_reconciler.actors.control.client import hosts as control
-from cluster_reconciler.actors.control.client import teardown
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.interfaces.cli.running.hosts import host_lines
+from cluster_reconciler.actors.runs.control.api.host_reports import HostView
+from cluster_reconciler.actors.runs.control.client import hosts as control
+from cluster_reconciler.actors.runs.control.client import teardown
+from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.fleet import HostGpu
 from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401

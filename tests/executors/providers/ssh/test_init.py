@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
-from cluster_reconciler.actors.cli.output import wrap_to_terminal
-from cluster_reconciler.actors.control.client.waiting import unfetched_output_lines
+from cluster_reconciler.actors.interfaces.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.actors.interfaces.cli.output import wrap_to_terminal
+from cluster_reconciler.actors.runs.control.client.waiting import unfetched_output_lines
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.documents import follow_guide
 from tests.kits.waiting import until

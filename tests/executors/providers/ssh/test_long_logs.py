@@ -5,7 +5,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.errors import NoAnswer
+from cluster_reconciler.actors.runs.control.errors import NoAnswer
 from tests.kits.cli.reconciler_clock import ReconcilerClock
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.control.jobs import spawn

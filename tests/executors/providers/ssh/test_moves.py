@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.control.client import hosts as control
-from cluster_reconciler.actors.control.client import waiting
+from cluster_reconciler.actors.runs.control.client import hosts as control
+from cluster_reconciler.actors.runs.control.client import waiting
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.node.gpus import ledger
 from cluster_reconciler.executors.providers.gpus.sites import GpuSurveyCache

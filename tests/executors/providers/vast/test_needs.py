@@ -4,7 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import DesiredNodeShape, Group, ProviderError, ShapeFileError
-from cluster_reconciler.actors.service.run_identity import has_same_content, normalize_for_storage
+from cluster_reconciler.actors.runs.manager.run_identity import (
+    has_same_content,
+    normalize_for_storage,
+)
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.common.resources import ResourceOptions
 from cluster_reconciler.executors.providers.digest import digest_of

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler import VastProvider
-from cluster_reconciler.actors.prices.offers import offers_for
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.runs.prices.offers import offers_for
+from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.vast.pins import shape_to_rent
 from cluster_reconciler.messages import AttemptIdentity

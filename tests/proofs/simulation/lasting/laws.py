@@ -4,7 +4,7 @@ from collections import Counter
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.service.costs import needs
+from cluster_reconciler.actors.runs.manager.costs import needs
 from tests.proofs.simulation.budget import CENT_PART
 from tests.proofs.simulation.lasting.schedule import PAID, Row
 

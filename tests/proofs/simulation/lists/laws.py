@@ -7,7 +7,7 @@
 from collections import Counter, defaultdict
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.service.costs.needs import (
+from cluster_reconciler.actors.runs.manager.costs.needs import (
     existing_nodes_in_state,
     existing_nodes_in_store,
 )

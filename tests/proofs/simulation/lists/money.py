@@ -1,6 +1,6 @@
 """Judges the spend by the ledgers of the paid providers."""
 
-from cluster_reconciler.actors.service.costs import needs
+from cluster_reconciler.actors.runs.manager.costs import needs
 from tests.proofs.simulation.budget import CENT_PART
 from tests.proofs.simulation.lists.schedule import Role
 

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.service.leaving_answer import group_by_unattended_outcome
+from cluster_reconciler.actors.runs.manager.leaving_answer import group_by_unattended_outcome
 from cluster_reconciler.decider.leaving import (
     SafeToLeave,
     UnattendedBehaviour,

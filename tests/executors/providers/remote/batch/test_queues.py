@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, EventKind, MachinesProvider, ProviderError
+from cluster_reconciler.actors.runs.manager.changes import provisioning_errors
+from cluster_reconciler.actors.runs.manager.startup import TimeLimit
 from cluster_reconciler.actors.runtime.errors import JobsFailed
-from cluster_reconciler.actors.service.changes import provisioning_errors
-from cluster_reconciler.actors.service.startup import TimeLimit
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.remote.agent import link, node

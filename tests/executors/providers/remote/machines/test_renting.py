@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler import MachinesProvider, ProviderError
+from cluster_reconciler.actors.runs.manager.changes import provisioning_errors
 from cluster_reconciler.actors.runtime import drain_time
-from cluster_reconciler.actors.service.changes import provisioning_errors
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
 from cluster_reconciler.executors.machines import OfferGone, Throttled, Traits

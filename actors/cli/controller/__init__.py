@@ -1,7 +1,0 @@
-"""Forwards subcommands to a controller, over the connection that `actors/ssh_controller` makes.
-
-On the laptop, route.py decides whether a subcommand is forwarded, commands.py forwards it, and
-relay.py prints.  On the host, hosted.py runs the subcommand.
-
-Read `route.py` first.
-"""

@@ -1,0 +1,1 @@
+"""What jobs leave behind: their records, their logs, and the numbers that they report."""
