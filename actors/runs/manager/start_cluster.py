@@ -18,7 +18,6 @@ from cluster_reconciler.actors.runtime.launch import PreparedStart, prepare_star
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.state_dir import replaceable_state_dir_warning
 from cluster_reconciler.executors.support.log import logger
@@ -60,9 +59,8 @@ def start_standalone_cluster(
     store: RunStore | None,
 ) -> RunningCluster:
     """Start a cluster for `up`, whose reconciler is not embedded in a user's program."""
-    # The shape comes from a file, whose hazards the start and `apply` have already judged.
-    allow = frozenset(HazardName)
-    settings = ClusterSettings(retry, trace, drain_timeout, frozenset(standby), allow)
+    # It needs no gate, because the start and `apply` judge the hazards of a shape file.
+    settings = ClusterSettings(retry, trace, drain_timeout, frozenset(standby))
     return start_prepared_cluster(
         prepare_start(RunningCluster, shape, providers, swarm, settings), store
     )

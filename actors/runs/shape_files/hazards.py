@@ -2,7 +2,7 @@
 
 The checks only find hazards, because `status` and `down` must load the same file.  A start decides
 by `start/table.py`, and `apply` by whether it changes anything.  Python programs that pass their
-own shape are judged by `runtime/hazards.py`.
+own shape are judged by `embedding/hazards.py`.
 """
 
 from collections.abc import Iterable, Sequence

@@ -27,25 +27,24 @@ from cluster_reconciler.messages.turns import parallel_conflict
 
 
 class HazardGate(Struct, frozen=True):
-    """Refuses what a program asks of a cluster with these providers, if it has a hazard."""
+    """The `Gate` that refuses what a program asks of its cluster, if that has a hazard."""
 
-    providers: tuple[Provider, ...]
     allow: frozenset[HazardName]
 
     def check_shape(
-        self, given: ClusterShape, running: Callable[[], Sequence[RunNodeGroupSpec]]
+        self,
+        providers: Sequence[Provider],
+        given: ClusterShape,
+        running: Callable[[], Sequence[RunNodeGroupSpec]],
     ) -> None:
-        """Raise ShapeFileError for the hazards of new or edited groups, and log the others.
-
-        `given` is valid, and as the program wrote it.  `running` returns the run's present groups.
-        """
+        """Raise ShapeFileError for the hazards of new or edited groups, and log the others."""
         hazards = [
             (group.group_id, hazard)
             for group in given.groups
             for hazard in _hazards_of(group)
             if hazard.name not in self.allow
         ]
-        if not (hazards or self._uploading_groups(given)):
+        if not (hazards or self._uploading_groups(providers, given)):
             return
         present = running()
         shape = with_kept_services(given.canonical(), default_jobs_among(given.groups), present)
@@ -55,24 +54,29 @@ class HazardGate(Struct, frozen=True):
             # Only a hazard of a shape file has a line.
             is_in_file = all(each.line for each in new)
             raise ShapeFileError(as_faults(new, Override.KEY if is_in_file else Override.ARGUMENT))
-        self.check_uploads(shape, edited)
+        self.check_uploads(providers, shape, edited)
         for hazard in dict.fromkeys(hazard for _, hazard in hazards):
             logger.warning("{}", hazard)
 
-    def check_uploads(self, shape: ClusterShape, names: Container[str]) -> None:
+    def check_uploads(
+        self, providers: Sequence[Provider], shape: ClusterShape, names: Container[str]
+    ) -> None:
         """Raise ShapeFileError if the named groups would now send a secret to a rented machine."""
-        if groups := [group for group in self._uploading_groups(shape) if group.group_id in names]:
+        uploading = self._uploading_groups(providers, shape)
+        if groups := [group for group in uploading if group.group_id in names]:
             from cluster_reconciler.actors.runs.shape_files.checks import uploaded_secrets  # noqa: PLC0415  # slow
 
             uploads = uploaded_secrets.find_secret_uploads("", groups, shape)
             if faults := as_faults((each.as_hazard() for each in uploads), Override.ARGUMENT):
                 raise ShapeFileError(faults)
 
-    def _uploading_groups(self, shape: ClusterShape) -> list[RunNodeGroupSpec]:
+    def _uploading_groups(
+        self, providers: Sequence[Provider], shape: ClusterShape
+    ) -> list[RunNodeGroupSpec]:
         """Return the groups that send files to rented machines, unless secrets may go there."""
         if HazardName.EXPOSED_SECRET in self.allow:
             return []
-        rented = {each.kind for each in self.providers if Capabilities.of(each).is_paid}
+        rented = {each.kind for each in providers if Capabilities.of(each).is_paid}
         return [
             group
             for group in shape.on_each_provider()
