@@ -1,1 +1,4 @@
-"""The command line, and the programs that it starts or serves."""
+"""The command line, and the programs that it starts or serves.
+
+Read `cli` first.
+"""

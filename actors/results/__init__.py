@@ -1,1 +1,4 @@
-"""What jobs leave behind: their records, their logs, and the numbers that they report."""
+"""What jobs leave behind: their records, their logs, and the metrics that they report.
+
+Read `records` first.
+"""

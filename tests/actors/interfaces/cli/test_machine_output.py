@@ -1,7 +1,7 @@
 """What programs read from the command line: broken files, and every verb with `--json`.
 
-The text of each fault is in `goldens/` and `shapes/test_faults.py`, the lines of `up --watch` in
-`up/test_watch_session.py`.
+The text of each fault is in `goldens/` and `shape_files/test_faults.py`, the lines of
+`up --watch` in `up/test_watch_session.py`.
 """
 
 import json
