@@ -26,7 +26,7 @@ BREAKS = [
     ),
     Break(
         "A group with outputs and no `restart` is a job.",
-        "docs/upgrading.md#groups-with-outputs-are-jobs",
+        "docs/upgrading.md#from-0110",
     ),
     Break(
         "Jobs must write their outputs and end at the first failure, among other new defaults.",
@@ -38,19 +38,19 @@ BREAKS = [
     ),
     Break(
         "Slurm jobs inherit the user's Slurm settings, such as SBATCH_GRES.",
-        "docs/upgrading.md#slurm-jobs-keep-your-settings",
+        "docs/upgrading.md#from-0110",
     ),
     Break(
         "On an SSH host, a slot can have two working folders at once.",
-        "docs/upgrading.md#the-next-task-starts-during-a-download",
+        "docs/upgrading.md#from-0110",
     ),
     Break(
         "A cluster without a state file is drained when its program ends.",
-        "docs/upgrading.md#programs-that-leave-a-cluster-open",
+        "docs/upgrading.md#from-0110",
     ),
     Break(
         "Logins need the program `ssh`. The extra `ssh`, which installed asyncssh, is gone.",
-        "docs/upgrading.md#opensshs-client",
+        "docs/upgrading.md#from-0110",
         ("extra ssh",),
     ),
     Break(
@@ -59,11 +59,12 @@ BREAKS = [
     ),
     Break(
         "A run of a plug-in that is named like a built-in kind can only be ended.",
-        "docs/upgrading.md#runs-to-end-first",
+        "docs/upgrading.md#from-0110",
     ),
-    Break("The syntax of TOML 1.1 gets no warning.", "docs/upgrading.md#toml-11"),
-    Break("Older releases need not read what this one stores.", "docs/upgrading.md#older-releases"),
-    Break("`replay` compares fewer things in an older trace.", "docs/upgrading.md#old-traces"),
+    Break("A pickled `ResultTable` names a module that has moved.", "docs/upgrading.md#from-0110"),
+    Break("The syntax of TOML 1.1 gets no warning.", "docs/upgrading.md#from-0110"),
+    Break("Older releases need not read what this one stores.", "docs/upgrading.md#from-0110"),
+    Break("`replay` compares fewer things in an older trace.", "docs/upgrading.md#from-0110"),
 ]
 
 NEVER_SHOWN = {
