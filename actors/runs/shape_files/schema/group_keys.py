@@ -165,7 +165,8 @@ class GroupKeys(TypedDict, total=False):
         Duration | None,
         Key(
             "How long an SSH host may be unreachable before its node is started elsewhere, at the "
-            "risk of running twice.  Default: only once the node has certainly stopped.",
+            "risk of running twice.  Default: 10m for a job whose second copy can do no harm, and "
+            "otherwise once the node has certainly stopped.",
             expected=partial(duration_hint_if_invalid, "replace_after"),
             replaces=False,
         ),
