@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import textwrap
 
 import pykka
 import pytest
@@ -32,9 +33,13 @@ cluster.close(drain=False)
 
 
 def run_program(folder, end, options="{}", state=None):
+    return run_python(folder, "-c", PROGRAM.replace("OPTIONS", options) + end, state=state)
+
+
+def run_python(folder, *words, state=None):
     """Return whether the program's machine was named as left, and whether it was destroyed."""
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM.replace("OPTIONS", options) + end],
+        [sys.executable, *words],
         cwd=folder,
         env=os.environ | {"XDG_STATE_HOME": str(state or folder)},
         capture_output=True,
@@ -72,6 +77,29 @@ def test_a_cluster_without_a_state_file_drains_when_its_program_ends(
 @pytest.mark.process
 def test_a_cluster_with_a_state_file_keeps_and_names_its_machines_when_its_program_ends(tmp_path):
     assert run_program(tmp_path, "", "dict(store=pathlib.Path('run.json'))") == (True, False)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("method", "options", "outcome"),
+    [
+        ("fork", "{}", (False, True)),
+        ("forkserver", "{}", (False, True)),
+        ("fork", "dict(store=pathlib.Path('run.json'))", (True, False)),
+    ],
+)
+def test_the_end_of_a_multiprocessing_child_counts_as_the_end_of_its_program(
+    tmp_path, method, options, outcome
+):
+    imports, _, body = PROGRAM.replace("OPTIONS", options).partition("\n\n")
+    (tmp_path / "parent.py").write_text(
+        f"{imports}\nimport multiprocessing\n"
+        f"def child():\n{textwrap.indent(body, '    ')}"
+        "if __name__ == '__main__':\n"
+        f"    multiprocessing.get_context({method!r}).Process(target=child).start()\n"
+    )
+
+    assert run_python(tmp_path, "-u", "parent.py") == outcome
 
 
 @pytest.mark.process
