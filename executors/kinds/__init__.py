@@ -107,7 +107,7 @@ def alternative_setting_hint(key: str, kind: str) -> str | None:
     """Suggest an alternative to a setting that this kind of provider lacks, or return None."""
     if key == "image" and kind in {"slurm", "ssh"}:
         return (
-            'to run in a container there, give the group shell = "apptainer exec --nv IMAGE sh"; '
+            'to run in a container there, give the group shell = "apptainer exec --nv IMAGE bash"; '
             'see "Apptainer" in docs/reference/machines/slurm.md'
         )
     return None
