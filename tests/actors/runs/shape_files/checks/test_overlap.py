@@ -35,7 +35,7 @@ def notices(tmp_path, keys):
         (f"{SWEEP}\nsummary = '$lr.json'", SHARED),
         (f"{SWEEP}\noutputs = ['$lr.json']", SHARED),
         (f"{SWEEP}\ncheckpoints = ['$lr.pt']", SHARED),
-        (f"{SWEEP}\ncheckpoints = ['last.pt']", "continue from the checkpoints of another"),
+        (f"{SWEEP}\ncheckpoints = ['*.pt']", "continue from the checkpoints of another"),
         (f"{SWEEP}\noutputs = ['*.pt']", SHARED),
         ("count = 2\nrestart = 'never'\nworkdir = '.'", SHARED),
         ("open_matrix = true\nrestart = 'never'\nworkdir = '.'", SHARED),
@@ -64,6 +64,18 @@ def test_tasks_that_get_in_each_others_way_get_one_notice(tmp_path, keys, told):
 )
 def test_tasks_that_take_turns_or_are_meant_to_run_together_get_none(tmp_path, keys):
     assert notices(tmp_path, keys) == []
+
+
+@pytest.mark.parametrize("saved", ["'last.pt'", "'*.log', 'ckpt'"])
+def test_tasks_with_one_plain_checkpoint_path_are_refused_although_they_take_turns(tmp_path, saved):
+    (file := tmp_path / "cluster.toml").write_text(
+        f"[groups.t]\ncommand = 'train $lr'\n{SWEEP}\nparallel = 1\ncheckpoints = [{saved}]\n"
+    )
+
+    [hazard] = load(str(file)).cautions
+
+    assert hazard.name == "shared-resource"
+    assert "continue from the checkpoints of another" in str(hazard)
 
 
 def test_the_notices_for_run_name_its_options(tmp_path, monkeypatch):
