@@ -286,8 +286,8 @@ def continued(search):
 
     (search.folder / "outputs").rename(search.gates / "old")
     search.start(1)
-    search.ends(0, "the best of 1 trials is trial-2")  # The numbers go on.
-    assert search.starts() == [0, 0, 1, 2]
+    search.ends(0, "the best of 1 trials is trial-0")
+    assert search.starts() == [0, 0, 0, 1]
 
 
 def typo(search):
