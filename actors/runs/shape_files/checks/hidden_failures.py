@@ -8,12 +8,16 @@ import re
 import shlex
 from itertools import chain
 
+from cluster_reconciler.actors.runs.shape_files.checks.jobs import local_folder_of
 from cluster_reconciler.actors.runs.shape_files.checks.matrix_command import LINE_MAX
+from cluster_reconciler.actors.runs.shape_files.checks.statements import statements_of
+from cluster_reconciler.actors.runs.shape_files.checks.values import CheckedFile
 from cluster_reconciler.actors.runs.shape_files.syntax.document import Document
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
-from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.node.call_reads import beginning_of
 from cluster_reconciler.executors.support.shell_code import BEGIN, blank_text, unwrap_sh_c_script
+from cluster_reconciler.executors.support.text import printable
 
 _SHELLS = "sh", "ash", "dash", "bash", "ksh", "mksh", "zsh"
 _HARMLESS = frozenset({
@@ -35,8 +39,9 @@ _SEVERAL_IDS = r'"?\$(?:\{\w+\[[@*]\]|\(jobs -\w*p|[\w{}!]+"?[ \t]+"?\$)'
 _UNCLEAR = r"\b(?:case|function|while|until)\s|\(\)"
 
 
-def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
+def check_hidden_failures(document: Document, checked: CheckedFile, path: Path) -> None:
     """Report a `setup` or job command that could exit with 0 although a part of it failed."""
+    group = checked.groups[path]
     lines = {(*path, "setup"): group.lifecycle_setting("setup")}
     is_job = group.lifecycle_setting("restart") != "always"
     if group.command_line and is_job:
@@ -45,6 +50,8 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
     shell = group.short.get("shell") or group.boot.shell
     is_strict = not shell or "bash" in map(os.path.basename, shell.split())
     for key_path, line in lines.items():
+        if is_job and ".sh" in line and len(line) <= LINE_MAX and not document.faults:
+            _check_scripts(document, key_path, local_folder_of(document, checked, path), line)
         is_judged = len(line) <= LINE_MAX and any(sign in line.strip() for sign in "|;&\n")
         if not is_judged or document.has_fault_about_key("shell", path):
             continue
@@ -52,6 +59,18 @@ def check_hidden_failures(document: Document, path: Path, group: GroupTable) -> 
         if found := _find_hidden_failure(*script):
             text, is_certain = found
             document.add_hazard_if(is_certain and is_job, key_path, HazardName.HIDDEN_FAILURE, text)
+
+
+def _check_scripts(document: Document, key_path: Path, folder: str, line: str) -> None:
+    """Add a hazard for each shell script that `line` runs and that surely hides a failure."""
+    scripts = {each.script for each in statements_of(folder, line)} if folder else ()
+    for script in sorted(name for name in scripts if name.endswith(".sh")):
+        body = beginning_of(folder, script)
+        if len(body) <= LINE_MAX and (found := _find_hidden_failure(body, "sh")):
+            text, is_certain = found
+            if is_certain:
+                text = f"in {printable(script)}, {text}"
+                document.add_hazard(key_path, HazardName.HIDDEN_FAILURE, text)
 
 
 def _find_hidden_failure(line: str, shell: str) -> tuple[str, bool] | None:

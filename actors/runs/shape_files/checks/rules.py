@@ -138,7 +138,7 @@ def _check_commands(document: Document, checked: CheckedFile) -> None:
 
             unused_settings.check_overwritten_settings(document, checked, path)
             unused_settings.check_unused_settings(document, checked, path)
-        hidden_failures.check_hidden_failures(document, path, group)
+        hidden_failures.check_hidden_failures(document, checked, path)
         launchers.check_multi_node_launcher(document, checked, path)
         pasted_lines.check_pasted_lines(document, checked, path)
         if not document.faults:

@@ -599,4 +599,21 @@ def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
     ],
 )
 def test_a_job_that_may_handle_its_own_failures_is_accepted(command):
-    assert hazards(command) == []
+    Path("job.sh").write_text(f"#!/bin/bash\n# Not a & b & wait.\n{command}\n")
+
+    assert hazards(command) == hazards("bash job.sh", copy=".") == []
+
+
+@pytest.mark.parametrize("command", ["bash -eo pipefail sub/job.sh", "cd sub && ./job.sh"])
+@pytest.mark.parametrize("wait", ["wait", "wait $p $q"])
+def test_a_job_whose_script_hides_a_failure_behind_wait_is_refused(command, wait):
+    Path("sub").mkdir()
+    saves = ("p=$!", "q=$!") if "$" in wait else ("", "")
+    body = "#!/bin/bash\n# It's short.\ntrain 1 &\n{}\ntrain 2 &\n{}\n".format(*saves)
+    Path("sub/job.sh").write_text(f"{body}{wait}\n")
+
+    [(name, text)] = hazards(command, copy=".")
+
+    assert name == "hidden-failure" and text.startswith("in sub/job.sh, ")
+    assert hazards(command, copy=".", restart="always") == []
+    assert hazards("cat sub/job.sh", copy=".") == []
