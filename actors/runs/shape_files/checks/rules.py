@@ -49,6 +49,7 @@ from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.shape import NODES_MAX
 
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
+_SHELL_NAME = r"[A-Za-z_]\w*"
 _VARIABLE_NAME = "a name of letters, digits and _, no digit first"
 _ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0"'
 _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
@@ -179,11 +180,13 @@ def _check_strings_for_mistakes(
         *above, name = path
         in_env = above[-1:] == ["env"]
         is_lenient = any(path[:length] in lenient for length in range(len(path)))
-        pattern = r"[\w.-]+" if is_lenient else r"[A-Za-z_]\w*"
+        pattern = r"[\w.-]+" if is_lenient else _SHELL_NAME
         if in_env and not re.fullmatch(pattern, str(name), re.ASCII):
             # Suggest a valid variable name.  For example, `MY-VAR=1` becomes `MY_VAR`.
             near = re.sub(r"^(?=\d)|\W", "_", re.split("[=:]", str(name))[0], flags=re.ASCII)
             document.add_fault(path, _VARIABLE_NAME, quoted(str(name)), nearest=near or None)
+        elif in_env and document.advises and not re.fullmatch(_SHELL_NAME, str(name), re.ASCII):
+            _check_variable_on_command_line(document, texts, path)
         if "\0" in text:
             document.add_fault(path, "text without a NUL character", "the character U+0000")
         elif in_env and secret_references.needs_resolving(text):
@@ -205,6 +208,24 @@ def _seems_secret(texts: Mapping[Path, str], path: Path) -> bool:
     text = without_public_ids(texts[path])
     values = texts if text == texts[path] else {**texts, path: text}
     return bool(value_without_secrets(values, path) != text)
+
+
+def _check_variable_on_command_line(
+    document: Document, texts: Mapping[Path, str], path: Path
+) -> None:
+    """Add a hazard for a secret in a variable such as `a.b`, which is passed to `env` as an
+    argument because no shell can set it.
+    """
+    text, name = texts[path], str(path[-1])
+    remedy = "put the secret into a variable whose name has only letters, digits and _"
+    if variable := secret_references.referenced_variable(text):
+        remedy += f'; if it is no secret, write "{secret_references.PLAIN_ENV}{variable}"'
+    is_written_out = _seems_secret(texts, path) and is_surely_secret(name, text)
+    if is_written_out or secret_references.is_reference(text):
+        cause = (
+            "a variable with such a name is passed on a command line, where `ps` shows its value"
+        )
+        document.add_hazard(path, HazardName.EXPOSED_SECRET, f"{cause}; {remedy}")
 
 
 def _check_odd_characters(document: Document, texts: Mapping[Path, str], path: Path) -> bool:

@@ -617,3 +617,19 @@ def test_a_job_whose_script_hides_a_failure_behind_wait_is_refused(command, wait
     assert name == "hidden-failure" and text.startswith("in sub/job.sh, ")
     assert hazards(command, copy=".", restart="always") == []
     assert hazards("cat sub/job.sh", copy=".") == []
+
+
+@pytest.mark.parametrize("value", ["env:MINE", "file:key", MADE_UP_KEY])
+def test_a_secret_in_a_variable_that_no_shell_can_set_is_refused(value, monkeypatch):
+    monkeypatch.setenv("MINE", MADE_UP_KEY)
+    Path("key").write_text(MADE_UP_KEY)
+
+    [(hazard, text)] = hazards("serve", provider="docker", env={"db.password": value})
+
+    assert hazard == "exposed-secret" and "`ps`" in text and MADE_UP_KEY not in text
+    assert hazards("serve", provider="docker", env={"DB_PASSWORD": value}) == []
+
+
+@pytest.mark.parametrize("value", ["single-node", "plain-env:EPOCHS", "literal:env:prod"])
+def test_a_setting_in_a_variable_that_no_shell_can_set_is_accepted(value):
+    assert hazards("serve", provider="docker", env={"discovery.type": value}) == []
