@@ -7,6 +7,7 @@ import math
 import threading
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -17,7 +18,13 @@ from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.executors.provider import Wait
-from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, Step, WaitKind
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    LogicalNodeId,
+    NodeAttemptId,
+    Step,
+    WaitKind,
+)
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.uncoded import wait_kind_of
 
@@ -41,9 +48,14 @@ class ProviderNotices:
         publish: Callable[[ClusterEvent], None],
         lost: Callable[..., None] = lambda _identity, _reason, **_details: None,
         note_wait: Callable[[NodeWait], None] = lambda _wait: None,
+        *,
+        mask_all: Callable[[str], str] = str,
+        mask_node: Callable[[NodeAttemptId, str], str] = lambda _attempt, text: text,
     ) -> None:
-        """Store the callbacks for warnings, events, lost nodes and the mailbox log."""
-        self._note_wait = note_wait
+        """Store the callbacks for warnings, events, lost nodes and the mailbox log, and those that
+        mask the secrets of all nodes and of one node.
+        """
+        self._note_wait, self._mask_all, self._mask_node = note_wait, mask_all, mask_node
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
@@ -54,10 +66,11 @@ class ProviderNotices:
 
     def warn(self, topic: str, text: str | None) -> None:
         """Show a provider's warning about a topic, or clear it if `text` is None."""
-        self._warn(f"a provider's {topic}", text and one_line(text))
+        self._warn(f"a provider's {topic}", text and one_line(self._mask_all(text)))
 
     def progress(self, text: str) -> None:
         """Publish a provider's progress message as an event."""
+        text = self._mask_all(text)
         self._publish(ClusterEvent(self._clock.now(), EventKind.PROGRESS, None, None, text))
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
@@ -67,10 +80,18 @@ class ProviderNotices:
         An event is published when the node enters or leaves a queue, or turns out to be unable to
         start.
         """
+        if wait is not None:
+            # Mask only this node's secrets, because every node reports its waits, and often.
+            mask = partial(self._mask_node, identity.attempt)
+            wait = replace(
+                wait,
+                kind=wait.kind or wait_kind_of(wait.what),
+                what=mask(wait.what),
+                obstacle=wait.obstacle and mask(wait.obstacle),
+                detail=wait.detail and mask(wait.detail),
+            )
         with self._lock:
             before, now = self._waits.pop(identity, None), self._clock.now()
-            if wait is not None and wait.kind is None:
-                wait = replace(wait, kind=wait_kind_of(wait.what))
             cause = cause_of_provider_wait(wait)
             if cause != cause_of_provider_wait(before[0] if before else None):
                 self._note_wait(

@@ -2,10 +2,14 @@
 
 from datetime import timedelta
 
+from msgspec.structs import replace
+
 from cluster_reconciler import EventKind
 from cluster_reconciler.actors.runs.manager.status_view import describe_node_counts
+from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.messages import BootSpec, WaitKind
 from tests.kits.runtime.cluster_kit import first, identity, started
 
 
@@ -45,3 +49,19 @@ def test_provider_progress_is_published_as_a_cluster_event():
         provider.notices.progress("pulling: 50 %")
         event = first(events, EventKind.PROGRESS)
         assert (event.node, event.text) == (None, "pulling: 50 %")
+
+
+def test_a_nodes_secret_is_masked_in_every_text_of_a_provider(monkeypatch):
+    monkeypatch.setenv("MINE", secret := "made-up-secret")
+    with_secret = replace(group(count=1), boot=BootSpec(env={"KEY": "env:MINE"}))
+    with started(provider := Telling(), shape=shape(with_secret)) as cluster:
+        events, (node,) = cluster.events(), cluster.status().nodes
+        its, text = identity(node.node, node.attempt), f"a login with {secret}"
+
+        provider.notices.warn("login", text)
+        provider.notices.progress(text)
+        provider.notices.waits(its, Wait(text, kind=WaitKind.NEVER_STARTS, obstacle=text))
+
+        status = cluster.status()
+        shown = [first(events, kind).text for kind in (EventKind.PROGRESS, EventKind.BLOCKED)]
+        assert [*shown, *status.warnings, status.nodes[0].waits_for] == ["a login with ***"] * 4
