@@ -33,6 +33,8 @@ _QUALIFIER = lazy_pattern(
 _QUALIFIER_LENGTH_MAX = 60
 _QUALIFIERS_MAX = 4
 _CUT_NUMBER = lazy_pattern(r"[.eEdD+-]{0,2}|,\d{0,2}")
+_WHOLE_PART_FIRST = lazy_pattern(r"[+-]?\d++,\d++(?![.,]\d)")
+_BEFORE_FRACTION = lazy_pattern(r"(?<![\w.,])\d{1,60},$")
 _RICH_BAR = lazy_pattern(r"[━╸╺] {1,200}\d{1,20}[%/]")
 _WRAPPED = " " * 20
 """Begins the further lines of a bar whose numbers do not fit beside it."""
@@ -67,6 +69,20 @@ def _parse_matched_number(match: re.Match[str]) -> float:
     # Accept "D" as the exponent's letter, because Fortran writes 1.5D-03.
     text = match[1].replace(",", "").lower().replace("d", "e")
     return float(text) * _FACTORS.get(match[2], 1)
+
+
+def _is_part_of_decimal_comma(match: re.Match[str]) -> bool:
+    """Return whether the matched number is only one side of a number such as "0,5".
+
+    A list such as "3,0.5" or "3,4,5" is no such number.  Nor is it one if the comma is part of the
+    user's pattern.
+    """
+    line, (start, end) = match.string, match.span(1)
+    if "," in match[1] or "." in match[1]:
+        return False
+    if end == match.end() and _WHOLE_PART_FIRST.match(line, start):
+        return True
+    return start == match.start() and bool(_BEFORE_FRACTION.search(line, max(0, start - 61), start))
 
 
 def _metric_name_prefix(match: re.Match[str]) -> str:
@@ -214,6 +230,8 @@ class MetricScanner(Struct):
             self._add_point(history, name, held.step, held.value)
             history.sampled.add(name)
             is_bar = True
+        if _is_part_of_decimal_comma(match):
+            return
         if is_unfinished and _number_may_be_truncated(match):
             history.held[name] = _UnfinishedNumber(line, history.step, value, is_bar)
             return
