@@ -6,6 +6,12 @@ const outputsOf = ({ outputs }) => `the outputs${outputs.length ? ` (${some(outp
 
 const inWorkdir = ({ workdir }) => workdir && `The files in ${workdir} stay.`;
 
+/** What becomes of the files in a node's folder that no output names. */
+function ofUnlisted({ is_job: isJob, outputs_to: folder }) {
+  const fate = isJob ? "that a job has made are kept for up to 7 days, except on Docker" : "in a node's folder are lost";
+  return folder ? `All other files ${fate}.` : `The group has no outputs, so the files ${fate}.`;
+}
+
 const earlier = ({ outputs_to: folder }) => folder && `Outputs that are replaced move to ${folder}/earlier.`;
 
 const withResult = (nodes, result) => nodes.filter((node) => node.result === result).length;
@@ -25,9 +31,7 @@ function ofMove(group) {
   if (group.workdir) return inWorkdir(group);
   if (group.restart_on === "same-machine") return "It starts again on the same machine, with all its files.";
   const move = `${group.restart_on ? "It starts" : "It may start"} again on a new machine`;
-  return group.outputs_to
-    ? `${move}, which gets ${outputsOf(group)}. All other files in its folder are lost.`
-    : `${move}. All files in its folder are lost, as the group has no outputs.`;
+  return sentences(group.outputs_to ? `${move}, which gets ${outputsOf(group)}.` : `${move}.`, ofUnlisted(group));
 }
 
 export function ofFailed(group) {
@@ -43,9 +47,7 @@ export const ofFreshStart = (group) =>
 /** Of nodes that are at work. */
 export function ofStop(group) {
   if (group.workdir) return inWorkdir(group);
-  return group.outputs_to
-    ? `First ${outputsOf(group)} are fetched to ${group.outputs_to}. All other files in a node's folder are lost.`
-    : "All files in a node's folder are lost, as the group has no outputs.";
+  return sentences(group.outputs_to && `First ${outputsOf(group)} are fetched to ${group.outputs_to}.`, ofUnlisted(group));
 }
 
 export function ofRemoval(group, nodes) {

@@ -283,6 +283,7 @@ def test_a_running_trial_is_cancelled_from_its_curve(page, desk, address):
     expect(page.locator(".row.current .name")).to_have_text("t-1")
     press(page, "Cancel job")
     expect(page.get_by_role("button", name="Go back")).to_be_focused()
+    expect(page.get_by_role("dialog")).to_contain_text("a job has made are kept for up to 7 days")
     press(page, "Cancel t-1")
 
     # then it keeps its curve, and the other curve goes on growing
