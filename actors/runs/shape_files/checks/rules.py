@@ -35,6 +35,7 @@ from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, with_absolute_file_reference
+from cluster_reconciler.executors.node.secret_values import has_format_of_secret
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import (
     HARMLESS_NAME,
@@ -60,6 +61,7 @@ _ENV = (
     "after [[groups]], this table sets that group's env; for a group named env, write another "
     "[[groups]]"
 )
+_ON_COMMAND_LINE = {"command", "start_swactor_command", "args", "setup"}
 _EXPANDED = {"command", "output", "setup", "outputs_to"}
 """The shape file keys that are exempt from the warning that a leading `~` is not expanded."""
 _EXPANDED_BY_LIBRARY = r"HF_(?:HOME|\w+_(?:CACHE|PATH))|TORCH_HOME"
@@ -198,7 +200,7 @@ def _check_strings_for_mistakes(
         elif above[-1:] not in (["inputs"], ["task_inputs"], ["scalars"]) and _seems_secret(
             texts, path
         ):
-            document.add_caution(path, _WRITTEN_OUT)
+            _report_written_out_secret(document, path, text)
         elif not _check_odd_characters(document, texts, path) and in_env:
             _check_unexpanded_env_value(document, path, text, commands)
 
@@ -208,6 +210,22 @@ def _seems_secret(texts: Mapping[Path, str], path: Path) -> bool:
     text = without_public_ids(texts[path])
     values = texts if text == texts[path] else {**texts, path: text}
     return bool(value_without_secrets(values, path) != text)
+
+
+def _report_written_out_secret(document: Document, path: Path, text: str) -> None:
+    """Warn of a likely secret in `text`.  A well-known kind of token in a command is a hazard."""
+    key = path[-2] if isinstance(path[-1], int) else path[-1]
+    is_command = key in _ON_COMMAND_LINE and path[-2:-1] != ("env",)
+    # Require a long run of letters and digits, because a name such as `hf_train_classifier.py`
+    # begins like a token.
+    words = (word for word in re.findall(r"[\w.-]+", text) if re.search(r"[^\W_]{24}", word))
+    # Exempt `run`, because its own command line has already shown the token.
+    if document.is_from_options or not (is_command and any(map(has_format_of_secret, words))):
+        document.add_caution(path, _WRITTEN_OUT)
+        return
+    remedy = f"set an env variable to {_REFERENCE}"
+    cause = "this looks like a secret in plain text, which `ps` would show to other users"
+    document.add_hazard(path, HazardName.EXPOSED_SECRET, f"{cause}; instead, {remedy}")
 
 
 def _check_variable_on_command_line(

@@ -633,3 +633,31 @@ def test_a_secret_in_a_variable_that_no_shell_can_set_is_refused(value, monkeypa
 @pytest.mark.parametrize("value", ["single-node", "plain-env:EPOCHS", "literal:env:prod"])
 def test_a_setting_in_a_variable_that_no_shell_can_set_is_accepted(value):
     assert hazards("serve", provider="docker", env={"discovery.type": value}) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        (f"train --token={MADE_UP_KEY}", {}),
+        (f"HF_TOKEN='{MADE_UP_KEY}' train", {}),
+        ("train", {"args": ["--token", MADE_UP_KEY]}),
+        ("train", {"setup": f"git clone https://me:{MADE_UP_KEY}@example.org/a.git"}),
+    ],
+)
+def test_a_token_on_a_command_line_is_refused_without_showing_it(command, keys):
+    [(hazard, text)] = hazards(command, **keys)
+
+    assert hazard == "exposed-secret" and "`ps`" in text and MADE_UP_KEY not in text
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        ("python hf_train_text_classifier.py", {}),
+        ("train --db postgres://me:made-up@localhost/app", {}),
+        ("train --password made-up", {}),
+        ("train", {"env": {"HF_TOKEN": MADE_UP_KEY}}),
+    ],
+)
+def test_a_doubtful_secret_or_one_outside_the_command_line_is_no_hazard(command, keys):
+    assert hazards(command, **keys) == []
