@@ -59,9 +59,10 @@ def _start_unless_run_id_in_use(launch: PreparedStart) -> RunningCluster:
     """Start the cluster.  If another run has the same id, raise an error that names that run."""
     run_id = launch.shape.run_id
     if _is_run_id_stored(run_id):
-        from cluster_reconciler.actors.runs.manager.id_conflicts import start_unless_id_taken
+        from cluster_reconciler.actors.runs.manager.id_conflicts import refusing_taken_id
 
-        return start_unless_id_taken(launch.begin, run_id, launch.providers, store=None)
+        with refusing_taken_id(run_id, launch.providers, store=None):
+            return launch.begin()
     try:
         return launch.begin()
     except RunLocked as locked:

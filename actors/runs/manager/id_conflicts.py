@@ -1,7 +1,8 @@
 """Keeps a cluster from taking the machines of another run that has the same run id."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -19,14 +20,14 @@ from cluster_reconciler.messages import RunId
 OWN_ID = "give this cluster a `run_id` or a name of its own"
 
 
-def start_unless_id_taken[Started](
-    start: Callable[[], Started],
+@contextmanager
+def refusing_taken_id(
     run_id: RunId,
     providers: Sequence[Provider],
     store: Path | None,
     own_folder: RunFolder | None = None,
-) -> Started:
-    """Start a cluster by calling `start`, unless it would conflict with another run.
+) -> Iterator[None]:
+    """Let the block start a cluster, unless that cluster would conflict with another run.
 
     Raise RunLocked if a saved run has the same `run_id` and still has machines at these providers.
     Runs at different providers may share an id, because they cannot see each other's machines.
@@ -38,7 +39,7 @@ def start_unless_id_taken[Started](
         if own_folder is None:
             _refuse_if_id_in_use(run_id, providers)
         try:
-            return start()
+            yield
         except RunLocked as locked:
             raise_with_lock_holder(locked, run_id, own_folder)
             raise

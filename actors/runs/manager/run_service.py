@@ -1,4 +1,4 @@
-"""Starts and shuts down a cluster together with its run folder, state file and control socket."""
+"""Connects a cluster to its run folder, state file and control socket, until it has shut down."""
 
 import sys
 import threading
@@ -116,16 +116,21 @@ class RunSettings(Struct, frozen=True, kw_only=True):
         return self.pass_of is not None and not self.is_detached
 
 
-Start = Callable[[LoadedShape, RunFolder | None], RunningCluster]
-"""A function that starts the cluster for a shape file, saving its state in the given run folder
-unless that is None.
-"""
+class StartPlan(Struct, frozen=True, kw_only=True):
+    """What this process must start, now that the previous run has been dealt with."""
+
+    file: LoadedShape
+    """What the run's shape file says."""
+    to_run: LoadedShape
+    """That shape, with earlier results and the changes of subcommands such as `scale`."""
+    folder: RunFolder | None
+    """The run's folder, which stays locked until `RunService.end`.  None if it cannot be stored."""
 
 
 class RunService:
     """Connects a cluster to its run folder, control socket and notifications.
 
-    It is not thread-safe.  Until a start method is called, the other methods do nothing.
+    It is not thread-safe.  Until a cluster is attached, most methods do nothing.
     """
 
     def __init__(
@@ -207,8 +212,8 @@ class RunService:
         """
         return self.phase.now is ServicePhase.SEALED
 
-    def start_draining(self, start_cluster: Start) -> ShapeFileApplier:
-        """Start a cluster with no desired nodes, which only removes the run's machines."""
+    def plan_drain(self) -> StartPlan:
+        """Plan a cluster with no desired nodes, which only removes the run's machines."""
         run = self.locked_run
         run.update_paths_if_project_moved(self.print_and_record)
         file = run.config_for_cleanup()
@@ -217,26 +222,28 @@ class RunService:
         run.rebuild_lost_state_file()
         self.print_and_record("a new reconciler carries out `down`")
         self._down()
-        return self.start(file, file, start_cluster)
+        return StartPlan(file=file, to_run=file, folder=run.folder)
 
-    def start(
-        self, file: LoadedShape, start: LoadedShape, start_cluster: Start
-    ) -> ShapeFileApplier:
-        """Start the run's cluster by calling `start_cluster`.  The run must already be locked.
+    def listen(self) -> None:
+        """Open the control socket of a stored run, so that it answers while the cluster starts.
 
-        `file` is what the run's shape file says, and `start` is what to run.
+        A reconciler that runs as a Slurm job opens none.  Serving subcommands would make that job
+        occupy its CPU for longer.
         """
+        if self._handler is not None and not self.settings.is_slurm_job:
+            self._handler.listen(self.print_and_record)
+
+    def attach(self, cluster: RunningCluster, plan: StartPlan) -> ShapeFileApplier:
+        """Take charge of the cluster that was started for `plan`."""
+        if plan.folder is None:
+            return self.attach_unstored(cluster, plan.file)
         settings = self.settings
         run = self.locked_run
         handler = self._handler
         assert handler is not None, "the run must be locked first"
-        # Open the control socket, unless this reconciler runs as a Slurm job.  Serving subcommands
-        # would make that job occupy its CPU for longer.
-        if not settings.is_slurm_job:
-            handler.listen(self.print_and_record)
-        cluster = start_cluster(start, run.folder)
+        start = plan.to_run
         self.desired = desired = ShapeFileApplier(
-            cluster, self.phase, file, start, run.folder, settings.unattended
+            cluster, self.phase, plan.file, start, run.folder, settings.unattended
         )
         providers = cluster.internals.providers
         is_asked = start.finishes_jobs and not desired.finishes_by_default
@@ -279,19 +286,19 @@ class RunService:
                 )
                 handler.note(f"{leftover.identity.node} had ended: {why}")
 
-    def start_unstored(self, cluster: RunningCluster, loaded: LoadedShape) -> ShapeFileApplier:
-        """Start managing a cluster that is already running and has no run folder on disk.
-
-        Call this method instead of `start`.
-        """
+    def attach_unstored(self, cluster: RunningCluster, loaded: LoadedShape) -> ShapeFileApplier:
+        """Take charge of a started cluster that has no run folder on disk."""
         self.desired = ShapeFileApplier(cluster, self.phase, loaded)
         return self.desired
 
-    def adopt_run(self, run: StoredRun) -> ControlHandler:
-        """Take charge of a locked run folder, and return the handler for its subcommands.
+    def attach_without_file(self, cluster: RunningCluster) -> ShapeFileApplier:
+        """Take charge of a started cluster whose shape comes from a program, not from a file."""
+        no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
+        self.desired = ShapeFileApplier(cluster, self.phase, no_file)
+        return self.desired
 
-        `end` releases the lock.
-        """
+    def adopt_run(self, run: StoredRun) -> None:
+        """Take charge of a locked run folder.  `end` releases the lock."""
         settings = self.settings
         self._run = run
         self._handler = ControlHandler(
@@ -304,7 +311,6 @@ class RunService:
             is_detached=settings.is_detached,
             options=settings.lasting_options,
         )
-        return self._handler
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
         """Return the price quote for starting the run, or None if the run rents nothing.
@@ -340,12 +346,6 @@ class RunService:
                 self._readers.add(provider.kind)
                 if can.reads_ended_machines:
                     self._late_readers.add(provider.kind)
-
-    def start_without_file(self, cluster: RunningCluster) -> ShapeFileApplier:
-        """Start managing a cluster whose shape comes from a program, not from a file."""
-        no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
-        self.desired = ShapeFileApplier(cluster, self.phase, no_file)
-        return self.desired
 
     def hint(self, verb: str, *words: str) -> str:
         """Return a command line to suggest to the user: the subcommand `verb` with the arguments

@@ -1,27 +1,24 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
 import os
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, closing
-from datetime import timedelta
-from functools import partial
-from pathlib import Path
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+
+from msgspec import Struct
 
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.runs.manager.id_conflicts import start_unless_id_taken
+from cluster_reconciler.actors.runs.manager.id_conflicts import refusing_taken_id
 from cluster_reconciler.actors.runs.shape_files.inherited_variables import inherited_digests
 from cluster_reconciler.actors.runs.shape_files.shape_file import LoadedShape
-from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, ClusterSettings
+from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
-from cluster_reconciler.actors.runtime.launch import PreparedStart, prepare_start
+from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmListener
-from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.state_dir import replaceable_state_dir_warning
 from cluster_reconciler.executors.support.log import logger
-from cluster_reconciler.messages import ClusterShape
 
 
 def state_store_for_run(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
@@ -47,25 +44,6 @@ def state_store_for_run(loaded: LoadedShape, folder: RunFolder | None) -> RunSto
     )
 
 
-def start_standalone_cluster(
-    shape: ClusterShape,
-    *,
-    providers: Sequence[Provider],
-    retry: RetryPolicy,
-    swarm: SwarmListener,
-    standby: Collection[str],
-    trace: Path | None,
-    drain_timeout: timedelta,
-    store: RunStore | None,
-) -> RunningCluster:
-    """Start a cluster for `up`, whose reconciler is not embedded in a user's program."""
-    # It needs no gate, because the start and `apply` judge the hazards of a shape file.
-    settings = ClusterSettings(retry, trace, drain_timeout, frozenset(standby))
-    return start_prepared_cluster(
-        prepare_start(RunningCluster, shape, providers, swarm, settings), store
-    )
-
-
 def start_prepared_cluster(launch: PreparedStart, store: RunStore | None) -> RunningCluster:
     """Start the prepared cluster, unless another run already uses its run id.
 
@@ -74,9 +52,8 @@ def start_prepared_cluster(launch: PreparedStart, store: RunStore | None) -> Run
     if advice := replaceable_state_dir_warning():
         logger.warning("{}", advice)
     path = store.path if store else None
-    return start_unless_id_taken(
-        partial(launch.begin, store), launch.shape.run_id, launch.providers, path
-    )
+    with refusing_taken_id(launch.shape.run_id, launch.providers, path):
+        return launch.begin(store)
 
 
 def never_used_providers(loaded: LoadedShape, folder: RunFolder | None) -> Collection[str]:
@@ -105,45 +82,43 @@ def open_providers(
     return providers
 
 
-def start_cluster[Started](
-    loaded: LoadedShape,
-    start: Callable[..., Started],
-    check: Callable[[Sequence[Provider]], None] = lambda _: None,
-    folder: RunFolder | None = None,
-) -> Started:
-    """Create the shape file's providers and the listener for node heartbeats, and start the
-    cluster.
+class ClusterParts(Struct, frozen=True):
+    """The open providers of a shape file, from which its cluster can be started."""
 
-    `start` takes the arguments of `Cluster.start`.  `check` is called with the providers
-    beforehand, and may raise to cancel the start.  Raises ProviderError, SwarmListenError, and
-    whatever `start` raises.
+    loaded: LoadedShape
+    providers: Sequence[Provider]
+    standby: Collection[str]
+    """The providers that only stand by for an `apply`, and so cannot fail the start."""
+    opened: ExitStack
+    """What must be closed if the start fails."""
 
-    A provider that the run in `folder` has never used only stands by for an `apply`, and cannot
-    fail the start.
-    """
-    swarm = loaded.swarm
-    unused = never_used_providers(loaded, folder)
-    # Close the providers and the listener if the start fails.
-    with ExitStack() as opened:
-        providers = open_providers(loaded, unused, opened)
-        check(providers)
+    def open_listener(self) -> SwarmListener:
+        """Open the listener for node heartbeats.  Raises SwarmListenError."""
+        swarm = self.loaded.swarm
         # Allow listening on a non-loopback address.  Validation has already warned the user about
         # it.
         listener = SwarmListener(
             swarm.listen, swarm.heartbeat, swarm.grace, allow_remote=True, advertise=swarm.advertise
         )
-        opened.callback(listener.close, CLOSE_TIMEOUT)
+        self.opened.callback(listener.close, CLOSE_TIMEOUT)
+        return listener
+
+
+@contextmanager
+def open_cluster_parts(
+    loaded: LoadedShape, folder: RunFolder | None = None
+) -> Iterator[ClusterParts]:
+    """Create the shape file's providers for a block that starts its cluster.  Raises ProviderError.
+
+    If the block fails, the providers and the listener are closed.  Otherwise the cluster owns them.
+    """
+    standby = never_used_providers(loaded, folder)
+    with ExitStack() as opened:
+        providers = open_providers(loaded, standby, opened)
         try:
-            cluster = start(
-                loaded.shape,
-                providers=providers,
-                retry=loaded.retry,
-                swarm=listener,
-                standby=unused,
-            )
+            yield ClusterParts(loaded, providers, standby, opened)
         except RunLocked as locked:
             if not loaded.name:
                 raise
             raise RunLocked(f"run {loaded.name} cannot start: {locked}") from locked
         opened.pop_all()
-    return cluster

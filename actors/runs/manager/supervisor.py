@@ -1,19 +1,19 @@
-"""Manages one run from start to end.  Terminals, signals and exit codes are left to the caller.
+"""Watches one run, and ends it.  Terminals, signals and exit codes are left to the caller.
 
-The thread that calls `run` makes all decisions.  Other threads wait for events, and queue work for
-that thread in `_tasks`.  A task that returns a `RunEnd` ends the run.
+The thread that calls `watch` makes all decisions.  Other threads wait for events, and queue work
+for that thread in `_tasks`.  A task that returns a `RunEnd` ends the run.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -24,7 +24,7 @@ from cluster_reconciler.actors.runs.control.api.costs import (
     with_spend_end_time,
 )
 from cluster_reconciler.actors.runs.control.api.jobs import NOTHING_TO_RUN, machines_kept_for_reuse
-from cluster_reconciler.actors.runs.control.api.reports import Quote, RunStatus
+from cluster_reconciler.actors.runs.control.api.reports import RunStatus
 from cluster_reconciler.actors.runs.control.client.repeated_failures import RepeatedFailureCounter
 from cluster_reconciler.actors.runs.control.client.waiting import default_startup_timeout
 from cluster_reconciler.actors.runs.control.errors import BudgetUsedUp, ControlError
@@ -36,12 +36,7 @@ from cluster_reconciler.actors.runs.manager.ending import RunEnding
 from cluster_reconciler.actors.runs.manager.phase import ServicePhase
 from cluster_reconciler.actors.runs.manager.report import RunListener, RunReporter, UpReport
 from cluster_reconciler.actors.runs.manager.run_results import has_jobs, has_nothing_to_run
-from cluster_reconciler.actors.runs.manager.run_service import RunService, RunSettings, Start
-from cluster_reconciler.actors.runs.manager.start_cluster import (
-    start_cluster,
-    start_standalone_cluster,
-    state_store_for_run,
-)
+from cluster_reconciler.actors.runs.manager.run_service import RunService, RunSettings, StartPlan
 from cluster_reconciler.actors.runs.manager.startup import TimeLimit
 from cluster_reconciler.actors.runs.manager.status_view import describe_node_counts
 from cluster_reconciler.actors.runs.manager.verdicts import with_staleness
@@ -53,8 +48,6 @@ from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds import kind_of
-from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.support.background import NO_LIMIT, no_thread_text
 from cluster_reconciler.executors.support.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.support.log import logger
@@ -114,60 +107,28 @@ class Departure(Enum):
         return not (self is Departure.TERMINATED and by_default and is_local)
 
 
-class RunCallbacks(Protocol):
-    """The callbacks that `Supervisor.run` makes at each stage of a run, on the calling thread."""
-
-    def before_start(self, folder: RunFolder | None) -> None:
-        """Prepare for the run's start.  This is called after the run is locked and before anything
-        is rented, and an exception cancels the start.
-        """
-
-    def confirm_quote(self, quote: Quote, is_over: Callable[[], bool]) -> None:
-        """Ask the user to accept the quoted price, and stop waiting if `is_over()` becomes true.
-
-        Raise RequestRefused to decline.
-        """
-
-    def after_start(self, desired: ShapeFileApplier) -> None:
-        """Tell the caller that the cluster has started, and now accepts commands from other
-        processes.
-        """
-
-    def after_stop(self) -> None:
-        """Clean up after the cluster has stopped, while the run is still locked."""
-
-
-OpenRun = Callable[[RunService, LoadedShape | None, Start], ShapeFileApplier | RunStatus]
-"""A function that deals with the last run, and then has the service start the cluster.  It may
-return the last run's results instead.  It gets no shape file if `RunSettings.finish` is set.
-"""
-
-
-class _StartInterrupted(Exception):
-    """Raised when a signal, such as Ctrl-C, arrives while the user is being asked to accept the
-    price.
-    """
-
-
 class Supervisor:
-    """Starts a run, watches it, and ends it.
+    """Watches a run, and ends it.
 
-    Call either `run` or `start_embedded_run`, once.  Any thread or signal handler may call `stop`,
-    `interrupt` and the read-only methods.
+    A program starts its cluster within `embedded_run`.  For a reconciler in a process of its own,
+    `start/own_process.py` calls the methods in order.  Any thread or signal handler may call
+    `stop`, `interrupt` and the read-only methods.
     """
 
     def __init__(self, settings: RunSettings, listener: RunListener) -> None:
         self._settings, self._listener = settings, listener
         self.reporter = RunReporter(settings.file, listener)
         self.results: RunStatus | None = None
-        """The final status, set by `run`.  None if the run has no jobs, outputs or costs."""
+        """The ended run's final status.  None if the run has no jobs, outputs or costs."""
         self.service = RunService(settings, listener.warn, self._request_shutdown)
         self._phase = self.service.phase
         self._tasks: SimpleQueue[Callable[[], RunEnd | None]] = SimpleQueue()
         self._threads = ThreadPoolExecutor(max_workers=2)
         """The threads for the drain's optional reports, which return when the cluster closes."""
         self._served: Future[None] = Future()
-        """A future that completes when `start_embedded_run` returns the cluster to the program."""
+        """A future that completes when `embedded_run` has handed the cluster to the program."""
+        self._subscription: Iterable[ClusterEvent] = ()
+        """The cluster's events since `attach`."""
         self._events: Future[None] | None = None
         self._watcher: FileWatcher | None = None
         self._converging: Future[ClusterStatus] | None = None
@@ -208,15 +169,16 @@ class Supervisor:
 
     # -- in a program, which decides itself when the run ends -------------------------------------
 
-    def start_embedded_run[Started](self, start: Callable[[RunService], Started]) -> Started:
-        """Start a run inside the user's Python program, and return the result of `start`.
+    @contextmanager
+    def embedded_run(self) -> Iterator[RunService]:
+        """Supervise a run that the block starts inside the user's Python program.
 
-        `start` must create the cluster, and attach it to the `RunService` that it is given.
+        The block must start the cluster, and attach it to the `RunService` that it is given.
 
         The run ends when the program closes the cluster, or when the user runs `down`.
         """
         try:
-            started = start(self.service)
+            yield self.service
         except BaseException:
             self.service.end(None, None)
             raise
@@ -231,7 +193,6 @@ class Supervisor:
             cluster.close(drain=False)
             raise
         self._served.set_result(None)
-        return started
 
     def _request_shutdown(self) -> None:
         """Ask the run to shut down, as for the `down` subcommand, without waiting for that."""
@@ -268,22 +229,80 @@ class Supervisor:
 
     # -- in a process of its own ------------------------------------------------------------------
 
-    def run(self, caller: RunCallbacks, open_run: OpenRun) -> RunEnd:
-        """Start the run, supervise it, and shut it down.  Block until then, and return how it
-        ended.
+    def load_shape(self) -> LoadedShape | RunEnd | None:
+        """Return the shape file to start from, or a `RunEnd` if the run ends at once.
 
-        The run's folder may still be locked on return, so the caller must call `self.release()`
-        afterwards.
+        Return None for a reconciler that only removes the machines of `RunSettings.finish`.
         """
-        try:
-            ending = self._start_run(caller, open_run) or self._run_main_loop()
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - the cluster must still be closed
-            ending = self._report_and_classify_error(error)
-            if ending is RunEnd.FAILED and self.reporter.signal is None:
-                self.note_departure(Departure.FAILED)
-        if self.service.desired is not None:
-            ending = self._close_cluster(ending)
-        caller.after_stop()
+        settings = self._settings
+        if settings.watch:
+            record_warning = self.service.record_warning_event
+            self._watcher = FileWatcher(settings.file, self._listener, record_warning)
+        if settings.pass_of is not None:
+            passes = self._pass_scheduler_for(RunFolder(settings.pass_of))
+            inherited = passes.load_inherited_settings()
+            return RunEnd.COMPLETED if passes.defer_to_lock_holder() else inherited
+        if settings.finish is not None:
+            return None
+        loaded = self._loaded = self._load_shape_file()
+        if loaded is None:
+            return RunEnd.REFUSED
+        if settings.once and settings.timeout is None:
+            self._limit = TimeLimit(default_startup_timeout(loaded.shape), is_default=True)
+        return loaded
+
+    def is_start_abandoned(self) -> bool:
+        """Return whether the start should stop waiting, because of a signal or a shutdown."""
+        return self.reporter.signal is not None or self.service.is_ending
+
+    def schedule_passes(self, plan: StartPlan) -> None:
+        """Begin to queue the reconciler's Slurm jobs, if the planned run uses them."""
+        folder = plan.folder
+        if folder and (plan.to_run.has_passes or folder.has_passes()):
+            passes = self._pass_scheduler_for(folder)
+            if not self.service.is_ending:
+                run = self.service.locked_run
+                passes.start_scheduling(run, plan.to_run, self.is_start_abandoned)
+
+    def attach(self, cluster: RunningCluster, plan: StartPlan) -> ShapeFileApplier:
+        """Take charge of the cluster that was started for `plan`, and let subcommands reach it."""
+        if self._passes is not None:
+            cluster.internals.copies.are_wanted = self._passes.should_copy_checkpoints
+        desired = self.service.attach(cluster, plan)
+        # Subscribe to the cluster's events at once, because only the latest ones are buffered.  A
+        # resumed run could overflow that buffer, since it emits an event for each reused result.
+        self._subscription = cluster.internals.subscriptions.subscribe_batched()
+        self.service.begin(desired)
+        return desired
+
+    def watch(self) -> RunEnd:
+        """Supervise the attached cluster until the reconciler must stop, and return why."""
+        # Add the leftover machines to the report without printing them, since they are already
+        # logged.
+        self.reporter.update_report(
+            leftovers=tuple(map(errors.describe_leftover, self._cluster.leftovers))
+        )
+        dispatch = partial(self._dispatch_events, self._subscription)
+        self._events = self._run_in_background(_EVENTS, dispatch)
+        self._start_convergence_wait()
+        if self._desired.ending.ended_services:
+            self._tasks.put(partial(self._end_if_finished, is_news=False))
+        if self._watcher is not None:
+            self._run_in_background("`--watch`", partial(self._watch_file, self._watcher))
+        return self._run_main_loop()
+
+    def handle_error(self, error: BaseException) -> RunEnd:
+        """Report an error that has ended the start or `watch`, and return how the run ends."""
+        ending = self._report_and_classify_error(error)
+        if ending is RunEnd.FAILED and self.reporter.signal is None:
+            self.note_departure(Departure.FAILED)
+        return ending
+
+    def end_run(self) -> None:
+        """Send the last notifications, and cancel needless Slurm passes, once no cluster runs.
+
+        If there are `results` to show, the run's folder stays locked until `release` is called.
+        """
         left = self.leftover_machines()
         cause = self.reporter.report.error
         self.service.send_final_notifications(left, cause)
@@ -295,7 +314,6 @@ class Supervisor:
             self.service.end(left, cause)
         else:
             self.release = partial(self.service.end, left, cause)
-        return ending
 
     def stop(self, ending: RunEnd) -> None:
         """Ask the run to end, with `ending` as the reason.  If it is already ending, the first
@@ -409,8 +427,6 @@ class Supervisor:
 
     def _report_and_classify_error(self, error: BaseException) -> RunEnd:
         """Return the `RunEnd` that this exception implies, and report it if it is a failure."""
-        if isinstance(error, _StartInterrupted):
-            return RunEnd.INTERRUPTED
         if isinstance(error, errors.BudgetSpent):
             return RunEnd.COMPLETED
         if isinstance(error, errors.NotConverged):
@@ -428,47 +444,7 @@ class Supervisor:
         is_clean = self.service.desired is None and type(error) is not ControlError
         return RunEnd.REFUSED if is_clean else RunEnd.FAILED
 
-    # -- the start --------------------------------------------------------------------------------
-
-    def _start_run(self, caller: RunCallbacks, open_run: OpenRun) -> RunEnd | None:
-        """Load the shape file and start the cluster.  Return a `RunEnd` if the run ends at once."""
-        settings = self._settings
-        service = self.service
-        loaded = None
-        if settings.watch:
-            self._watcher = FileWatcher(settings.file, self._listener, service.record_warning_event)
-        if settings.pass_of is not None:
-            passes = self._pass_scheduler_for(RunFolder(settings.pass_of))
-            loaded = passes.load_inherited_settings()
-            if passes.defer_to_lock_holder():
-                return RunEnd.COMPLETED
-        elif settings.finish is None:
-            loaded = self._loaded = self._load_shape_file()
-            if loaded is None:
-                return RunEnd.REFUSED
-            if settings.once and settings.timeout is None:
-                self._limit = TimeLimit(default_startup_timeout(loaded.shape), is_default=True)
-        outcome = open_run(service, loaded, partial(self._start_cluster, caller))
-        if isinstance(outcome, RunStatus):
-            self.results = outcome
-            return RunEnd.COMPLETED
-        # Subscribe to the cluster's events at once, because only the latest ones are buffered.  A
-        # resumed run could overflow that buffer, since it emits an event for each reused result.
-        events = self._cluster.internals.subscriptions.subscribe_batched()
-        service.begin(self._desired)
-        caller.after_start(self._desired)
-        # Add the leftover machines to the report without printing them, since they are already
-        # logged.
-        self.reporter.update_report(
-            leftovers=tuple(map(errors.describe_leftover, self._cluster.leftovers))
-        )
-        self._events = self._run_in_background(_EVENTS, partial(self._dispatch_events, events))
-        self._start_convergence_wait()
-        if self._desired.ending.ended_services:
-            self._tasks.put(partial(self._end_if_finished, is_news=False))
-        if self._watcher is not None:
-            self._run_in_background("`--watch`", partial(self._watch_file, self._watcher))
-        return None
+    # -- helpers of the start ---------------------------------------------------------------------
 
     def _watch_file(self, watcher: FileWatcher) -> None:
         applied = partial(self._tasks.put, self._start_convergence_wait)
@@ -500,47 +476,6 @@ class Supervisor:
                 run_id=loaded.shape.run_id, generation=loaded.shape.generation
             )
         return loaded
-
-    def _start_cluster(
-        self, caller: RunCallbacks, loaded: LoadedShape, folder: RunFolder | None
-    ) -> RunningCluster:
-        """Create the providers, have `caller` confirm any price, and start the cluster."""
-
-        def is_over() -> bool:
-            """Return whether the start should be abandoned, because of a signal or a shutdown."""
-            return self.reporter.signal is not None or self.service.is_ending
-
-        def confirm_price(providers: Sequence[Provider]) -> None:
-            """Ask `caller` to accept the price quote, if the run rents machines.
-
-            This first asks the providers to recover any output printed while no reconciler ran.
-            """
-            self.service.recover_unread_output(providers)
-            if (quote := self.service.quote(loaded, providers)) is None:
-                return
-            self.reporter.update_report(quote=quote)
-            try:
-                caller.confirm_quote(quote, is_over)
-            finally:
-                if self.reporter.signal is not None:
-                    raise _StartInterrupted
-
-        OPEN_FILES.raise_limit()
-        caller.before_start(folder)
-        if folder and (loaded.has_passes or folder.has_passes()):
-            passes = self._pass_scheduler_for(folder)
-            if not self.service.is_ending:
-                passes.start_scheduling(self.service.locked_run, loaded, is_over)
-        start = partial(
-            start_standalone_cluster,
-            trace=self._settings.trace,
-            drain_timeout=self._settings.drain_timeout,
-            store=state_store_for_run(loaded, folder),
-        )
-        cluster = start_cluster(loaded, start, confirm_price, folder)
-        if self._passes is not None:
-            cluster.internals.copies.are_wanted = self._passes.should_copy_checkpoints
-        return cluster
 
     # -- the loop ---------------------------------------------------------------------------------
 
@@ -789,12 +724,14 @@ class Supervisor:
 
     # -- the end ----------------------------------------------------------------------------------
 
-    def _close_cluster(self, ending: RunEnd) -> RunEnd:
+    def close_cluster(self, ending: RunEnd) -> RunEnd:
         """Close the cluster, first removing its nodes unless they are meant to keep running.
 
-        Return how the run ended.
+        Return how the run ended.  If no cluster was attached, that is `ending`.
         """
         service, reporter = self.service, self.reporter
+        if service.desired is None:
+            return ending
         if self._watcher is not None:
             self._watcher.ended.set()
         may_leave = self._may_leave_nodes_running and not service.is_ending

@@ -1,24 +1,20 @@
-"""Implements `Cluster.from_file`, `serve=` and `resume=` with the parts of `up`, inside the user's
-program.
-"""
+"""Implements `store=`, `serve=` and `resume=` with the parts of `up`, inside the user's program."""
 
 import os
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
-from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, ClassVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.results.logs.journal import Journal
 from cluster_reconciler.actors.results.logs.scalars_follower import ScalarsFollower
-from cluster_reconciler.actors.runs.control.api.reports import RunStatus
 from cluster_reconciler.actors.runs.control.api.wording import python_args_by_resume_mode
 from cluster_reconciler.actors.runs.control.client.selection import (
     current_directory,
@@ -26,43 +22,31 @@ from cluster_reconciler.actors.runs.control.client.selection import (
 )
 from cluster_reconciler.actors.runs.control.errors import ControlError, RunKept
 from cluster_reconciler.actors.runs.control.run_dir.archiving import archive_run_folder
-from cluster_reconciler.actors.runs.control.run_dir.controlled import controller_conflict_error
 from cluster_reconciler.actors.runs.control.run_dir.folder import (
     RunFolder,
     folders_with_id,
     runs_dir,
 )
-from cluster_reconciler.actors.runs.control.run_dir.projects import canonical_path
-from cluster_reconciler.actors.runs.manager.chosen_provider import provider_option_of_active_run
-from cluster_reconciler.actors.runs.manager.id_conflicts import OWN_ID, start_unless_id_taken
+from cluster_reconciler.actors.runs.manager.id_conflicts import OWN_ID, refusing_taken_id
 from cluster_reconciler.actors.runs.manager.own_files import (
     OwnRunFiles,
     PrivateLogFolder,
     output_event,
 )
-from cluster_reconciler.actors.runs.manager.run_identity import run_folder_of_file
-from cluster_reconciler.actors.runs.manager.start_cluster import (
-    start_cluster,
-    start_prepared_cluster,
-    state_store_for_run,
-)
+from cluster_reconciler.actors.runs.manager.start_cluster import start_prepared_cluster
 from cluster_reconciler.actors.runs.manager.stored_run import StoredRun
 from cluster_reconciler.actors.runs.resume.progress import ProgramShape
 from cluster_reconciler.actors.runs.resume.state_file import read_stored_state
-from cluster_reconciler.actors.runs.shape_files.checks.controller import ONLY_BY_UP
-from cluster_reconciler.actors.runs.shape_files.faults import Hazard
 from cluster_reconciler.actors.runs.shape_files.shape_file import (
     LoadedShape,
-    load_for_python_api,
     run_id_from_name,
 )
 from cluster_reconciler.actors.runs.start import program_run
 from cluster_reconciler.actors.runs.start.finishing import DefaultFinishing
 from cluster_reconciler.actors.runs.start.last_run import StartRequest
-from cluster_reconciler.actors.runs.start.loop import follow_start_rules
 from cluster_reconciler.actors.runs.start.program_notes import read_program_settings
-from cluster_reconciler.actors.runs.start.table import StartMethod, StartStep
-from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
+from cluster_reconciler.actors.runs.start.table import StartMethod
+from cluster_reconciler.actors.runtime.arguments import checked_store
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import DrainIncomplete, RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.launch import PreparedStart
@@ -87,157 +71,34 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.runs.manager.run_service import RunService
 
 
-@dataclass(frozen=True)
-class _FromFileHook:
-    """A callback that `Cluster.from_file` passes to `Cluster.start`, to customize the startup.
+class ListedFileRun(Struct, frozen=True):
+    """The run of a shape file that `ps` lists.  Its start is planned, and its folder is locked."""
 
-    It is passed as the `serve` argument.
-    """
-
-    begin: Callable[[PreparedStart, RunStore | None, Mode], OwnRunFiles]
-    is_listed: bool = False
-    """Whether `ps` lists the run."""
+    is_listed: ClassVar[bool] = True
+    loaded: LoadedShape
+    folder: RunFolder
+    mode: Mode
 
 
-def start_from_file[C: RunningCluster](
-    start: Callable[..., C],
-    path: str | PathLike[str],
-    options: FileOptions,
-    *,
-    serve: object,
-    provider: str | None,
-) -> C:
-    """Start a cluster from a shape file, for `Cluster.from_file`.  `start` is `Cluster.start`."""
-    if unknown := sorted(options.keys() - FileOptions.__optional_keys__):
-        known = ", ".join(("serve", "provider", *sorted(FileOptions.__optional_keys__)))
-        raise TypeError(f"from_file has no argument {unknown[0]}; its options are {known}")
-    if not isinstance(serve, bool):
-        raise ValueError(
-            "serve: expected True or False; the run takes its name from the shape file"
-        )
-    start = partial(start, **options)
-    store = options.get("store")
-    has_store = store is not None
-    rerun = program_run.parse_rerun(options.get("rerun", ()))
-    mode = program_run.parse_mode(options.get("resume", False), rerun)
-    if serve and has_store:
-        raise ValueError(
-            "`store` cannot be combined with `serve` when using a shape file; omit `store`"
-        )
-    file = os.fsdecode(path)
-    store_path = "" if store is None else str(checked_store(store).path)
-    loaded = load_for_python_api(file, provider or provider_option_of_active_run(file), store_path)
-    if store is not None:
-        default_jobs = frozenset(loaded.default_kinds or ())
-        shape = _with_stored_services(loaded.shape, default_jobs, checked_store(store))
-        loaded = replace(loaded, shape=shape, groups=shape.groups)
-    if loaded.controller:
-        raise StartFailed(f"{loaded.file}: {ONLY_BY_UP}; use `up`, or remove `controller`")
-    if why := controller_conflict_error("", canonical_path(loaded.file), loaded.name):
-        raise RunLocked(why)
-    for warning in loaded.warnings:
-        if not isinstance(warning, Hazard):
-            logger.warning("{}", warning)
-    start = partial(start, allow=loaded.allow)
-    if serve or (mode.resumes and not has_store):
-        cluster = cast(
-            "C",
-            _start_under_supervisor(
-                partial(_start_file_with_cli_access, start, loaded), mode, rerun
-            ),
-        )
-    else:
-        cluster = _start_file_privately(start, loaded, mode, rerun, has_store=has_store)
-    # The program does not know the run id, which was derived from the shape file.  So fill in this
-    # id when the program later applies a new shape.
-    cluster.internals.keeps_run_id = True
-    return cluster
+class PrivateFileRun(Struct, frozen=True):
+    """The run of a shape file that no subcommand sees.  Its start is still to be planned."""
+
+    is_listed: ClassVar[bool] = False
+    loaded: LoadedShape
 
 
-def _start_file_with_cli_access(
-    start: Callable[..., RunningCluster], loaded: LoadedShape, service: "RunService"
-) -> RunningCluster:
-    """Start a shape file's cluster as a run that subcommands such as `status` can reach."""
-    from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process  # noqa: PLC0415 - slow import
-
-    def start_in_folder(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
-        """Start the cluster of the shape `file`, with its state file in the run's `folder`."""
-
-        def launch_cluster(launch: PreparedStart, store: RunStore | None, _: Mode) -> OwnRunFiles:
-            """Start the cluster, and return the object that reads its results and logs."""
-            cluster = start_prepared_cluster(launch, store)
-            files = OwnRunFiles(cluster, file, RunFolder(service.locked_run.folder.path))
-            files.mode = service.settings.mode
-            return files
-
-        stored = partial(
-            start,
-            store=state_store_for_run(file, folder),
-            serve=_FromFileHook(launch_cluster, is_listed=True),
-            resume=False,
-            rerun=(),
-        )
-        return start_cluster(file, stored, folder=folder)
-
-    desired = start_run_in_process(service, loaded, start_in_folder)
-    assert not isinstance(desired, RunStatus), "serving a shape file must start a cluster"
-    return desired.cluster
+type FileRun = ListedFileRun | PrivateFileRun
+"""What `Cluster.from_file` passes to `Cluster.start` as `serve`."""
 
 
-def _start_file_privately[C: RunningCluster](
-    start: Callable[..., C],
-    loaded: LoadedShape,
-    mode: Mode,
-    rerun: tuple[str, ...],
-    *,
-    has_store: bool,
-) -> C:
-    """Start a shape file's cluster without making it reachable by subcommands such as `status`."""
-    request = _build_start_request(StartMethod.UNSERVED_FILE, mode, loaded)
-    try:
-        # Refuse to start if this file already has an active run.  ProviderError means that there is
-        # no state directory, and therefore no such run.
-        with suppress(ProviderError):
-            follow_start_rules(
-                request,
-                partial(run_folder_of_file, loaded),
-                {StartStep.GO_ON_AS_PROGRAM: lambda _: True},
-            )
-    except RunKept as kept:
-        raise RunLocked(str(kept)) from None
-    # Without a state file, turn off `unattended`, so that the nodes stop with this program.  No
-    # later reconciler could take them over.
-    unstored = replace(loaded, unattended=None, finishes_jobs=False)
-    alone = loaded.with_finishing(None) if has_store else unstored
-
-    def launch_private_cluster(
-        launch: PreparedStart, store: RunStore | None, mode: Mode
-    ) -> OwnRunFiles:
-        """Start the cluster in a folder that subcommands such as `status` do not see."""
-        return _ProgramStart(launch, loaded, store, mode, rerun).start_privately()
-
-    start = partial(start, serve=_FromFileHook(launch_private_cluster))
-
-    def start_with_notifications(service: "RunService") -> C:
-        """Start the cluster, and let `service` send the notifications that `notify` asks for."""
-        cluster = start_cluster(alone, start)
-        service.start_unstored(cluster, loaded)
-        return cluster
-
-    return (
-        _start_under_supervisor(start_with_notifications)
-        if loaded.notify
-        else start_cluster(alone, start)
-    )
-
-
-def _build_start_request(
+def build_start_request(
     way: StartMethod,
     mode: Mode,
     loaded: LoadedShape,
     program: str = "",
     rerun: tuple[str, ...] = (),
 ) -> StartRequest:
+    """Return a program's request to start, whose messages name arguments instead of flags."""
     return StartRequest(
         way=way,
         mode=mode,
@@ -264,8 +125,13 @@ def start_embedded(
     words = program_run.parse_rerun(rerun)
     mode = program_run.parse_mode(resume, words)
     store = None if store is None else checked_store(store)
-    if isinstance(serve, _FromFileHook):
-        return serve.begin(launch, store, mode)
+    if isinstance(serve, ListedFileRun):
+        cluster = start_prepared_cluster(launch, store)
+        files = OwnRunFiles(cluster, serve.loaded, RunFolder(serve.folder.path))
+        files.mode = serve.mode
+        return files
+    if isinstance(serve, PrivateFileRun):
+        return _ProgramStart(launch, serve.loaded, store, mode, words).start_privately()
     name = serve if isinstance(serve, str) else ""
     if not (isinstance(serve, bool) or (name and name.isprintable())):
         raise ValueError(f"serve: expected True, False or a name for the run, found {serve!r}")
@@ -288,18 +154,14 @@ def start_embedded(
         takes_id = shape.run_id != DEFAULT_RUN
         # The user knows the run by the id in its shape.
         label = str(DEFAULT_RUN) if takes_id and not mode.resumes else ""
-    shape = _with_stored_services(shape, launch.default_jobs, store, is_served=bool(serve))
+    shape = with_stored_services(shape, launch.default_jobs, store, is_served=bool(serve))
     program = _ProgramStart(launch, _as_loaded_shape(shape, name, store), store, mode, words)
-    files = (
-        _start_under_supervisor(partial(program.start_with_cli_access, name, label))
-        if serve
-        else program.start_privately()
-    )
+    files = program.start_with_cli_access(name, label) if serve else program.start_privately()
     files.cluster.internals.keeps_run_id = takes_id
     return files
 
 
-def _with_stored_services(
+def with_stored_services(
     shape: ClusterShape,
     default_jobs: frozenset[str],
     store: RunStore | None,
@@ -410,17 +272,24 @@ class _ProgramStart:
         """Start the cluster in a private folder, hidden from subcommands such as `status`."""
         path = self._store.path if self._store else None
         private = PrivateLogFolder(path)
-
-        def start() -> OwnRunFiles:
-            """Create the hidden folder, end or take over any earlier run, and start the nodes."""
+        with refusing_taken_id(self._loaded.shape.run_id, self._providers, path):
             private.create_folder()
-            shape = self._prepare_shape(private.folder, private.archive_and_recreate)
+            shape = self._plan_shape(private.folder, private.archive_and_recreate)
             return self._start_in_folder(private.folder, shape, private)
 
-        return start_unless_id_taken(start, self._loaded.shape.run_id, self._providers, path)
-
-    def start_with_cli_access(self, name: str, label: str, service: "RunService") -> OwnRunFiles:
+    def start_with_cli_access(self, name: str, label: str) -> OwnRunFiles:
         """Start the cluster as a run that the subcommands can reach as `label`, or by its id."""
+        with supervised_run() as service:
+            run, shape = self._plan_listed_run(name, label)
+            service.adopt_run(run)
+            service.listen()
+            with refusing_taken_id(self._loaded.shape.run_id, self._providers, None, run.folder):
+                files = self._start_in_folder(run.folder, shape, run=run)
+            service.attach_without_file(files.cluster)
+        return files
+
+    def _plan_listed_run(self, name: str, label: str) -> tuple[StoredRun, ClusterShape]:
+        """Lock and record the run that `ps` lists, and return it with the shape to start."""
         run_id = self._loaded.shape.run_id
         path = self._store.path if self._store else None
         program = os.path.realpath(path) if path else str(current_directory())
@@ -456,7 +325,7 @@ class _ProgramStart:
                 with suppress(DrainIncomplete):
                     self._tear_down_previous_run(folder)
                     archive_last_run()
-            shape = self._prepare_shape(folder, archive_last_run, program)
+            shape = self._plan_shape(folder, archive_last_run, program)
         except BaseException:
             run.undo_failed_start()
             raise
@@ -468,18 +337,9 @@ class _ProgramStart:
             map(finishes_jobs_unattended, self._providers)
         )
         run.record_embedded_run(label, run_id, self._unattended, program, finishes_jobs=finishes)
-        service.adopt_run(run).listen(service.print_and_record)
-        files = start_unless_id_taken(
-            partial(self._start_in_folder, folder, shape, run=run),
-            run_id,
-            self._providers,
-            path,
-            folder,
-        )
-        service.start_without_file(files.cluster)
-        return files
+        return run, shape
 
-    def _prepare_shape(
+    def _plan_shape(
         self, folder: RunFolder, set_aside: Callable[[], None], program: str = ""
     ) -> ClusterShape:
         """Finish or take over the previous run, and return the shape with which to start."""
@@ -496,7 +356,7 @@ class _ProgramStart:
             if not (last and last.program == program and last.finishes_jobs) or folder.is_ending():
                 set_aside()
             return self._loaded.shape
-        request = _build_start_request(
+        request = build_start_request(
             StartMethod.PROGRAM, self._mode, self._loaded, program, self._rerun
         )
         tear_down = partial(self._tear_down_previous_run, folder)
@@ -602,13 +462,12 @@ def _is_moved_store(old: str, new: str) -> bool:
     return is_namesake and os.path.isfile(new) and not os.path.exists(old)
 
 
-def _start_under_supervisor[Started](
-    start: Callable[["RunService"], Started], mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()
-) -> Started:
-    """Start a run by calling `start`, hand it to a `Supervisor`, and return `start`'s result.
+@contextmanager
+def supervised_run(mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()) -> Iterator["RunService"]:
+    """Hand the run that the block starts to a `Supervisor`, which watches the run and ends it.
 
-    The supervisor watches the run and ends it.  `start` gets a `RunService`, which connects the
-    cluster to the run's folder, control socket and notifications.
+    The block must attach its cluster to the `RunService`, which connects the cluster to the run's
+    folder, control socket and notifications.
 
     A ControlError becomes RunLocked or StartFailed, which are the Python API's exceptions.
     """
@@ -623,6 +482,7 @@ def _start_under_supervisor[Started](
 
     settings = run_service.RunSettings(in_program=True, mode=mode, rerun=rerun)
     try:
-        return supervisor.Supervisor(settings, Listener()).start_embedded_run(start)
+        with supervisor.Supervisor(settings, Listener()).embedded_run() as service:
+            yield service
     except ControlError as error:
         raise (RunLocked if isinstance(error, RunKept) else StartFailed)(str(error)) from None

@@ -1,4 +1,4 @@
-"""Carries out the steps of `table.py` when this process becomes the run's reconciler."""
+"""Plans a start by the steps of `table.py`, when this process becomes the run's reconciler."""
 
 import os
 from pathlib import Path
@@ -13,9 +13,8 @@ from cluster_reconciler.actors.runs.control.api.wording import (
 from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runs.manager import run_identity
-from cluster_reconciler.actors.runs.manager.changes.desired_shape import ShapeFileApplier
 from cluster_reconciler.actors.runs.manager.run_results import has_jobs
-from cluster_reconciler.actors.runs.manager.run_service import RunService, RunSettings, Start
+from cluster_reconciler.actors.runs.manager.run_service import RunService, RunSettings, StartPlan
 from cluster_reconciler.actors.runs.manager.stored_run import StoredRun
 from cluster_reconciler.actors.runs.resume.progress import ResumeProgress, assess_progress
 from cluster_reconciler.actors.runs.resume.refusals import check_budget, read_resumable_history
@@ -30,15 +29,13 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def start_run_in_process(
-    service: RunService, loaded: LoadedShape | None, start_cluster: Start
-) -> ShapeFileApplier | RunStatus:
-    """Start a run in this process, after shutting down or taking over the previous run.
+def plan_start(service: RunService, loaded: LoadedShape | None) -> StartPlan | RunStatus:
+    """Shut down or take over the previous run, and return what this process must start.
 
-    If no job needs to run, return the previous run's results instead.
+    If no job needs to run, return the previous run's results instead.  Without `loaded`, plan to
+    remove the machines of the run that `RunSettings.finish` names.  Raises ControlError.
 
-    Without `loaded`, only remove the machines of the run that `RunSettings.finish` names.  Raises
-    ControlError, and whatever `start_cluster` raises.
+    Once the run's folder is locked, `service` holds the lock until its `end`, even after an error.
     """
     settings = service.settings
     if loaded is None:
@@ -47,7 +44,7 @@ def start_run_in_process(
             service.adopt_run(StoredRun(RunFolder(settings.finish), create=False))
         except OSError as error:
             raise _cannot_store_error(error) from None
-        return service.start_draining(start_cluster)
+        return service.plan_drain()
     if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
         raise RequestRefused(
             f"--failed: {settings.file} has no job to run again; a job is a group with restart = "
@@ -69,7 +66,7 @@ def start_run_in_process(
         ),
         is_once=settings.once,
     )
-    return _InProcessStart(service, request, start_cluster).run()
+    return _StartPlanner(service, request).plan()
 
 
 def _reconciler_start_method(settings: RunSettings) -> StartMethod:
@@ -87,14 +84,13 @@ def _cannot_store_error(error: Exception) -> RequestRefused:
     )
 
 
-class _InProcessStart:
-    """Starts a run with this process as its reconciler, following the rules in `table.py`."""
+class _StartPlanner:
+    """Plans a run with this process as its reconciler, following the rules in `table.py`."""
 
-    def __init__(self, service: RunService, request: StartRequest, start_cluster: Start) -> None:
+    def __init__(self, service: RunService, request: StartRequest) -> None:
         self._service = service
         self._settings = service.settings
         self._request = request
-        self._start_cluster = start_cluster
         self._folder = RunFolder(self._settings.pass_of) if self._settings.pass_of else None
         """The run's folder, as soon as it can no longer change."""
         self._file = request.loaded
@@ -102,18 +98,15 @@ class _InProcessStart:
         self._to_run = request.loaded
         """The run starts from this copy of the file, with the changes of commands like `scale`."""
 
-    def run(self) -> ShapeFileApplier | RunStatus:
-        """Start or take over the run, and return its desired shape.
-
-        If no job needs to run, return the previous run's results instead.
-        """
-        actions: Actions[ShapeFileApplier | RunStatus] = {
+    def plan(self) -> StartPlan | RunStatus:
+        """Return what to start, or the previous run's results if no job needs to run."""
+        actions: Actions[StartPlan | RunStatus] = {
             **ENDINGS,
             StartStep.LOCK: self._lock_run_folder,
-            StartStep.DRAIN: lambda _: self._service.start_draining(self._start_cluster),
+            StartStep.DRAIN: lambda _: self._service.plan_drain(),
             StartStep.RECORD: self._save_run_settings,
-            StartStep.TAKE_OVER: lambda _: self._start_with_earlier_results(None),
-            StartStep.BEGIN: self._begin_new_run,
+            StartStep.TAKE_OVER: lambda _: self._plan_with_earlier_results(None),
+            StartStep.BEGIN: self._plan_new_run,
         }
         return follow_start_rules(self._request, self._find_folder, actions)
 
@@ -126,23 +119,23 @@ class _InProcessStart:
             # failing, because the start can still reuse earlier results from the job records.
             return RunFolder(Path(os.devnull, "run"))
 
-    def _lock_run_folder(self, last: LastRun) -> ShapeFileApplier | None:
+    def _lock_run_folder(self, last: LastRun) -> StartPlan | None:
         """Lock the run's folder for this reconciler, and return None.
 
-        If the folder is unusable, try to start the run without saved state, and return its shape.
+        If the folder is unusable, return the plan for a run without saved state.
         """
         must_exist = self._settings.only_takes_over or self._request.way is StartMethod.SLURM
         try:
             folder = self._folder or run_identity.run_folder_of_file(last.loaded)
             run = StoredRun(folder, create=not must_exist)
         except (OSError, ProviderError) as error:
-            return self._start_without_run_folder(error)
+            return self._plan_without_run_folder(error)
         self._service.adopt_run(run)
         self._folder = run.folder
         return None
 
-    def _start_without_run_folder(self, error: Exception) -> ShapeFileApplier:
-        """Start a run whose folder cannot be created.  Only a new foreground run may do that."""
+    def _plan_without_run_folder(self, error: Exception) -> StartPlan:
+        """Plan a run whose folder cannot be created.  Only a new foreground run may do that."""
         request = self._request
         if request.way is not StartMethod.FOREGROUND or request.mode.resumes:
             raise _cannot_store_error(error) from None
@@ -153,7 +146,7 @@ class _InProcessStart:
         # Turn off `unattended`, so that the nodes stop with this process.  Without a state file, no
         # later reconciler could take them over.
         alone = replace(request.loaded, unattended=None, finishes_jobs=False)
-        return self._service.start_unstored(self._start_cluster(alone, None), request.loaded)
+        return StartPlan(file=request.loaded, to_run=alone, folder=None)
 
     def _save_run_settings(self, last: LastRun) -> None:
         """Prepare the run's folder for this start, and write the settings to `run.json`."""
@@ -177,12 +170,12 @@ class _InProcessStart:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
 
-    def _begin_new_run(self, last: LastRun) -> ShapeFileApplier:
-        """Start a new run, with the earlier results if it resumes, and return its desired shape."""
+    def _plan_new_run(self, last: LastRun) -> StartPlan:
+        """Plan a new run, with the earlier results if it resumes."""
         request = self._request
         self._service.is_new_run = True
         self._service.repeats = last.repeated_budget_warning
-        return self._start_with_earlier_results(
+        return self._plan_with_earlier_results(
             self._assess_progress(last) if request.mode.resumes else None
         )
 
@@ -204,8 +197,8 @@ class _InProcessStart:
         history = read_resumable_history(request.loaded, request.mode, request.wording)
         return assess_progress(self._to_run, request.mode, self._service.print_and_record, history)
 
-    def _start_with_earlier_results(self, progress: ResumeProgress | None) -> ShapeFileApplier:
-        """Write the results to keep into the state file, start the cluster, and return its shape.
+    def _plan_with_earlier_results(self, progress: ResumeProgress | None) -> StartPlan:
+        """Write the results to keep into the state file, and return the plan.
 
         `progress` says which jobs are done if a new run resumes from job records, and is else None.
         """
@@ -221,4 +214,4 @@ class _InProcessStart:
             request.wording,
             rerun=request.rerun,
         )
-        return service.start(self._file, replace(self._to_run, shape=shape), self._start_cluster)
+        return StartPlan(file=self._file, to_run=replace(self._to_run, shape=shape), folder=folder)

@@ -5,7 +5,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 
-from cluster_reconciler.actors.interfaces.cli.up import command
+from cluster_reconciler.actors.runs.manager.run_service import StartPlan
+from cluster_reconciler.actors.runs.start import own_process
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.plan import expand_shape
 from cluster_reconciler.executors.support.background import BackgroundRunner
@@ -41,9 +42,12 @@ def fake_internals(cluster):
 def start_with(start, patch=setattr):
     """Let `up` run the cluster that `start(loaded, trace, drain_timeout)` gives, without a folder."""
 
-    def start_run(service, loaded, _start_cluster):
-        settings = service.settings
-        cluster = start(loaded, settings.trace, settings.drain_timeout)
-        return service.start_unstored(cluster, loaded)
+    def plan_start(_service, loaded):
+        return StartPlan(file=loaded, to_run=loaded, folder=None)
 
-    patch(command, "start_run_in_process", start_run)
+    def start_cluster(supervisor, _caller, plan):
+        settings = supervisor.service.settings
+        return start(plan.to_run, settings.trace, settings.drain_timeout)
+
+    patch(own_process, "plan_start", plan_start)
+    patch(own_process, "_start_cluster", start_cluster)

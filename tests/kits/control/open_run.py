@@ -21,7 +21,7 @@ from cluster_reconciler.actors.runs.resume.keeping import (
     empty_stored_state,
 )
 from cluster_reconciler.actors.runs.shape_files.shape_file import load
-from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.waiting import DEADLINE_S, until
@@ -60,7 +60,7 @@ def run_after(count):
     ended, caller = SimpleQueue(), Mock()
     listener = Mock(event=lambda event: event.kind == "destroyed" and ended.put(event.node))
     supervisor = Supervisor(RunSettings(file=str(file), background=True), listener)
-    thread = threading.Thread(target=supervisor.run, args=[caller, start_run_in_process])
+    thread = threading.Thread(target=run_reconciler, args=[supervisor, caller])
     thread.start()
 
     def one_more(value):

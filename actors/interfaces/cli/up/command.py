@@ -42,7 +42,7 @@ from cluster_reconciler.actors.runs.manager.supervisor import Departure, RunEnd,
 from cluster_reconciler.actors.runs.shape_files.shape_file import Loading
 from cluster_reconciler.actors.runs.shape_files.syntax.reading import read_document
 from cluster_reconciler.actors.runs.start.endings import mark_results_seen
-from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages.start_mode import Mode
@@ -196,7 +196,7 @@ class UpSession:
             self._reporter.record_exception(error, option="--log")
             code = exit_codes.INVALID
         else:
-            code = self._exit_code(self._supervisor.run(self, start_run_in_process))
+            code = self._exit_code(run_reconciler(self._supervisor, self))
         if (status := self._supervisor.results) is not None:
             print_results(status, self._reporter, self._screen, self._rerun)
             code = code or results.exit_code_for_run(status)

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.runs.manager.own_files import output_event
 from cluster_reconciler.actors.runs.manager.report import RunListener
 from cluster_reconciler.actors.runs.manager.run_service import RunSettings
 from cluster_reconciler.actors.runs.manager.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 from cluster_reconciler.actors.swarm.connections import ConnectionLoop
 from cluster_reconciler.actors.trace import writer
 from cluster_reconciler.actors.trace.reader import read_trace
@@ -207,7 +207,7 @@ def test_status_of_a_background_run_shows_that_its_supervisor_hangs(owner, funct
     Path("cluster.toml").write_text(SERVICE)
     settings = RunSettings(file=str(Path("cluster.toml").absolute()), watch=True)
     supervisor = Supervisor(settings, RunListener())
-    thread = threading.Thread(target=supervisor.run, args=[Mock(), start_run_in_process])
+    thread = threading.Thread(target=run_reconciler, args=[supervisor, Mock()])
     thread.start()
     try:
         until(lambda: supervisor._events, supervisor.report)

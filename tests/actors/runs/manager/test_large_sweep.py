@@ -25,7 +25,7 @@ from cluster_reconciler.actors.runs.manager import control_handler, status_file
 from cluster_reconciler.actors.runs.manager.changes import file_edits
 from cluster_reconciler.actors.runs.manager.run_service import RunSettings
 from cluster_reconciler.actors.runs.manager.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 from cluster_reconciler.executors import origins
 from tests.kits.waiting import until
 
@@ -51,7 +51,7 @@ def sweep(user, monkeypatch):
     monkeypatch.setattr(status_file, "LAG_MIN", LAG)
     (file := Path("large.toml").absolute()).write_text(SHAPE)
     supervisor = Supervisor(RunSettings(file=str(file), background=True), Mock())
-    thread = threading.Thread(target=supervisor.run, args=[Mock(), start_run_in_process])
+    thread = threading.Thread(target=run_reconciler, args=[supervisor, Mock()])
     thread.start()
     try:
         until(lambda: supervisor._events, supervisor.report)

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.runs.manager.phase import RunPhaseTracker, Servic
 from cluster_reconciler.actors.runs.manager.report import RunListener
 from cluster_reconciler.actors.runs.manager.run_service import RunSettings
 from cluster_reconciler.actors.runs.manager.supervisor import RunEnd, Supervisor
-from cluster_reconciler.actors.runs.start.reconciler import start_run_in_process
+from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 
 JOB = '[groups.w]\ncommand = "exit 3"\nrestart = "never"\n'
 SERVICE = '[groups.w]\ncommand = "exec sleep 60"\n'
@@ -44,7 +44,7 @@ def supervisor_of(tmp_path, monkeypatch):
 def test_supervising_a_run_ends_silently_when_its_jobs_finish(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
-    ending = supervisor.run(caller, start_run_in_process)
+    ending = run_reconciler(supervisor, caller)
     supervisor.release()
 
     assert (ending, caller.steps) == (RunEnd.COMPLETED, ["starting", "started", "stopped"])
@@ -60,7 +60,7 @@ def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_o
         supervisor.interrupt("SIGTERM")
         supervisor.stop(RunEnd.UNREAD)
 
-    assert supervisor.run(Caller(stop_twice), start_run_in_process) is RunEnd.INTERRUPTED
+    assert run_reconciler(supervisor, Caller(stop_twice)) is RunEnd.INTERRUPTED
     assert (supervisor.report().signal, supervisor.leftover_machines()) == ("SIGTERM", ())
 
 
@@ -68,7 +68,7 @@ def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_o
 def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
-    assert supervisor.run(Caller(lambda: sys.exit(0)), start_run_in_process) is RunEnd.FAILED
+    assert run_reconciler(supervisor, Caller(lambda: sys.exit(0))) is RunEnd.FAILED
     assert (supervisor.report().error, supervisor.leftover_machines()) == ("SystemExit: 0", ())
 
 

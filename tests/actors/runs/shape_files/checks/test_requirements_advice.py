@@ -10,7 +10,7 @@ import pytest
 from cluster_reconciler import Cluster, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.runs.shape_files.shape_file import load
-from cluster_reconciler.actors.runs.start import embedded
+from cluster_reconciler.actors.runs.start import from_file
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -142,7 +142,9 @@ def store_outdated_lock(store):
 
 
 def test_an_outdated_lock_is_accepted_as_the_given_store_has_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(embedded, "start_cluster", lambda loaded, _: Mock(shape=loaded.shape))
+    monkeypatch.setattr(
+        from_file, "_start_cluster", lambda _start, loaded, _folder, **_: Mock(shape=loaded.shape)
+    )
     shape = store_outdated_lock(tmp_path / "run.json")
 
     assert Cluster.from_file("cluster.toml", store=tmp_path / "run.json").shape == shape
