@@ -115,7 +115,8 @@ def test_a_retry_at_a_scheduler_gets_its_spoiled_files_again(tmp_path, kind):
         write_texts(alice.folder)
         for path in alice.folder.rglob("*"):
             os.lchown(path, UID, UID)
-        alice.write(JOB.format(more=more))
+        # Without a time, Slurm would run each short try by itself, in a job of its own.
+        alice.write('unattended = "1h"' + JOB.format(more=more))
 
         alice("up")
 
