@@ -390,8 +390,9 @@ def test_a_finished_gang_releases_its_slurm_job_even_while_the_reconciler_is_dow
 @proof
 @pytest.mark.parametrize(("code", "record"), [(0, "COMPLETED"), (3, "FAILED")])
 def test_slurm_accounting_records_the_gangs_success_or_exit_code(project, slurm, code, record):
-    command = f"{WAITS}; [ $RANK = 1 ] && exit {code}; [ {code} = 0 ] || exec sleep 600"
-    project.write(gang(command), project.through_login())
+    command = f"{WAITS}; >result; [ $RANK = 1 ] && exit {code}; [ {code} = 0 ] || exec sleep 600"
+    # With a time, the reconciler starts the members, and its steps must not look like failures.
+    project.write(gang(command), project.through_login(), 'unattended = "10m"')
     up = project.start("up")
     until_started(slurm)
     [job] = slurm.jobs()
