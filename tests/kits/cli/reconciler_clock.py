@@ -51,7 +51,7 @@ _DATED = (
     ".api.costs",
     ".costs.quotes",
     ".takeover.from_store",
-    ".service.stored_run",
+    ".stored_run",
     ".machines.orders",
     ".machines.records",
 )

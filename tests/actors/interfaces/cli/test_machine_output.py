@@ -182,7 +182,7 @@ def test_commands_with_the_json_flag_print_only_objects_of_the_documented_schema
 
 def test_the_json_output_tests_account_for_every_subcommand():
     verbs = set(re.findall(r"^ {4}(\w+) {2,}", run_verb("--help").out, re.MULTILINE))
-    # Those for a running cluster are checked with `control`, `exec` and `web`.
+    # Those for a running cluster are checked with `control`, `exec` and `dashboard`.
     of_a_run = {"ps", "status", "logs", "events", "apply", "scale", "restart", "stop", "start"}
     of_a_run |= {"results", "cancel", "accept"}
     of_a_run |= {"wait", "fetch", "down", "gc", "hosts", "exec", "cp", "dashboard", "origin"}
