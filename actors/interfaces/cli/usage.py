@@ -3,7 +3,7 @@
 import argparse
 import re
 from collections.abc import Mapping, Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from msgspec import Struct
 
@@ -138,6 +138,10 @@ class Parser(argparse.ArgumentParser):
     """The parser of each subcommand, by name.  Only the top-level parser has it."""
     takes_command = False
     """Whether everything after the first `--` goes into `command`, including any further `--`."""
+
+    def __init__(self, **options: Any) -> None:  # noqa: ANN401
+        # `error` gives its own hint, also for options, so turn off that of argparse.
+        super().__init__(**options, suggest_on_error=False)
 
     def group_subcommands_in_help(self) -> None:
         """Group the subcommands under headings in `--help`, instead of argparse's single

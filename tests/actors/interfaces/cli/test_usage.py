@@ -94,6 +94,12 @@ def test_help_as_a_word_prints_the_same_as_the_option_and_runs_nothing(capsys, w
     assert capsys.readouterr() == expected
 
 
+def test_a_mistyped_subcommand_gets_its_hint_only_once(capsys):
+    assert main(["pln"]) == 2
+
+    assert re.findall(r"(?:mean|meant) '?plan", capsys.readouterr().err) == ["mean plan"]
+
+
 def test_the_help_of_up_leaves_only_the_common_options_outside_a_group(capsys):
     main(["up", "--help"])
 
