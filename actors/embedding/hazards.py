@@ -23,7 +23,7 @@ from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.default_kind import default_jobs_among
 from cluster_reconciler.messages.spec_changes import COPY, NEXT_RENTAL_OPTIONS
-from cluster_reconciler.messages.turns import parallel_conflict
+from cluster_reconciler.messages.turns import checkpoint_conflict, parallel_conflict
 
 
 class HazardGate(Struct, frozen=True):
@@ -99,7 +99,7 @@ def _evident_hazards(group: RunNodeGroupSpec) -> Iterator[Hazard]:
         line = f"{boot.start_swactor_command} {shlex.join(boot.args)}"
         if boot.is_job and ends_in_background(line):
             yield Hazard(place, "; ".join(IN_BACKGROUND), name=HazardName.HIDDEN_FAILURE)
-    if why := parallel_conflict(group):
+    if why := parallel_conflict(group) or checkpoint_conflict(group):
         yield Hazard(place, "; ".join(why), name=HazardName.SHARED_RESOURCE)
 
 

@@ -11,11 +11,14 @@ from cluster_reconciler.actors.runs.shape_files.syntax.document import Document
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path, to_option_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
-from cluster_reconciler.messages.lifecycle import has_wildcard, is_literal_path
+from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.turns import (
+    FOREIGN_CHECKPOINTS,
     OWN_FOLDERS,
+    checkpoint_conflict,
     is_written_by_several,
     parallel_conflict,
+    shared_checkpoints,
     shared_output,
 )
 
@@ -42,34 +45,17 @@ def check_shared_workdir(document: Document, checked: CheckedFile, path: Path) -
     # and pruning would read the previous task's file.
     is_json = os.path.splitext(job.summary)[1] == ".json"
     is_replaced = is_json and not (has_wildcard(job.summary) or job.prune)
-    saved = [p for p in job.checkpoints if is_written_by_several(p, group, group.command_line)]
     if job.summary and not is_replaced and is_written_by_several(job.summary, group):
         cause = "all nodes run in one folder, so one node would show the metrics of another"
         document.report_conflict((*path, "summary"), cause, own_folders)
     elif why := parallel_conflict(group, own_folders):
         document.add_hazard((*path, "parallel"), HazardName.SHARED_RESOURCE, "; ".join(why))
-    elif saved:
-        _report_shared_checkpoints(document, (*path, "checkpoints"), saved, own_folders)
+    elif why := checkpoint_conflict(group, own_folders):
+        document.add_hazard((*path, "checkpoints"), HazardName.SHARED_RESOURCE, "; ".join(why))
+    elif shared_checkpoints(group):
+        document.add_notice((*path, "checkpoints"), f"{FOREIGN_CHECKPOINTS}; {own_folders}")
     elif group.parallel != 1 and not shared_output(group):
         _warn_of_concurrent_tasks(document, group, path)
-
-
-def _report_shared_checkpoints(
-    document: Document, path: Path, saved: list[str], own_folders: str
-) -> None:
-    """Report the checkpoint paths `saved`, at which a task finds another's files even in its turn.
-
-    A glob gets only a notice, because each task may choose names of its own within it.
-    """
-    cause = "all tasks run in one folder, so one may continue from the checkpoints of another"
-    if plain := next(filter(is_literal_path, saved), ""):
-        remedy = (
-            f"{own_folders}, or put the matrix variables into {plain!r}; if the tasks never load "
-            "the same file, write the path as a glob"
-        )
-        document.add_hazard(path, HazardName.SHARED_RESOURCE, f"{cause}; {remedy}")
-    else:
-        document.add_notice(path, f"{cause}; {own_folders}")
 
 
 def _warn_of_concurrent_tasks(document: Document, group: GroupTable, path: Path) -> None:

@@ -1,8 +1,9 @@
 """Notices about tasks that run at the same time."""
 
+import msgspec
 import pytest
 
-from cluster_reconciler import Group
+from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, ShapeRefused
 from cluster_reconciler.actors.runs.shape_files import shape_file
 from cluster_reconciler.actors.runs.shape_files.checks import overlap
 from cluster_reconciler.actors.runs.shape_files.shape_file import load
@@ -76,6 +77,15 @@ def test_tasks_with_one_plain_checkpoint_path_are_refused_although_they_take_tur
 
     assert hazard.name == "shared-resource"
     assert "continue from the checkpoints of another" in str(hazard)
+
+
+def test_a_program_cannot_pass_such_tasks_as_a_spec_that_no_check_has_seen(tmp_path):
+    keys = {"matrix": {"lr": [1, 2]}, "checkpoints": ["last.pt"], "workdir": str(tmp_path)}
+    group = Group("t", command="train $lr", parallel=1, **keys)
+    by_hand = msgspec.structs.replace(group, group_id="u")
+
+    with pytest.raises(ShapeRefused, match="continue from the checkpoints of another"):
+        Cluster.start(ClusterShape(groups=[by_hand]), providers=[ProcessProvider()])
 
 
 def test_the_notices_for_run_name_its_options(tmp_path, monkeypatch):
