@@ -33,6 +33,7 @@ ignores their exit code.
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s*exit))))"
 _HANDLES_BACKGROUND = r"\|\|(?!\s*exit)|\$\?|kill(?:all)?\s+(?:-\w+\s+)*[%a-z]"
+_TEST_AFTER_WAIT = r"(?s)\bwait\b.*[\s;](?:test|\[\[?)\s"
 _GROWING_LIST = r'\b(\w+)(?:\+=|="[^"\n]*\$\{?\1\b)'
 """Matches an assignment such as `pids="$pids $!"`."""
 _SEVERAL_IDS = r'"?\$(?:\{\w+\[[@*]\]|\(jobs -\w*p|[\w{}!]+"?[ \t]+"?\$)'
@@ -133,8 +134,10 @@ def _find_background_failure(
             'put `pids="$pids $!"` after each `&`, and wait with `for p in $pids; do wait $p || '
             "exit; done`, or use a `matrix`, which runs such programs as separate tasks"
         )
-        # The script may note failures itself, as in `(a || touch failed) &`, or end a helper.
-        return f"{cause}; {remedy}", not re.search(_HANDLES_BACKGROUND, line)
+        # The script may note failures itself, as in `(a || touch failed) &`, end a helper, or test
+        # for the results afterwards.
+        is_handled = re.search(_HANDLES_BACKGROUND, line) or re.search(_TEST_AFTER_WAIT, line)
+        return f"{cause}; {remedy}", not is_handled
     # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.
     awaited = (last.rpartition(")")[2] for *_, last in background if "&&" not in last)
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.

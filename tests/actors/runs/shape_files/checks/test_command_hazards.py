@@ -591,6 +591,7 @@ def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
         "a & p=$!; b & q=$!; train; kill $p $q; wait $p $q",
         'a & ids+=($!); for p in "${ids[@]}"; do wait "$p" 2>log; done',
         "(a || touch failed) & (b || touch failed) & wait; test ! -e failed",
+        "(a && touch a.ok) & (b && touch b.ok) & wait; test -f a.ok; [ -f b.ok ]",
         "serve & train; pkill serve; wait",
         "serve & train; kill %1; report; wait",
         "set +e; a & b & wait",
