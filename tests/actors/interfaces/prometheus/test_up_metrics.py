@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import signal
 import socket
 import sys
@@ -13,6 +12,7 @@ import pytest
 
 from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, active_run_folders
+from cluster_reconciler.executors.providers.extras import install_command
 from tests.kits.cli import selling_plug_in
 from tests.kits.cli.process_kit import command  # noqa: F401
 from tests.kits.metrics_kit import is_closed, promtool, scraped
@@ -119,8 +119,7 @@ def test_the_metrics_flag_exits_2_if_its_address_is_invalid_or_prometheus_client
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
 
     assert main(["up", *mode, "--metrics", "0"]) == 2
-    python = shlex.quote(sys.executable)
-    advice = f"(the extra [metrics]); run: {python} -m pip install prometheus_client"
+    advice = f"(the extra [metrics]); run: {install_command('prometheus_client')}"
     assert advice in capfd.readouterr().err
 
 

@@ -11,6 +11,7 @@ from cluster_reconciler import load_shape
 from cluster_reconciler.actors.runs.doctor.doctor import diagnose
 from cluster_reconciler.actors.runs.prices.offers import offers_for
 from cluster_reconciler.executors.kinds import docker
+from cluster_reconciler.executors.providers.extras import install_command
 from cluster_reconciler.executors.providers.process import spawning
 from tests.kits.cli import selling_plug_in
 from tests.kits.trace.trace_kit import run_verb
@@ -256,7 +257,7 @@ def test_doctor_command_shows_the_install_command_for_a_missing_optional_package
 
     assert extra == "error extra: not_installed is not installed (the extra [docker])"
     assert hazard == "error file: line 4: groups.w.env.A: $B_1 is not expanded in env"
-    assert "-m pip install not_installed" in run_verb("doctor").out
+    assert install_command("not_installed") in run_verb("doctor").out
 
 
 @pytest.mark.parametrize(
@@ -293,14 +294,17 @@ def test_a_missing_openssh_program_is_reported_by_doctor_and_validate(
         )
 
 
-def test_doctor_command_suggests_uv_when_pip_is_not_installed(monkeypatch):
+@pytest.mark.parametrize(
+    ("pip", "command"), [(shlex, "{} -m pip install"), (None, "uv pip install --python {}")]
+)
+def test_doctor_command_suggests_pip_or_else_uv(monkeypatch, pip, command):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
-    monkeypatch.setitem(sys.modules, "pip", None)
+    monkeypatch.setitem(sys.modules, "pip", pip)  # Any module will do for an installed pip.
     Path("cluster.toml").write_text('[groups.w]\nprovider = "docker"\nimage = "a"')
 
     advice = " ".join(run_verb("doctor").out.split())
 
-    assert f"uv pip install --python {shlex.quote(sys.executable)} not_installed" in advice
+    assert f"{command.format(shlex.quote(sys.executable))} not_installed" in advice
 
 
 def test_doctor_command_reports_an_unusable_state_directory_and_unavailable_pid_namespaces(

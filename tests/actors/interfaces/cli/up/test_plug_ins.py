@@ -12,6 +12,7 @@ from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.runs.control.client.repeated_failures import RepeatedFailureCounter
 from cluster_reconciler.executors.kinds.plug_in_proxy import PlugInProxy
 from cluster_reconciler.executors.provider import DescribesNodes, LocksRuns
+from cluster_reconciler.executors.providers.extras import install_command
 from cluster_reconciler.messages import Disposition, Step
 
 WHOLE = """
@@ -131,7 +132,7 @@ def test_a_providers_missing_optional_package_is_reported_with_its_install_comma
     assert main(["validate"]) == 0
     assert "warning: docker is not installed" in capsys.readouterr().out
     assert main(["up", "--once", "--json"]) == 2
-    assert "pip install docker" in json.loads(capsys.readouterr().out)["error"]
+    assert install_command("docker") in json.loads(capsys.readouterr().out)["error"]
 
 
 def test_secrets_are_masked_in_errors_from_a_provider_plugins_optional_methods():
