@@ -421,7 +421,8 @@ def test_a_slurm_job_ends_as_completed_if_the_reconciler_restarts_after_one_of_i
     job = with_one_member_done(project, slurm)
     project.kill()
     up = project.start("up")
-    project.until(lambda nodes: "2 kept" in up.errors and nodes[1]["state"] == "running")
+    until(lambda: "2 kept" in up.errors, lambda: up.errors)
+    project.until(lambda nodes: nodes[1]["state"] == "running")
 
     (slurm.home / "go").touch()
 

@@ -346,7 +346,9 @@ def test_a_slurm_controller_outage_restarts_no_node_and_new_nodes_wait(project, 
         assert project.processes("--overlap")
         project.kill("--overlap")
         project.run("scale", "w=2", "--no-wait")
-        project.until(lambda nodes: "controller does not answer" in (nodes[-1]["waits_for"] or ""))
+        # The wait has other words if a listing fails before the new node's `sbatch` does.
+        outage = "controller does not answer|the scheduler: a response from its server"
+        project.until(lambda nodes: re.search(outage, nodes[-1]["waits_for"] or ""))
     finally:
         slurm.start_controller()
 
@@ -392,7 +394,8 @@ def test_up_command_run_inside_a_slurm_job_submits_a_job_that_does_not_inherit_t
 def test_a_job_runs_even_if_the_login_host_lacks_slurm_on_its_path_and_sets_slurm_env_vars(
     project, slurm
 ):
-    slurm.run("sh", "-c", "mkdir few; cd few; ln -s /usr/bin/env /bin/bash /bin/sh .", user=True)
+    basics = "/usr/bin/env /bin/bash /bin/sh /bin/sed /usr/bin/tail /usr/bin/timeout"
+    slurm.run("sh", "-c", f"mkdir few; cd few; ln -s {basics} .", user=True)
     own = "PATH=$HOME/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
     project.write(JOB, f'{project.through_login()}python = "env {own} /usr/bin/python3"')
     project.run("up", "--timeout", "60s")
