@@ -120,6 +120,7 @@ class _MetricHistory(Struct):
     held: dict[str, _UnfinishedNumber] = {}
     sampled: set[str] = set()
     ambiguous: set[str] = set()
+    with_decimal_comma: set[str] = set()
     qualifiers: dict[str, set[str]] = {}
     """The first few distinct texts, such as "val/", that stood before each name's matches."""
     unconfirmed: set[str] | None = None
@@ -231,6 +232,9 @@ class MetricScanner(Struct):
             history.sampled.add(name)
             is_bar = True
         if _is_part_of_decimal_comma(match):
+            # The rest of an unfinished line may still turn "12,0" into "12,000".
+            if not (is_unfinished and _number_may_be_truncated(match)):
+                history.with_decimal_comma.add(name)
             return
         if is_unfinished and _number_may_be_truncated(match):
             history.held[name] = _UnfinishedNumber(line, history.step, value, is_bar)
@@ -318,6 +322,8 @@ class MetricScanner(Struct):
             notes.append(RICH_NOTE)
         if names := ", ".join(sorted(history.ambiguous)):
             notes.append(f"the first of several matches in a line is taken: {names}")
+        if names := ", ".join(sorted(history.with_decimal_comma)):
+            notes.append(f"values with a decimal comma are skipped: {names}")
         for name, qualifiers in history.qualifiers.items():
             if len(qualifiers) > 1:
                 pattern = self.patterns[name].strip()

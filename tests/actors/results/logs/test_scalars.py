@@ -127,7 +127,10 @@ def test_a_pattern_finds_the_whole_number_or_none(pattern, line, number):
         (["loss 0.1\n", "loss 0.12\n"], (0.12, 0.1)),
         ([f"{BUFFER}loss 0.", "25\n"], (0.25, 0.25)),
         (["loss 0.", "25\n"], (0.25, 0.25)),
-        (["loss 2\n", f"{BUFFER}loss 0,", "25\n"], (2, 2)),
+        (
+            ["loss 2\n", f"{BUFFER}loss 0,", "25\n"],
+            (2, 2, "values with a decimal comma are skipped: loss"),
+        ),
         ([f"{BUFFER}loss 12,0", "00\n"], (12000, 12000)),
         (["loss 9.5e-".rjust(64 * 1024) + "05\n"], (9.5e-5, 9.5e-5)),
         ([f"{BUFFER}loss 1e", "3\n"], (1000, 1000)),
