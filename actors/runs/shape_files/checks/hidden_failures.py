@@ -32,8 +32,14 @@ ignores their exit code.
 """
 _EXPANSION = r"\$?\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s*exit))))"
-_HANDLES_BACKGROUND = r"\|\|(?!\s*exit)|\$\?|kill(?:all)?\s+(?:-\w+\s+)*[%a-z]"
-_TEST_AFTER_WAIT = r"(?s)\bwait\b.*[\s;](?:test|\[\[?)\s"
+_HANDLES_BACKGROUND = (
+    r"\|\|(?!\s*exit)|\$\?"  # It notes failures itself, as in `(a || touch failed) &`.
+    r"|kill(?:all)?\s+(?:-\w+\s+)*(?:[%a-z]|\$\(jobs)"  # It ends a helper.
+    r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)\s)"  # It tests for the results afterwards.
+    r"|(?s:\bwait[ \t]+(?:-n|\"?\$\w+\"?\s*;).*\bwait[ \t]*(?:$|[\n;]))"  # It has awaited each.
+    r"|\besac\b"  # It may take another branch.
+)
+"""Matches a script that may be right although its `wait` ignores failures."""
 _GROWING_LIST = r'\b(\w+)(?:\+=|="[^"\n]*\$\{?\1\b)'
 """Matches an assignment such as `pids="$pids $!"`."""
 _SEVERAL_IDS = r'"?\$(?:\{\w+\[[@*]\]|\(jobs -\w*p|[\w{}!]+"?[ \t]+"?\$)'
@@ -63,24 +69,28 @@ def check_hidden_failures(document: Document, checked: CheckedFile, path: Path) 
 
 
 def _check_scripts(document: Document, key_path: Path, folder: str, line: str) -> None:
-    """Add a hazard for each shell script that `line` runs and that surely hides a failure."""
+    """Report each shell script that `line` runs and whose `wait` could hide a failure."""
     scripts = {each.script for each in statements_of(folder, line)} if folder else ()
     for script in sorted(name for name in scripts if name.endswith(".sh")):
         body = beginning_of(folder, script)
-        if len(body) <= LINE_MAX and (found := _find_hidden_failure(body, "sh")):
+        if len(body) <= LINE_MAX and (found := _find_hidden_failure(body, "sh", only_wait=True)):
             text, is_certain = found
-            if is_certain:
-                text = f"in {printable(script)}, {text}"
-                document.add_hazard(key_path, HazardName.HIDDEN_FAILURE, text)
+            text = f"in {printable(script)}, {text}"
+            document.add_hazard_if(is_certain, key_path, HazardName.HIDDEN_FAILURE, text)
 
 
-def _find_hidden_failure(line: str, shell: str) -> tuple[str, bool] | None:
+def _find_hidden_failure(
+    line: str, shell: str, *, only_wait: bool = False
+) -> tuple[str, bool] | None:
     """Describe how `shell`, with its options, could hide a failure in the command, and say whether
-    that is surely a mistake.
+    that is surely a mistake.  With `only_wait`, consider only programs in the background.
     """
     program, _, options = shell.strip().partition(" ")
     # Mark each `wait` for several ids now, because its arguments are blanked next.
-    several = [_SEVERAL_IDS, *(rf"\$\{{?{name}\b" for name in re.findall(_GROWING_LIST, line))]
+    several = [
+        _SEVERAL_IDS,
+        *(rf"\$\{{?{name}\b(?!\[[^@*])" for name in re.findall(_GROWING_LIST, line)),
+    ]
     code = blank_text(re.sub(rf"\bwait(?=[ \t]+(?:{'|'.join(several)}))", "wait -several", line))
     if os.path.basename(program) not in _SHELLS or re.search(r"\bset\s+\+e", code):
         return None
@@ -92,7 +102,7 @@ def _find_hidden_failure(line: str, shell: str) -> tuple[str, bool] | None:
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
     background = [programs[:-1] for programs in lists if programs[1:]]
-    if (found := _find_background_failure(line, code, background)) or is_unclear:
+    if (found := _find_background_failure(line, code, background)) or is_unclear or only_wait:
         return found
     parts = (programs[-1].strip() for programs in lists)
     statements = [part for part in parts if part not in {"", "}", "fi", "exit"}]
@@ -134,10 +144,7 @@ def _find_background_failure(
             'put `pids="$pids $!"` after each `&`, and wait with `for p in $pids; do wait $p || '
             "exit; done`, or use a `matrix`, which runs such programs as separate tasks"
         )
-        # The script may note failures itself, as in `(a || touch failed) &`, end a helper, or test
-        # for the results afterwards.
-        is_handled = re.search(_HANDLES_BACKGROUND, line) or re.search(_TEST_AFTER_WAIT, line)
-        return f"{cause}; {remedy}", not is_handled
+        return f"{cause}; {remedy}", not re.search(_HANDLES_BACKGROUND, line)
     # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.
     awaited = (last.rpartition(")")[2] for *_, last in background if "&&" not in last)
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.

@@ -216,9 +216,7 @@ def _report_written_out_secret(document: Document, path: Path, text: str) -> Non
     """Warn of a likely secret in `text`.  A well-known kind of token in a command is a hazard."""
     key = path[-2] if isinstance(path[-1], int) else path[-1]
     is_command = key in _ON_COMMAND_LINE and path[-2:-1] != ("env",)
-    # Require a long run of letters and digits, because a name such as `hf_train_classifier.py`
-    # begins like a token.
-    words = (word for word in re.findall(r"[\w.-]+", text) if re.search(r"[^\W_]{24}", word))
+    words = filter(_has_random_part, re.findall(r"[\w.-]+", text))
     # Exempt `run`, because its own command line has already shown the token.
     if document.is_from_options or not (is_command and any(map(has_format_of_secret, words))):
         document.add_caution(path, _WRITTEN_OUT)
@@ -226,6 +224,15 @@ def _report_written_out_secret(document: Document, path: Path, text: str) -> Non
     remedy = f"set an env variable to {_REFERENCE}"
     cause = "this looks like a secret in plain text, which `ps` would show to other users"
     document.add_hazard(path, HazardName.EXPOSED_SECRET, f"{cause}; instead, {remedy}")
+
+
+def _has_random_part(word: str) -> bool:
+    """Return whether `word` has a long run of letters and digits with a token's share of capitals.
+
+    Names such as `hf_train.py` and `hf_DistilBertForSequenceClassification` only begin like one.
+    """
+    parts = re.findall(r"[^\W_]{24,}", word)
+    return any(sum(map(str.isupper, part)) >= len(part) / 4 for part in parts)
 
 
 def _check_variable_on_command_line(
@@ -238,6 +245,8 @@ def _check_variable_on_command_line(
     remedy = "put the secret into a variable whose name has only letters, digits and _"
     if variable := secret_references.referenced_variable(text):
         remedy += f'; if it is no secret, write "{secret_references.PLAIN_ENV}{variable}"'
+    elif secret_references.is_reference(text):
+        remedy += "; if the value is meant as it stands, put `literal:` before it"
     is_written_out = _seems_secret(texts, path) and is_surely_secret(name, text)
     if is_written_out or secret_references.is_reference(text):
         cause = (

@@ -16,7 +16,7 @@ PROVIDERS = {
 }
 LR = {"lr": [1, 2]}
 GANG = {"count": 2, "together": True}
-MADE_UP_KEY = "hf_" + "madeUp0" * 5
+MADE_UP_KEY = "hf_" + "MadeUP0" * 5
 
 
 @pytest.fixture(autouse=True)
@@ -592,6 +592,11 @@ def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
         'a & ids+=($!); for p in "${ids[@]}"; do wait "$p" 2>log; done',
         "(a || touch failed) & (b || touch failed) & wait; test ! -e failed",
         "(a && touch a.ok) & (b && touch b.ok) & wait; test -f a.ok; [ -f b.ok ]",
+        "a & ids+=($!); b & ids+=($!); wait ${ids[0]}; wait ${ids[1]}",
+        "a & b & wait -n; wait -n; wait",
+        "a & b & for p in $(jobs -p); do wait $p; done; wait",
+        "serve & train; kill $(jobs -p); sleep 1; wait",
+        "case $1 in one) a ;; all) a & b & wait ;; esac",
         "serve & train; pkill serve; wait",
         "serve & train; kill %1; report; wait",
         "set +e; a & b & wait",
@@ -655,6 +660,8 @@ def test_a_token_on_a_command_line_is_refused_without_showing_it(command, keys):
     ("command", "keys"),
     [
         ("python hf_train_text_classifier.py", {}),
+        ("train --model hf_DistilBertForSequenceClassification", {}),
+        ("train --cache hf_cache_9f86d081884c7d659a2feaa0c55ad015", {}),
         ("train --db postgres://me:made-up@localhost/app", {}),
         ("train --password made-up", {}),
         ("train", {"env": {"HF_TOKEN": MADE_UP_KEY}}),
