@@ -9,9 +9,10 @@ from typing import Any
 
 from cluster_reconciler.executors.machines import Address, SshAddress
 from cluster_reconciler.executors.outages import HostLogin
-from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
+from cluster_reconciler.executors.provider import Notices, ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import AbandonedDirectoryNames
 from cluster_reconciler.executors.providers.common.background import provider_warnings
+from cluster_reconciler.executors.providers.remote.agent.early_warnings import EarlyWarnings
 from cluster_reconciler.executors.providers.remote.agent.link import Link, LinkSettings
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCodeUploads
 from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop, wait_with
@@ -66,7 +67,7 @@ class LinkPool:
     """
 
     def __init__(self, settings: LinkSettings, kind: str) -> None:
-        self.notices: Notices = NoNotices()
+        self.notices: Notices = EarlyWarnings()
         self.background = BackgroundRunner(
             provider_warnings(kind, lambda: self.notices), wait=wait_with
         )
@@ -268,6 +269,8 @@ class LinkPool:
 
     async def send_notices_to(self, notices: Notices) -> None:
         """Send warnings and progress to `notices` from now on, and repeat the current warnings."""
+        if isinstance(self.notices, EarlyWarnings):
+            self.notices.hand_over(notices)
         self.notices = notices
         self._warned.clear()
         for link in self._links.values():
