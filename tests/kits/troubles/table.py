@@ -198,7 +198,13 @@ def with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_le
 
     site.stage.offer_ticket("death")
 
-    expect(site, succeeds=True, runs=[1, 2], machines={2}, cause=site.death_cause, takes_s=60)
+    site.until(site.has_ended, "`up` ends", takes_s=60)
+    if site.machines() == 1:
+        # On a busy computer, the keeper can miss its reconciler between two short connections and
+        # stop the job.  A further connection then restarts the job in place, at no cost in tries.
+        expect(site, succeeds=True, runs=[1, 1], machines={1}, cause="no reconciler was attached")
+    else:
+        expect(site, succeeds=True, runs=[1, 2], machines={2}, cause=site.death_cause)
 
 
 @needs("break_first_host")
