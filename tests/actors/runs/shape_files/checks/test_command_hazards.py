@@ -577,7 +577,14 @@ def test_a_matrix_value_that_only_resembles_a_secret_is_accepted(name, value, mo
 
 
 @pytest.mark.parametrize(
-    "command", ["a & b & wait", "for n in 1 2; do train $n & done; wait; merge"]
+    "command",
+    [
+        "a & b & wait",
+        "for n in 1 2; do train $n & done; wait; merge",
+        "case $1 in fast) n=1 ;; *) n=9 ;; esac; a $n & b $n & wait",
+        "a & b & wait; python eval.py --split test --top 5",
+        'a & b & wait; if [ "$1" = all ]; then merge; fi',
+    ],
 )
 def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
     assert names(command) == ["hidden-failure"]
