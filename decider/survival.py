@@ -131,7 +131,7 @@ SURVIVES: dict[str, set[LifeEvent]] = {
     "idle_since": {SETUP_START, COMMAND_START, RESTART, TAKEOVER},
     "billed": {TAKEOVER},
 }
-"""For each field of `Life`, the events that it survives."""
+"""For each field of `Life`, the events after which it keeps its value."""
 
 
 def _defaults_of_lost_fields(event: LifeEvent) -> dict[str, object]:

@@ -122,7 +122,7 @@ class StartPlan(Struct, frozen=True, kw_only=True):
     file: LoadedShape
     """What the run's shape file says."""
     to_run: LoadedShape
-    """That shape, with earlier results and the changes of subcommands such as `scale`."""
+    """What to start: `file`, adjusted for earlier results and for subcommands such as `scale`."""
     folder: RunFolder | None
     """The run's folder, which stays locked until `RunService.end`.  None if it cannot be stored."""
 
