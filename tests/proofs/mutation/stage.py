@@ -141,6 +141,7 @@ def _run_without_mutant(items, files):
     """Which tests execute each line of each file, and how long each test takes that passes."""
     seconds = {}
     measured = coverage.Coverage(data_file=None, include=files, config_file=False)
+    measured.set_option("run:core", "ctrace")  # The default core cannot tell the tests apart.
     measured.start()
     for item, following in _with_next(items):
         measured.switch_context(item.nodeid)
@@ -195,7 +196,7 @@ def _last_line(code):
 def _functions(code):
     """The functions, methods and lambdas at the top of a module."""
     for const in code.co_consts:
-        if isinstance(const, CodeType):
+        if isinstance(const, CodeType) and const.co_name != "__annotate__":
             is_class = not const.co_flags & 0x2
             yield from _functions(const) if is_class else (const,)
 
