@@ -353,7 +353,11 @@ def sweep_on(kind, folder, seed=0, *, troubles=TROUBLES, keys=NO_RETRIES, commit
         # A trouble ends one task to bring about its moment, and at most all that then run.
         sweep.write((PARALLEL + 1) * len(troubles) + PARALLEL, keys)
         sweep.start()
-        for trouble in sweep.chance.sample(troubles, len(troubles)):
+        order = sweep.chance.sample(troubles, len(troubles))
+        # A lost upload comes last, so that at least one excused task meets no further trouble.
+        if Sweep.lose_upload in order:
+            order.append(order.pop(order.index(Sweep.lose_upload)))
+        for trouble in order:
             print(time.strftime("%T"), trouble.__name__.replace("_", " "), flush=True)
             trouble(sweep)
         faults = sweep.finish()
