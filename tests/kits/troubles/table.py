@@ -199,12 +199,13 @@ def with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_le
     site.stage.offer_ticket("death")
 
     site.until(site.has_ended, "`up` ends", takes_s=60)
-    if site.machines() == 1:
-        # On a busy computer, the keeper can miss its reconciler between two short connections and
-        # stop the job.  A further connection then restarts the job in place, at no cost in tries.
-        expect(site, succeeds=True, runs=[1, 1], machines={1}, cause="no reconciler was attached")
-    else:
+    if "try 2" in site.stage.runs():
         expect(site, succeeds=True, runs=[1, 2], machines={2}, cause=site.death_cause)
+    else:
+        # On a busy computer, the keeper can miss its reconciler between two short connections and
+        # stop the job.  That uses no try, once a further connection or a shared disk reveals it.
+        cause = "no reconciler was attached"
+        expect(site, succeeds=True, runs=[1, 1], machines={1, 2}, cause=cause)
 
 
 @needs("break_first_host")
