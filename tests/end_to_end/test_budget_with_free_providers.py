@@ -30,8 +30,9 @@ restart = 'on-failure'
 retries = 0
 outputs = ['model']
 checkpoints = ['model']
-checkpoint_every = '24h'  # A job would prefer an earlier copy to a save that ends with 1.
-command = '''trap 'echo saved >>model; exit 1' TERM; echo $PLACE >>model; echo began $PLACE
+# A write at the very moment of the stop could be an interrupted save, so the trap pauses first.
+command = '''trap 'sleep 0.5; echo saved >>model; exit 1' TERM
+echo $PLACE >>model; echo began $PLACE
 until test -e $GATE; do sleep 0.1; done'''
 """
 PAID_STEP = """
