@@ -91,8 +91,8 @@ class Site(ExitStack):
         self.stage.use_stepped_clock()
         return self
 
-    def stop_jobs_without_reconciler(self):
-        self._top += "\nunattended = 0"
+    def stop_jobs_without_reconciler(self, after_s=0):
+        self._top += f"\nunattended = {after_s}"
 
     def new_clock(self):
         return ReconcilerClock(self.folder / "clock")

@@ -192,20 +192,14 @@ def a_job_whose_agent_dies_after_each_greeting_is_awaited_until_its_restart(site
 
 @needs("add_spare_machine")
 def with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_left(site):
-    site.stop_jobs_without_reconciler()
+    # That outlasts the gap between two short connections, so the keeper never stops the job itself.
+    site.stop_jobs_without_reconciler(after_s=40)
     site.add_spare_machine()
     start_and_hold(site, "command", retries=1)
 
     site.stage.offer_ticket("death")
 
-    site.until(site.has_ended, "`up` ends", takes_s=60)
-    if "try 2" in site.stage.runs():
-        expect(site, succeeds=True, runs=[1, 2], machines={2}, cause=site.death_cause)
-    else:
-        # On a busy computer, the keeper can miss its reconciler between two short connections and
-        # stop the job.  That uses no try, once a further connection or a shared disk reveals it.
-        cause = "no reconciler was attached"
-        expect(site, succeeds=True, runs=[1, 1], machines={1, 2}, cause=cause)
+    expect(site, succeeds=True, runs=[1, 2], machines={2}, cause=site.death_cause, takes_s=120)
 
 
 @needs("break_first_host")
