@@ -71,8 +71,7 @@ def test_the_documented_alerts_and_queries_work_in_prometheus(repository, tmp_pa
     ):
         alerts = lambda: {(m["alertname"], m.get("group")) for m in labels("ALERTS")}
         labels = lambda query: [one["metric"] for one in ask(query)]
-        until(alerts, (tmp_path / "log").read_text)
-        assert alerts() == {("MachinesIdle", "g")}
+        assert until(alerts, (tmp_path / "log").read_text) == {("MachinesIdle", "g")}
 
         provider.script.start("fails-0").refuse("it cannot start", times=1)
         cluster.update_desired(replace(roomy, generation=2, budget=Budget(total=2.5)))
@@ -93,7 +92,8 @@ def test_the_documented_alerts_and_queries_work_in_prometheus(repository, tmp_pa
         running, succeeded, cost, errors, slow = queries
         values = lambda query: sorted(float(one["value"][1]) for one in ask(query))
         until(lambda: values(running) == [1, 2] and values(cost) == pytest.approx([3.0]))
-        until(lambda: values(errors)[0] > 0)
-        assert values(succeeded) == [0, 0]
-        assert any(value > 0 for value in values(slow))
-        assert values('up{job="cluster-reconciler"}') == [1]
+        # After a scrape that times out, a query finds nothing until the next scrape.
+        until(lambda: min(values(errors), default=0) > 0)
+        assert until(lambda: values(succeeded)) == [0, 0]
+        until(lambda: any(value > 0 for value in values(slow)))
+        until(lambda: values('up{job="cluster-reconciler"}') == [1])
