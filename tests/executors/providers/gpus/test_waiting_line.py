@@ -39,7 +39,9 @@ def run(bench, programs, monkeypatch):
 
 
 def finish(run, index):
-    run.needs_slot = lambda *_: False
+    """End a task for good.  The run still needs its other tasks, so they keep their GPUs."""
+    needs_slot = run.needs_slot
+    run.needs_slot = lambda node, provider: node != f"w-{index}" and needs_slot(node, provider)
     run.end(index)
 
 
