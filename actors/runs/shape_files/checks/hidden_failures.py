@@ -35,9 +35,9 @@ _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s
 _HANDLES_BACKGROUND = (
     r"\|\|(?!\s*exit)|\$\?"  # It notes failures itself, as in `(a || touch failed) &`.
     r"|kill(?:all)?\s+(?:-\w+\s+)*(?:[%a-z]|\$\(jobs)"  # It ends a helper.
-    r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)[\s!]+-[efs]\s)"  # It tests for result files afterwards.
+    r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)[\s!]+(?:-[defrsx]\s|\"?\$\())"  # It checks the results.
     r"|(?s:\bwait[ \t]+(?:-n|\"?\$\w+\"?\s*;).*\bwait[ \t]*(?:$|[\n;]))"  # It has awaited each.
-    r"|(?s:\bcase\s+\S+\s+in\s(?:(?!\besac\b).)*\bwait\b)"  # It may take another branch.
+    r"|(?ms:(?:^|;)[ \t]*case\s(?:(?!\besac\b).)*[;&\n][ \t]*wait\b)"  # It may take another branch.
 )
 """Matches a script that may be right although its `wait` ignores failures."""
 _GROWING_LIST = r'\b(\w+)(?:\+=|="[^"\n]*\$\{?\1\b)'

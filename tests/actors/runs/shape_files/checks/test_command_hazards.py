@@ -584,6 +584,8 @@ def test_a_matrix_value_that_only_resembles_a_secret_is_accepted(name, value, mo
         "case $1 in fast) n=1 ;; *) n=9 ;; esac; a $n & b $n & wait",
         "a & b & wait; python eval.py --split test --top 5",
         'a & b & wait; if [ "$1" = all ]; then merge; fi',
+        "# The worst case is in the last shard.\na &\nb &\nwait",
+        "case $1 in --wait) n=1 ;; esac; a $n & b $n & wait",
     ],
 )
 def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
@@ -604,6 +606,9 @@ def test_a_job_that_awaits_its_programs_with_a_bare_wait_is_refused(command):
         "a & b & for p in $(jobs -p); do wait $p; done; wait",
         "serve & train; kill $(jobs -p); sleep 1; wait",
         "case $1 in one) a ;; all) a & b & wait ;; esac",
+        'case "$(uname -s)" in Darwin) a ;; *) a & b & wait ;; esac',
+        "a & b & wait; test -d a/final && test -d b/final",
+        'a & b & wait; [ "$(ls *.ok | wc -l)" -eq 2 ]',
         "serve & train; pkill serve; wait",
         "serve & train; kill %1; report; wait",
         "set +e; a & b & wait",
