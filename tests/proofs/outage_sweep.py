@@ -354,7 +354,7 @@ def sweep_on(kind, folder, seed=0, *, troubles=TROUBLES, keys=NO_RETRIES, commit
         sweep.write((PARALLEL + 1) * len(troubles) + PARALLEL, keys)
         sweep.start()
         order = sweep.chance.sample(troubles, len(troubles))
-        # A lost upload comes last, so that at least one excused task meets no further trouble.
+        # A lost upload comes last, so that a task that gets another machine is then left alone.
         if Sweep.lose_upload in order:
             order.append(order.pop(order.index(Sweep.lose_upload)))
         for trouble in order:

@@ -192,7 +192,7 @@ def a_job_whose_agent_dies_after_each_greeting_is_awaited_until_its_restart(site
 
 @needs("add_spare_machine")
 def with_an_unattended_time_a_machine_whose_agent_dies_after_each_greeting_is_left(site):
-    # That outlasts the gap between two short connections, so the keeper never stops the job itself.
+    # 40 s outlasts the gap between two short connections, so the keeper never stops the job itself.
     site.stop_jobs_without_reconciler(after_s=40)
     site.add_spare_machine()
     start_and_hold(site, "command", retries=1)
