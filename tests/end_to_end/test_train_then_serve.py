@@ -219,7 +219,7 @@ def test_a_takeover_from_0_11_0_restarts_no_replica_until_apply(user, project):
         program = (
             "import sys; from cluster_reconciler.actors.cli.main import main; sys.exit(main())"
         )
-        env = os.environ | {"PYTHONPATH": str(released_build("9686af60d"))}
+        env = os.environ | {"PYTHONPATH": str(released_build("eccc0e8e"))}
         subprocess.run([sys.executable, "-c", program, *line.split()], env=env, check=True)
 
     project.write(train=project.train, serve=project.service())

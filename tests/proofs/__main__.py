@@ -214,7 +214,7 @@ PROOFS = {
         "tests.proofs.finder_costs",
     ),
     "default-costs": Proof(
-        "trivial tasks and `plan --stale`, beside the last release",
+        "trivial tasks and `plan --stale`, beside 0.11.0",
         "tests.proofs.default_costs",
     ),
     "prune-costs": Proof("what `prune` saves and costs", "tests.proofs.prune_costs"),

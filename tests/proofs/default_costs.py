@@ -1,4 +1,4 @@
-"""Measures what the safe defaults of jobs cost, beside the last release, and fails if this
+"""Measures what the safe defaults of jobs cost, beside 0.11.0, which lacks them, and fails if this
 build needs over 10 % more CPU time.
 
     python -m tests.proofs.default_costs [tasks] [stale]
@@ -27,12 +27,13 @@ from operator import call
 from pathlib import Path
 
 from tests.kits.documents import HERE
-from tests.kits.releases import LAST_RELEASE, LAST_VERSION, unpack
+from tests.kits.releases import unpack
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PR_SET_CHILD_SUBREAPER, collect_all
 from tests.proofs.many_files import seconds_of_children
 from tests.proofs.release_costs import python_with, report
 
+RELEASE = "eccc0e8e"
 RATIO_MAX = 1.1
 FILES_IN_FOLDER, MODULES = 200, 20
 TASKS = {
@@ -118,12 +119,10 @@ def main():
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # The first round compiles each build.
     with tempfile.TemporaryDirectory(prefix="default-costs-") as name:
         now, release = Path(name, "now"), Path(name, "release")
-        if not unpack(LAST_RELEASE, release):
-            parser.error(f"the commit {LAST_RELEASE} is missing; fetch the full history")
+        if not unpack(RELEASE, release):
+            parser.error(f"the commit {RELEASE} is missing; fetch the full history")
         shutil.copytree(HERE / ".src", now, ignore=shutil.ignore_patterns("__pycache__"))
-        print(
-            f"| CPU time | this build | {LAST_VERSION} | ratio | at most |\n|---|---|---|---|---|"
-        )
+        print("| CPU time | this build | 0.11.0 | ratio | at most |\n|---|---|---|---|---|")
         return 0 if all([*rows((now, release), Path(name), options)]) else 1
 
 

@@ -384,7 +384,7 @@ def test_a_machine_of_0_11_0_is_renewed_or_refused_by_its_records(service, top, 
     os.utime(service.project / folder / "link", (1e9, 1e9), follow_symlinks=False)
     life, step = service.life(), f"echo own >{folder}/theirs"
     given = kind, trial.run, trial.word, COMMAND, step, life.inputs, life.named_inputs
-    old = released_build("9686af60d")
+    old = released_build("eccc0e8e")
     subprocess.run([sys.executable, "-c", _EARLIER], input=pickle.dumps(given), cwd=old, check=True)
     [listed] = trial.listed_leases(identity := trial.identity())
     service.boot = replace(service.boot, lifecycle=Lifecycle(inputs=life.named_inputs))

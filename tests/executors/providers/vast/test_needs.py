@@ -37,7 +37,7 @@ require_verified = false
 shape.options = { memory = "16", cpus = "many", location = "moon", exclude_hosts = "a" }
 """
 DIGESTS = {"plain-0": "2-00736a5735b89d153d560329", "odd-0": "2-6880a82021bb701b66e53fbf"}
-"""As the last release computes them."""
+"""As earlier releases computed them."""
 
 
 def group(provider="vast", **keys):
