@@ -36,6 +36,7 @@ _HANDLES_BACKGROUND = (
     r"\|\|(?!\s*exit)|\$\?"  # It notes failures itself, as in `(a || touch failed) &`.
     r"|kill(?:all)?\s+(?:-\w+\s+)*(?:[%a-z]|\$\(jobs)"  # It ends a helper.
     r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)[\s!]+(?:-[defrsx]\s|\"?\$\())"  # It checks the results.
+    r"|(?s:\bwait\b.*\s-(?:eq|ne|[lg][te])\s)"  # It counts the results.
     r"|(?s:\bwait[ \t]+(?:-n|\"?\$\w+\"?\s*;).*\bwait[ \t]*(?:$|[\n;]))"  # It has awaited each.
     r"|(?ms:(?:^|;)[ \t]*case\s(?:(?!\besac\b).)*[;&\n][ \t]*wait\b)"  # It may take another branch.
 )
