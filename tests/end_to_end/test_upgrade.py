@@ -48,7 +48,7 @@ env.TRIAL = "{trial}"
 [groups.job]
 provider = "far"
 count = 3
-command = "echo begun >>result; /bin/sleep 1234; echo $CLUSTER_RECONCILER_NODE >>result"
+command = "echo begun >>result; /bin/sleep 1234 || true; echo $CLUSTER_RECONCILER_NODE >>result"
 restart = "on-failure"
 outputs = ["result"]
 env.TRIAL = "{trial}"
