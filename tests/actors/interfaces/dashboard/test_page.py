@@ -832,7 +832,9 @@ def test_dashboard_actions_ask_for_confirmation_in_a_dialog_that_correctly_says_
 
     press(page, "End run")
     expect(dialog).to_contain_text("stops and removes 4 nodes")
-    expect(dialog).to_contain_text(re.compile("(stays, moves|moves, stays): First the outputs"))
+    fetched = f"First the outputs (ckpt) are fetched to {outputs}. All other files"
+    expect(dialog).to_contain_text(f"moves: {fetched} in a node's folder are lost.")
+    expect(dialog).to_contain_text(f"stays: {fetched} that a job has made are kept")
     press(page, "End the run")
     expect(page.locator(".notices code")).to_have_text(
         f"cluster-reconciler up -d --resume {desk.folder}/files/cluster.toml"
