@@ -4,9 +4,11 @@ import os
 import re
 import shutil
 import subprocess
+import time
 
 import pytest
 
+from cluster_reconciler.actors.results.records.recorder import SYNC_S
 from cluster_reconciler.actors.store.file import APPEND_THRESHOLD
 from tests.proofs.local_costs import PARALLEL, TASKS, UP
 
@@ -21,6 +23,8 @@ No later sync covers any of them: without one, a power cut could repeat a job or
 """
 SHARED_MAX = 2
 """A task's share of the other syncs, mostly those of the state file.  It is usually about 1."""
+OF_NEW_RECORDS = 5
+"""The syncs with which the records begin and end.  In between, a timer syncs them, not a task."""
 
 
 def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
@@ -31,11 +35,15 @@ def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
     (tmp_path / "cluster.toml").write_text(TASKS.format(count=COUNT, parallel=PARALLEL))
     env = os.environ | {"HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
 
+    began = time.monotonic()
     subprocess.run([*strace, *UP], cwd=tmp_path, env=env, check=True, capture_output=True)
+    intervals = (time.monotonic() - began) / SYNC_S
 
     paths = re.findall(r"sync\w*\(\d+<([^>]*)>", (tmp_path / "log").read_text())
-    shared = [path for path in paths if not re.search(r"/task-\d+-", path)]
-    assert len(paths) - len(shared) == IN_ITS_FOLDER * COUNT
+    records = [path for path in paths if "/.results/" in path]
+    shared = [path for path in paths if not re.search(r"/task-\d+-|/\.results/", path)]
+    assert len(paths) - len(shared) - len(records) == IN_ITS_FOLDER * COUNT
+    assert len(records) <= OF_NEW_RECORDS + intervals
     # Until then the state file is replaced whole, which takes two syncs.
     first_append = [path.endswith(".changes") for path in shared].index(True)
     assert len(shared) - first_append <= SHARED_MAX * (COUNT - APPEND_THRESHOLD)
