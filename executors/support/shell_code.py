@@ -48,6 +48,11 @@ def without_comments(line: str) -> str:
     return re.sub(_TEXT, lambda m: " " if m["nothing"] or m[0].startswith("((") else m[0], line)
 
 
+def blank_comments(line: str) -> str:
+    """Replace each of a command's comments with a space, and keep its strings and arithmetic."""
+    return re.sub(_TEXT, lambda match: " " if match["nothing"] else match[0], line)
+
+
 def possible_code(line: str) -> str:
     """Drop only text that is clearly quoted.  From the first doubt on, everything is kept."""
     return re.sub(_CLEAR_TEXT, lambda match: match[1] or "_", line)

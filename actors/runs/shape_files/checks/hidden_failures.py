@@ -16,7 +16,12 @@ from cluster_reconciler.actors.runs.shape_files.syntax.document import Document
 from cluster_reconciler.executors.kinds.hazards import HazardName
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.node.call_reads import beginning_of
-from cluster_reconciler.executors.support.shell_code import BEGIN, blank_text, unwrap_sh_c_script
+from cluster_reconciler.executors.support.shell_code import (
+    BEGIN,
+    blank_comments,
+    blank_text,
+    unwrap_sh_c_script,
+)
 from cluster_reconciler.executors.support.text import printable
 
 _SHELLS = "sh", "ash", "dash", "bash", "ksh", "mksh", "zsh"
@@ -35,8 +40,7 @@ _BEFORE_PIPE = r"([^|&\n]+)\|(?!\||\s*(?:head\b|grep\s+(?:-\w*q|[^|\n]*\|\|(?!\s
 _HANDLES_BACKGROUND = (
     r"\|\|(?!\s*exit)|\$\?"  # It notes failures itself, as in `(a || touch failed) &`.
     r"|kill(?:all)?\s+(?:-\w+\s+)*(?:[%a-z]|\$\(jobs)"  # It ends a helper.
-    r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)[\s!]+(?:-[defrsx]\s|\"?\$\())"  # It checks the results.
-    r"|(?s:\bwait\b.*\s-(?:eq|ne|[lg][te])\s)"  # It counts the results.
+    r"|(?s:\bwait\b.*[\s;](?:test|\[\[?)[\s!]+(?:-[defrsx]\s|\"?\$\(|`))"  # It checks results.
     r"|(?s:\bwait[ \t]+(?:-n|\"?\$\w+\"?\s*;).*\bwait[ \t]*(?:$|[\n;]))"  # It has awaited each.
     r"|(?ms:(?:^|;)[ \t]*case\s(?:(?!\besac\b).)*[;&\n][ \t]*wait\b)"  # It may take another branch.
 )
@@ -103,7 +107,8 @@ def _find_hidden_failure(
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
     background = [programs[:-1] for programs in lists if programs[1:]]
-    if (found := _find_background_failure(line, code, background)) or is_unclear or only_wait:
+    found = _find_background_failure(blank_comments(line), code, background)
+    if found or is_unclear or only_wait:
         return found
     parts = (programs[-1].strip() for programs in lists)
     statements = [part for part in parts if part not in {"", "}", "fi", "exit"}]
@@ -133,7 +138,8 @@ def _find_background_failure(
     """
     # A `wait` directly after `kill` only lets the killed programs exit.
     code = re.sub(r"\bp?kill(?:all)?\s[^;&\n]*+[;\n]\s*+wait\b", "kill", code)
-    has_bare_wait = "$!" not in line and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
+    uses_ids = "$!" in line and re.search(r'\bwait[ \t]+["$%-]|\b(?:p?kill|disown)\b', line)
+    has_bare_wait = not uses_ids and re.search(rf"{BEGIN}wait[ \t]*(?:$|[\n;&}}])", code)
     waits_for_several = re.search(rf"{BEGIN}wait -several", code)
     if (has_bare_wait or waits_for_several) and any(map(failure_matters, chain(*background))):
         cause = (
@@ -145,7 +151,8 @@ def _find_background_failure(
             'put `pids="$pids $!"` after each `&`, and wait with `for p in $pids; do wait $p || '
             "exit; done`, or use a `matrix`, which runs such programs as separate tasks"
         )
-        return f"{cause}; {remedy}", not re.search(_HANDLES_BACKGROUND, line)
+        may_be_right = re.search(_HANDLES_BACKGROUND, line) or _tests_a_variable_after_wait(line)
+        return f"{cause}; {remedy}", not may_be_right
     # `$!` gives the id of a list's last pipeline only.  Any `)` ends a pattern of `case`.
     awaited = (last.rpartition(")")[2] for *_, last in background if "&&" not in last)
     # Of a pipeline that ended before `wait`, bash remembers only the last program's exit code.
@@ -154,6 +161,17 @@ def _find_background_failure(
         cause = "`wait` can miss a failure before `|` in the background"
         return f"{cause}; put the pipe in braces, as in `{{ a | tee log; }} &`", False
     return None
+
+
+def _tests_a_variable_after_wait(line: str) -> bool:
+    """Return whether a script sets and tests a variable after its last `wait`.
+
+    It may count its results that way, as in `n=$(ls *.ok | wc -l); [ $n = 2 ]`.
+    """
+    rest = re.split(rf"{BEGIN}wait\b", line)[-1]
+    assigned = set(re.findall(r"(?<![\w-])(\w+)\+?=", rest))
+    conditions = re.findall(rf"{BEGIN}(?:! )?(?:test\s|\[|\(\()([^\n;&|]*)", rest)
+    return not assigned.isdisjoint(re.findall(r"(?<![\w-])\w+", " ".join(conditions)))
 
 
 def failure_matters(pipeline: str) -> bool:
