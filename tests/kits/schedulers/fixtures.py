@@ -22,11 +22,14 @@ def no_settings_of_the_user(monkeypatch, tmp_path_factory):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
 
 
+def _new_slurm(tmp_path_factory, request):
+    return Slurm(tmp_path_factory.mktemp("slurm"), **getattr(request.module, "SLURM", {}))
+
+
 @pytest.fixture(scope="module")
 def running_slurm(tmp_path_factory, request):
     """A module can give arguments for it, as in `SLURM = {"hosts": 3}`."""
-    options = getattr(request.module, "SLURM", {})
-    with Slurm(tmp_path_factory.mktemp("slurm"), **options) as cluster:
+    with _new_slurm(tmp_path_factory, request) as cluster:
         yield cluster
 
 
@@ -36,18 +39,24 @@ def running_kubernetes(tmp_path_factory):
         yield cluster
 
 
-def _used(cluster, monkeypatch):
+def _use(cluster, monkeypatch):
     for name, value in cluster.environment.items():
         monkeypatch.setenv(name, value)
-    yield cluster
-    cluster.clear()
+    return cluster
 
 
 @pytest.fixture
-def slurm(running_slurm, monkeypatch):
-    yield from _used(running_slurm, monkeypatch)
+def slurm(running_slurm, monkeypatch, tmp_path_factory, request):
+    """The module's cluster, or a new one for a test that is marked with `own_slurm`."""
+    if request.node.get_closest_marker("own_slurm"):
+        with _new_slurm(tmp_path_factory, request) as cluster:
+            yield _use(cluster, monkeypatch)
+    else:
+        yield _use(running_slurm, monkeypatch)
+        running_slurm.clear()
 
 
 @pytest.fixture
 def kubernetes(running_kubernetes, monkeypatch):
-    yield from _used(running_kubernetes, monkeypatch)
+    yield _use(running_kubernetes, monkeypatch)
+    running_kubernetes.clear()

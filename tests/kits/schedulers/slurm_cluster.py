@@ -7,7 +7,7 @@
         slurm.ssh_config()       # a file that knows the login node `login`
 
     with Slurm(folder, hosts=3, accounting=True) as slurm:
-        slurm.fail_host("n2"), slurm.restore_host("n2"), slurm.on_host("n1", "ps", "ax")
+        slurm.fail_host("n2"), slurm.on_host("n1", "ps", "ax")
         slurm.limit("MaxJobsPerUser=1"), slurm.record(job)
 
 The controller runs on the login node `box`.  That is also the only compute node, unless `hosts` asks
@@ -93,7 +93,7 @@ class Slurm(Box):
         network = ADDRESS.rpartition(".")[0]
         self.addresses = {f"n{n}": f"{network}.{10 + n}" for n in range(1, hosts + 1)}
         self.hosts = [*self.addresses] or ["box"]
-        self._limits, self._failed, self._marks = set(), set(), count(1)
+        self._limits, self._marks = set(), count(1)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._start(settings, accounting)
@@ -172,25 +172,11 @@ class Slurm(Box):
         ended = r"(?m)^\d[^|]*\|(\w+).*\|(.*)$"
         return self.until(lambda: re.search(ended, self.admin(*words))).groups()
 
-    def fail_host(self, name, *, is_noticed=True):
-        """Pulls its cable and its plug.  By itself, Slurm notices that after `SlurmdTimeout`."""
-        self._failed.add(name)
+    def fail_host(self, name):
+        """Pulls its cable and its plug, for good.  So mark the test with `own_slurm`."""
         self.run("ip", "link", "set", name, "down")
         self.signal(name)
-        if is_noticed:  # Unless it is drained, its last message may bring it back.
-            self._set_states(name, "DRAIN", "DOWN")
-
-    def restore_host(self, name):
-        """It boots with an empty /tmp, and without its jobs."""
-        self._failed.remove(name)
-        # A host that is only down returns to service when it registers.  RESUME after that would
-        # mark it as not responding until Slurm's next ping, 100 s later.
-        self._set_states(name, "DRAIN", "DOWN", "UNDRAIN")
-        self._start_node(name)
-        self._until_idle([name])
-
-    def _set_states(self, name, *states):
-        for state in states:
+        for state in ("DRAIN", "DOWN"):  # Unless it is drained, its last message may bring it back.
             self.admin("scontrol", "update", f"NodeName={name}", f"State={state}", "Reason=test")
 
     def start_controller(self):
@@ -207,12 +193,7 @@ class Slurm(Box):
         return dict(line.split(" ", 1) for line in lines)
 
     def clear(self):
-        """Ends all jobs, restores the hosts, lifts the limits, and empties the home."""
-        if self._failed and (queued := self.jobs("PENDING")):
-            # They would take a restored host, which would then never be idle.
-            self.admin("scancel", *queued, check=False)
-        for name in [*self._failed]:
-            self.restore_host(name)
+        """Ends all jobs, lifts the limits, and empties the home."""
         if jobs := self.jobs():
             self.admin("scancel", *jobs, check=False)
             self.until(lambda: not self.jobs())

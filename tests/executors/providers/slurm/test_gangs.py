@@ -121,6 +121,7 @@ def test_a_queued_slurm_gang_holds_no_gpu_until_all_members_can_start(project, s
 
 
 @pytest.mark.parametrize("host", ["n1", *proofs("n2")])
+@pytest.mark.own_slurm
 def test_a_slurm_gang_resumes_from_its_outputs_after_a_host_failure(
     project, slurm, submitted, host
 ):
@@ -271,6 +272,7 @@ def test_each_node_gets_its_own_slurm_job_if_its_script_file_starts_several_task
 
 
 @proof
+@pytest.mark.own_slurm
 def test_status_suggests_one_slurm_job_per_node_when_a_gang_scheduled_job_waits_for_a_host_that_is_down(
     project, slurm
 ):

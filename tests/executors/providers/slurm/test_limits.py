@@ -141,6 +141,7 @@ def test_a_slurm_job_outside_the_partitions_min_or_max_nodes_reports_that_limit(
 
 
 @pytest.mark.proof
+@pytest.mark.own_slurm
 def test_a_slurm_job_stays_queued_while_a_required_host_is_down(slurm):
     slurm.fail_host("n2")
     [found] = listed(slurm, submit(slurm, "--nodes=2"))

@@ -44,6 +44,7 @@ def test_a_killed_slurm_batch_script_is_reported_with_its_signal(project, slurm)
     assert "signal 9" in project.until_failure()
 
 
+@pytest.mark.own_slurm
 def test_a_slurm_node_whose_host_fails_is_restarted_on_another_host(project, slurm):
     project.write(SERVICE)
     project.start("up")

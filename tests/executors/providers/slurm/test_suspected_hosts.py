@@ -102,6 +102,7 @@ def queue_behind_other_job(project, slurm, patch=""):
     return up, queued
 
 
+@pytest.mark.own_slurm
 def test_a_job_returns_to_the_suspected_host_in_place_even_after_a_takeover(project, slurm):
     # given
     up, queued = queue_behind_other_job(project, slurm)
@@ -117,6 +118,7 @@ def test_a_job_returns_to_the_suspected_host_in_place_even_after_a_takeover(proj
     assert max(slurm.jobs("all"), key=int) == queued
 
 
+@pytest.mark.own_slurm
 def test_an_overdue_job_is_submitted_again_if_the_site_forbids_edits(project, slurm):
     # given
     _, queued = queue_behind_other_job(project, slurm, NO_EDITS)
