@@ -14,10 +14,7 @@ import sys
 from contextlib import suppress
 from pkgutil import resolve_name
 
-try:
-    from cluster_reconciler.actors.interfaces.cli.arguments import make_parser
-except ModuleNotFoundError:  # 0.11.0
-    from cluster_reconciler.actors.cli.arguments import make_parser
+from cluster_reconciler.actors.interfaces.cli.arguments import make_parser
 
 
 def options():

@@ -23,7 +23,7 @@ from cluster_reconciler.messages import (
     ReadyCheck,
 )
 from cluster_reconciler.messages.boot import required_boot_options
-from cluster_reconciler.messages.lifecycle import Prune
+from cluster_reconciler.messages.lifecycle import ALL_MADE, Prune
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import command_digest
 from cluster_reconciler.messages.spec_changes import classify_spec_change, is_same_work
@@ -49,7 +49,7 @@ OF_BOOT = {
 OF_LIFECYCLE = {
     **dict.fromkeys(("setup", "outputs_to", "summary", "matrix_table", "requirements"), WORDS),
     **dict.fromkeys(("requirements_digest", "row_folder", "results_file"), WORDS),
-    **dict.fromkeys(("outputs", "checkpoints", "row_files", "install"), LISTS),
+    **dict.fromkeys(("checkpoints", "row_files", "install"), LISTS),
     **dict.fromkeys(("time_limit", "fetch_timeout", "setup_time"), TIMES),
     **dict.fromkeys(("checkpoint_every", "silence_limit"), TIMES),
     **dict.fromkeys(("inputs", "scalars", "task_inputs"), TABLES),
@@ -59,7 +59,8 @@ OF_LIFECYCLE = {
     "retries": (0, 5),
     "final_exit_codes": ((2,), (3,)),
     "max_failures": (1, 2),
-    "require_outputs": (True, "written"),
+    "outputs": (*LISTS, (ALL_MADE,)),
+    "require_outputs": (True, False, "written"),
     "matrix_files": tuple(
         MatrixFiles("file", "/a", pattern, shards) for pattern in WORDS for shards in (0, 2)
     ),

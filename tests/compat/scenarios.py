@@ -76,6 +76,37 @@ def await_new_machine(node, old_machines):
     return until(replaced, f"a new machine for {node}")
 
 
+def begin_the_pipeline(place, build=None):
+    """Starts `pipeline.toml` of 0.12.0, and returns once its service runs with the first result of
+    `train`, which has since made a second one."""
+    place.use("pipeline.toml")
+    for name in ("app/code", "trainer/code", "labels", "weights"):
+        place.write(name, "first")
+    place.ask("up -d", build=build)
+    place.ask("wait", build=build)
+    place.write("weights", "second")
+    place.ask("restart train", build=build)
+    place.ask("wait", build=build)
+    assert place.lines("outputs/train-0/model") == ["second"]
+    assert place.lines("served") == ["plain first first first"]
+
+
+def finish_the_pipeline(place):
+    """The service of `begin_the_pipeline` must take only the new code at a restart. `apply` must
+    then give it the second result, the mode "fast" and a new input."""
+    before = len(place.lines("served"))
+
+    place.ask("restart serve")
+    place.write("labels", "second")
+    place.ask("apply --yes")
+
+    assert place.lines("served")[before:] == [
+        "plain second first first",
+        "fast second second second",
+    ]
+    assert (place.one("down", "down")["drained"], place.machines()) == (True, {})
+
+
 def finish_the_stalled_update(place, machines):
     """Both old replicas of `Place.stall_update` must survive a crash with the first code. A fix
     must then reach all replicas, on the same machines."""

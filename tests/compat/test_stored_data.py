@@ -38,6 +38,7 @@ from tests.compat.scenarios import (
     cells,
     curves,
     ends_of,
+    finish_the_pipeline,
     finish_the_stalled_update,
     finish_the_steered_sweep,
     finish_the_texts,
@@ -674,12 +675,12 @@ def test_a_killed_list_of_d88da291_completes_its_failover(project):
 # -- 0.9.0 -----------------------------------------------------------------------------------------
 
 
-@files_of("a26a2285")
+@files_of("a26a2285", "472835fc")
 @pytest.mark.parametrize(
     ("sample", "unfinished"), [("records.json", []), ("killed_search.json", ["other-0"])]
 )
 def test_a_search_by_epoch_is_continued(project, sample, unfinished):
-    """Records of version 4, alone and with `store.json` 10. See `prune_by_epoch` in
+    """Records of version 4, alone and with `store.json` 10 or 12. See `prune_by_epoch` in
     record_data.py."""
     project.use_search()
     project.restore(sample)
@@ -877,3 +878,22 @@ def test_the_machines_that_jobs_of_eccc0e8e_have_lost_still_count(project):
         cluster.wait_finished(timeout=WAIT)
 
     assert (rented.count("spot-0"), rented.count("upload-0")) == (4, 2)
+
+
+# -- 0.12.0 ----------------------------------------------------------------------------------------
+
+
+@files_of("472835fc")
+def test_the_service_of_a_killed_pipeline_keeps_its_version(project):
+    """See `begin_the_pipeline`. The rented machine is still listed, but has lost its node. The
+    first code and the variable's first value are only in the store."""
+    project.restore("killed_pipeline.json")
+    assert project.one("ps", "runs")["runs"][0]["finishes_jobs"]
+    project.write("app/code", "second")
+    project.env["NODE_MODE"] = "fast"
+
+    project.ask("up -d")
+
+    assert project.lines("served") == ["plain first first first"]
+    finish_the_pipeline(project)
+    assert "train-0" not in project.lines("ran"), "a success was repeated"

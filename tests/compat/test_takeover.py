@@ -28,9 +28,11 @@ from tests.compat.scenarios import (
     CURVES,
     TEXTS,
     await_new_machine,
+    begin_the_pipeline,
     cells,
     curves,
     ends_of,
+    finish_the_pipeline,
     finish_the_stalled_update,
     finish_the_steered_sweep,
     finish_the_texts,
@@ -434,6 +436,21 @@ def test_a_failing_check_and_the_rows_of_a_matrix_are_kept(project):
     assert results == [["--no-aug 1"], ["--no-aug 2"], ["--large 1"]]
 
 
+@files_of("472835fc")
+def test_the_service_of_a_pipeline_keeps_its_version(project):
+    """See `begin_the_pipeline`. The takeover applies neither the newer result nor the edits."""
+    begin_the_pipeline(project, project.use_release())
+    starts = project.lines("ran")
+    project.kill(project.one("status", "status"), signal.SIGKILL)
+    project.write("app/code", "second")
+    project.env["NODE_MODE"] = "fast"
+
+    project.ask("up -d")
+
+    assert project.lines("ran") == starts
+    finish_the_pipeline(project)
+
+
 _DEFAULTS = """
 name = "defaults"
 providers.lab = { kind = "ssh", hosts = ["lab.invalid"], python = "@PYTHON@" }
@@ -450,8 +467,8 @@ outputs = ["result"]
 
 @files_of("eccc0e8e")
 def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(project):
-    """The run does not set `unattended`.  The new reconciler runs in the foreground, where the
-    released build would end the nodes with it."""
+    """The run does not set `unattended`.  The new reconciler runs in the foreground, where
+    0.11.0 would end the nodes with it."""
     providers = "lab", "process", "shop"
     jobs = [f"on-{provider}-0" for provider in providers]
     project.write("cluster.toml", _DEFAULTS + "".join(map(_JOB.format, providers)))
@@ -461,7 +478,7 @@ def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(p
     os.chmod("bin/ssh", 0o700)
     project.env["PATH"] = f"{project.path / 'bin'}:{os.environ['PATH']}"
     project.hold(*jobs)
-    project.ask("up -d --yes", build=project.use_release())
+    project.ask("up -d --yes", build=project.use_release("eccc0e8e"))
     await_states("defaults", dict.fromkeys(jobs, "running"))
     pids = until(lambda: len(found := project.pids()) == 3 and found, "three commands")
     project.kill(project.one("status", "status"), signal.SIGKILL)
@@ -501,9 +518,9 @@ up({"groups": {"job": job}}, name="generated")
 
 @files_of("eccc0e8e")
 def test_a_repeated_up_from_python_finds_the_run_with_its_generated_finish(project):
-    """The released build writes `unattended = "finish"` into the file that it generates."""
+    """0.11.0 writes `unattended = "finish"` into the file that it generates."""
     project.hold("job-0")
-    project.python("-c", _UP, build=project.use_release())
+    project.python("-c", _UP, build=project.use_release("eccc0e8e"))
     await_states("generated", {"job-0": "running"})
 
     project.python("-c", _UP)

@@ -1,4 +1,4 @@
-"""The last release kept no snapshot of a plain service's `copy` folder."""
+"""0.11.0 kept no snapshot of a plain service's `copy` folder."""
 
 import signal
 
@@ -23,10 +23,10 @@ SERVER = "echo one >>@PLACE@/ran; echo up; exec sleep 600"
 @pytest.mark.parametrize("is_edited", [False, True], ids=["unedited", "edited"])
 def test_a_takeover_restarts_no_replica_and_shows_an_edit_that_apply_rolls_out(tmp_path, is_edited):
     with Place(tmp_path / "project") as place:
-        # given a service of the last release, whose reconciler has died
+        # given a service of 0.11.0, whose reconciler has died
         place.write("cluster.toml", SHAPE)
         place.write("app/serve.sh", SERVER)
-        place.ask("up -d", build=place.use_release())
+        place.ask("up -d", build=place.use_release("eccc0e8e"))
         place.kill(place.one("status", "status"), signal.SIGKILL)
         if is_edited:
             place.write("app/serve.sh", SERVER.replace("one", "two"))

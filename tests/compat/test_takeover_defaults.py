@@ -42,8 +42,8 @@ def place(tmp_path):
 
 
 def test_finished_running_and_queued_jobs_each_run_once_and_stay_current(place):
-    # given a run of the last release, where each group has finished, running and queued jobs
-    old, groups = place.use_release(), len(GROUPS)
+    # given a run of 0.11.0, where each group has finished, running and queued jobs
+    old, groups = place.use_release("eccc0e8e"), len(GROUPS)
     place.hold("between", "late")
     place.ask("up -d", build=old)
 

@@ -30,12 +30,12 @@ KEYS = {"plain": "", "inputs": 'inputs.model = "model.bin"\nenv.MODE = "plain-en
 @pytest.mark.parametrize("keys", KEYS)
 def test_a_takeover_restarts_no_replica_and_the_next_update_rolls(tmp_path, keys):
     with Place(tmp_path / "project") as place:
-        # given a service that the last release has started
+        # given a service that 0.11.0 has started
         place.env["MODE"] = "fast"
         place.write("cluster.toml", SERVICE + KEYS[keys])
         place.write("app/serve.sh", SERVER.replace("VERSION", "old"))
         place.write("model.bin", "weights")
-        place.ask("up -d", build=place.use_release())
+        place.ask("up -d", build=place.use_release("eccc0e8e"))
         place.kill(place.one("status", "status"), signal.SIGKILL)
 
         # when the installed build takes over
@@ -93,7 +93,7 @@ cluster.drain()
 def test_a_program_takes_over_at_its_generation_with_its_own_default(tmp_path, group, rolls):
     with Place(tmp_path / "project") as place:
         place.write("main.py", PROGRAM.replace("@GROUP@", group))
-        place.python("main.py", build=released_build("9686af60d"))
+        place.python("main.py", build=released_build("eccc0e8e"))
 
         assert place.python("main.py").split() == ["1", str(rolls)]
         assert place.lines("started") == ["w-0"]
