@@ -97,15 +97,19 @@ def test_only_as_many_services_are_submitted_as_can_be_connected(kind, tmp_path)
         alice.write(SERVICES)
         up = alice.up()
 
-        def settled_counts():
+        def counts():
             nodes = alice.nodes()
             running = sum(node["state"] == "running" for node in nodes)
             held = sum("before it is submitted" in (node["waits_for"] or "") for node in nodes)
-            return running and running + held == 12 and (running, held, len(alice.machines()))
+            return running, held, len(alice.machines())
 
-        running, held, submitted = until(settled_counts, takes_s=60)
+        def only_running_nodes_are_submitted():
+            running, held, submitted = counts()
+            return 0 < running == submitted == 12 - held and held > 0
 
-        assert (submitted, held > 0) == (running, True)
+        # A new measurement may admit one more node between the status and the list of machines.
+        until(only_running_nodes_are_submitted, counts, takes_s=60)
+
         alice("down")
         up.outer.wait(120)
         assert not alice.left()
