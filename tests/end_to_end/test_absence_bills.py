@@ -6,6 +6,7 @@ Run with `-s` to see the figures in docs/reference/costs.md.
 import json
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
 from tests.kits.cli.reconciler_clock import ReconcilerClock
+from tests.kits.clouds.rack import BoxIsOff
 from tests.kits.clouds.rented_job import (
     HOUR,
     JOB,
@@ -64,7 +66,8 @@ class Absence:
         self._await_job_end()
 
     def _await_job_end(self):
-        await_job_end(self._box)
+        with suppress(BoxIsOff):  # With its budget spent, it stops as soon as the job has ended.
+            await_job_end(self._box)
         self._job_runs = False
         await_timer_check(self._box)
 

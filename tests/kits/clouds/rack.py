@@ -150,6 +150,10 @@ class Rack(ExitStack):
                 stack.callback(box.remove)
 
 
+class BoxIsOff(AssertionError):
+    """A command cannot run, because its box is off."""
+
+
 class Box:
     """One machine.  In it, /var/log has start.log, sshd.log and power.log."""
 
@@ -324,7 +328,8 @@ class Box:
             first = ""
             with suppress(OSError):
                 first = Path(f"/proc/{pid}/task/{pid}/children").read_text().strip()
-            assert first, "the box is off"
+            if not first:
+                raise BoxIsOff
         words = "nsenter", "-t", first, "-m", "-n", "-p", "-u", "-i", *WITHOUT_POWER, "sh", "-c"
         done = subprocess.run(
             [*words, command], env={"PATH": PATH, "HOME": "/root"}, stdin=subprocess.DEVNULL,
