@@ -77,13 +77,11 @@ for group in $CGROUPS; do
   [ $group != cpuset ] || for file in cpus mems; do cat $own/../cpuset.$file >$own/cpuset.$file; done
   echo $$ >$own/cgroup.procs
 done
-if [ ! -e /run/netns/$NAME ]; then
-  ip netns add $NAME
-  ip link add $NAME master br0 type veth peer eth0 netns $NAME
-  ip -n $NAME address add $address/24 dev eth0
-  ip -n $NAME link set lo up
-  ip -n $NAME link set eth0 up
-fi
+ip netns add $NAME
+ip link add $NAME master br0 type veth peer eth0 netns $NAME
+ip -n $NAME address add $address/24 dev eth0
+ip -n $NAME link set lo up
+ip -n $NAME link set eth0 up
 ip link set $NAME up
 exec nsenter --net=/run/netns/$NAME {_UNSHARE} bash {INSIDE}/host.sh "$@"
 """
