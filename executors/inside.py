@@ -25,6 +25,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.frames import SIZE, FrameKind, encode_frames, read_frames
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import AttemptIdentity
+lazy from cluster_reconciler.executors.node import copies
 
 BROKEN = "the connection to the node has ended; see `status`"
 
@@ -192,8 +193,6 @@ class Visit:
 
         Return `(number of files, number of bytes)`.  Raises VisitFailed on failure.
         """
-        from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
-
         pieces, name = (data for _, data in self.output()), copies.copy_name(os.fsdecode(source))
         try:
             return copies.unpack(pieces, os.fspath(path), name, progress)
@@ -208,8 +207,6 @@ class Visit:
         Return the number of files and of bytes.  `progress` is called with the bytes so far.  A
         failure raises VisitFailed.
         """
-        from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - as above
-
         try:
             packed = copies.Packed(os.fspath(path), progress)
             if all(map(self.send, packed)):

@@ -57,6 +57,8 @@ from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, Ma
 from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
 from cluster_reconciler.messages.verdicts import CodeGaps, FolderDiff
+lazy from cluster_reconciler.executors.providers.kubernetes import template_digest
+lazy from cluster_reconciler.executors.sources import code
 
 WAIT_S = 2.0
 CACHE = "input-hashes"
@@ -261,8 +263,6 @@ def recorded_settings_of(
 def _pod_template_digest(shape: DesiredNodeShape) -> str | None:
     if not (template := shape.options.get("pod_template")):
         return ""
-    from cluster_reconciler.executors.providers.kubernetes import template_digest  # noqa: PLC0415
-
     return template_digest.template_digest(template)
 
 
@@ -591,10 +591,6 @@ class Fingerprinter:
         Return None if the hash is unknown, and "" if the group has no code.
         """
         if snapshot:
-            # Import lazily, so that subcommands do not load this module.  Only a reconciler passes
-            # a `snapshot`.
-            from cluster_reconciler.executors.sources import code  # noqa: PLC0415
-
             name = code.fingerprint_in(snapshot)
             if name not in self._listings:
                 with suppress(ProviderError):

@@ -10,6 +10,7 @@ from functools import partial
 
 from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode, ReconcilePlan
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeObservation, PlannedEffect
+lazy from cluster_reconciler.decider import invariants
 
 
 class InvariantBroken(AssertionError):
@@ -30,9 +31,6 @@ class InvariantGuard:
                 "PYTHONOPTIMIZE); run Python without that option, or turn off debug_invariants "
                 "and check_invariants"
             )
-        # Import the checks only here, because most runs do not enable them.
-        from cluster_reconciler.decider import invariants  # noqa: PLC0415
-
         self._checks = invariants
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
         """The driver's own dict of nodes, kept to notice when a trace replay swaps in another."""

@@ -8,7 +8,7 @@ its machines are gone.
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, final
+from typing import final
 
 import pykka
 from msgspec.structs import replace
@@ -30,9 +30,7 @@ from cluster_reconciler.actors.system.orders import refusal_listener
 from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import Refusal, ShapeRefused
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
+lazy from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
 
 NAME = "cluster"
 """The actor's name in the mailbox log."""

@@ -23,7 +23,7 @@ from functools import partial
 from itertools import islice
 from os import PathLike
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import Any, Self, Unpack
 
 from cluster_reconciler.actors.embedding.cluster import Cluster, run_reader_of
 from cluster_reconciler.actors.reports.events import ClusterEvent
@@ -43,10 +43,8 @@ from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.outages import UncheckedHost
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.api.reports import LogLine
-    from cluster_reconciler.actors.runs.control.api.result_table import ResultTable
+lazy from cluster_reconciler.actors.runs.control.api.reports import LogLine
+lazy from cluster_reconciler.actors.runs.control.api.result_table import ResultTable
 
 LINES_AT_ONCE = 1000
 LOGS_POLL_S = 0.1

@@ -24,6 +24,7 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.default_kind import default_jobs_among
 from cluster_reconciler.messages.spec_changes import COPY, NEXT_RENTAL_OPTIONS
 from cluster_reconciler.messages.turns import checkpoint_conflict, parallel_conflict
+lazy from cluster_reconciler.actors.runs.shape_files.checks import uploaded_secrets
 
 
 class HazardGate(Struct, frozen=True):
@@ -64,8 +65,6 @@ class HazardGate(Struct, frozen=True):
         """Raise ShapeFileError if the named groups would now send a secret to a rented machine."""
         uploading = self._uploading_groups(providers, shape)
         if groups := [group for group in uploading if group.group_id in names]:
-            from cluster_reconciler.actors.runs.shape_files.checks import uploaded_secrets  # noqa: PLC0415  # slow
-
             uploads = uploaded_secrets.find_secret_uploads("", groups, shape)
             if faults := as_faults((each.as_hazard() for each in uploads), Override.ARGUMENT):
                 raise ShapeFileError(faults)

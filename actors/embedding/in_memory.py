@@ -4,13 +4,10 @@ Such a cluster needs neither the service nor the control code, which are half of
 are imported only to read its results or logs, and to explain a conflict with another run.
 """
 
-# ruff: noqa: PLC0415
-
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
@@ -18,9 +15,12 @@ from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.actors.runtime.log_writer import LogWriter, temporary_log_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import has_run_folder
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.manager.own_files import OwnRunFiles
+lazy from cluster_reconciler.actors.runs.manager.id_conflicts import (
+    raise_with_lock_holder,
+    refusing_taken_id,
+)
+lazy from cluster_reconciler.actors.runs.manager.own_files import OwnRunFiles, files_of_unsaved_run
+lazy from cluster_reconciler.actors.runs.manager.step_table import build_results_file
 
 
 def start_without_state_file(
@@ -41,14 +41,10 @@ def start_without_state_file(
     @cache
     def open_files() -> "OwnRunFiles":
         """Return the object through which this cluster's results and logs are read."""
-        from cluster_reconciler.actors.runs.manager.own_files import files_of_unsaved_run
-
         return files_of_unsaved_run(cluster, launch.shape, project, logs)
 
     def encode_results_file(folders: Mapping[str, str | None]) -> bytes:
         """Build the JSON `results_file` that tells a pipeline step about the jobs before it."""
-        from cluster_reconciler.actors.runs.manager.step_table import build_results_file
-
         return build_results_file(open_files(), folders)
 
     cluster.internals.set_results_source(logs, encode_results_file)
@@ -59,15 +55,11 @@ def _start_unless_run_id_in_use(launch: PreparedStart) -> RunningCluster:
     """Start the cluster.  If another run has the same id, raise an error that names that run."""
     run_id = launch.shape.run_id
     if _is_run_id_stored(run_id):
-        from cluster_reconciler.actors.runs.manager.id_conflicts import refusing_taken_id
-
         with refusing_taken_id(run_id, launch.providers, store=None):
             return launch.begin()
     try:
         return launch.begin()
     except RunLocked as locked:
-        from cluster_reconciler.actors.runs.manager.id_conflicts import raise_with_lock_holder
-
         raise_with_lock_holder(locked, run_id)
         raise
 

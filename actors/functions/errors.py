@@ -5,6 +5,8 @@ from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
 from typing import Any
 
+lazy import cloudpickle
+
 from cluster_reconciler.executors.picklable import PicklableError
 
 
@@ -78,8 +80,6 @@ class _Cloudpickled:
         self._value = value
 
     def __reduce__(self) -> tuple[object, ...]:
-        import cloudpickle  # type: ignore[import-untyped]  # noqa: PLC0415 - optional
-
         return pickle.loads, (cloudpickle.dumps(self._value),)
 
 

@@ -22,6 +22,7 @@ from itertools import pairwise
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
+lazy import ctypes
 
 from cluster_reconciler.actors.functions.generators import reduce_global_generator
 from cluster_reconciler.actors.functions.modules import (
@@ -222,8 +223,6 @@ class StableHasher:
 
     def _hash_tensor_storage(self, storage: Any) -> None:
         """Hash a PyTorch tensor's raw bytes.  Its pickle is unsuitable: it contains an address."""
-        import ctypes  # noqa: PLC0415
-
         raw = getattr(storage, "_untyped_storage", storage)
         local = raw.cpu()
         self._hash_sequence("storage", (str(getattr(storage, "dtype", "")), str(raw.device)))

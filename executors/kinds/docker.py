@@ -33,12 +33,15 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.common.options import OF_DOCKER
 from cluster_reconciler.executors.support.text import quoted
 from cluster_reconciler.messages.provider_lists import Supply
+lazy from cluster_reconciler.executors.providers.docker import DockerProvider
+lazy from cluster_reconciler.executors.providers.docker.settings import (
+    expected_if_invalid,
+    parse_port_mapping,
+)
 
 
 def _validate_option_format(key: str, text: str) -> str | None:
     """Return None if the value of a Docker setting is valid, or else the expected format."""
-    from cluster_reconciler.executors.providers.docker.settings import expected_if_invalid
-
     return expected_if_invalid(key, text)
 
 
@@ -154,8 +157,6 @@ class _DockerKind(Kind):
     example_image = "python:3.12"
 
     def make(self, request: ProviderRequest) -> Provider:
-        from cluster_reconciler.executors.providers.docker import DockerProvider
-
         return DockerProvider(owner=request.owner, **request.common_arguments(), **request.settings)
 
     def check(self, findings: Findings, usage: ProviderUsage) -> None:
@@ -190,8 +191,6 @@ def _warn_of_host_port_clashes(
     findings: Findings, key_path: Path, table: Values, nodes: int
 ) -> None:
     """Warn about each fixed host port in the `ports` of `table`, if several nodes would use it."""
-    from cluster_reconciler.executors.providers.docker.settings import parse_port_mapping
-
     for number, text in enumerate(table.get("ports", ())):
         if nodes <= 1 or _validate_option_format("ports", text):
             continue

@@ -4,6 +4,7 @@ import re
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
+lazy from importlib.metadata import entry_points
 
 from msgspec.structs import replace
 
@@ -13,6 +14,7 @@ from cluster_reconciler.executors.kinds.kind import ProviderRequest, ProviderUsa
 from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_DOCKER, OF_SSH
+lazy from cluster_reconciler.executors.kinds.factory import load_plug_in
 
 ENTRY_POINTS = "cluster_reconciler.providers"
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
@@ -22,8 +24,6 @@ def installed_plug_ins() -> dict[str, str]:
     """Return the provider plug-ins of all installed packages, as a map from the name of each
     provider kind to its import path (`module:name`).
     """
-    from importlib.metadata import entry_points
-
     entries = entry_points(group=ENTRY_POINTS)
     return {entry.name: entry.value.partition("[")[0].replace(" ", "") for entry in entries}
 
@@ -53,8 +53,6 @@ class _PlugInKind(login.MachinesKind):
     unread = None
 
     def make(self, request: ProviderRequest) -> Provider:
-        from cluster_reconciler.executors.kinds.factory import load_plug_in
-
         name = request.kind.removeprefix(PLUG_IN)
         path = name if ":" in name else installed_plug_ins().get(name)
         if path is None:

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cluster_reconciler.executors.kinds import common_keys
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared_keys
@@ -16,9 +16,9 @@ from cluster_reconciler.executors.kinds.kind import (
 )
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS
 from cluster_reconciler.messages.provider_lists import Supply
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.provider import Provider
+lazy from cluster_reconciler.executors.provider import Provider
+lazy from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
+lazy from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 
 class ProcessGroupKeys(common_keys.DeviceKeys, total=False):
@@ -85,8 +85,6 @@ class _ProcessKind(Kind):
     unread = "a process provider does not read this key: its nodes run directly on this machine"
 
     def make(self, request: ProviderRequest) -> "Provider":
-        from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
-
         containment = request.settings.get("containment")
         return ProcessProvider(
             _state_dir(request.name, request.settings),
@@ -114,8 +112,6 @@ class _ProcessKind(Kind):
 
     def extra_providers_for_gc(self) -> Iterable[str]:
         """Return the names of the local providers in which `gc` looks for leftover nodes."""
-        from cluster_reconciler.executors.providers.state_dir import default_state_dir
-
         if sys.platform != "linux":
             return ()
         return "process", *(path.name for path in default_state_dir().glob("providers/*"))
@@ -126,8 +122,6 @@ def _state_dir(name: str, settings: Values) -> str:
 
     Each provider needs its own, or it would take another provider's nodes for its own.
     """
-    from cluster_reconciler.executors.providers.state_dir import default_state_dir
-
     subfolder = () if name == "process" else ("providers", name)
     return str(settings.get("state_dir") or default_state_dir().joinpath(*subfolder))
 

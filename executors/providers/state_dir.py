@@ -3,8 +3,10 @@
 import os
 from contextlib import suppress
 from pathlib import Path
+lazy import shlex
 
 from cluster_reconciler.executors.node import trust
+lazy from cluster_reconciler.executors.provider import ProviderError
 
 RUNS = "runs"
 """The subfolder of the state directory that holds a folder for each run."""
@@ -39,8 +41,6 @@ def foreign_state_refusal() -> str:
 
 def replaceable_state_dir_warning() -> str:
     """Return a warning with advice if any user could replace the state directory, or else ""."""
-    import shlex  # noqa: PLC0415  # imported late, so that other subcommands start faster
-
     # `_state_dir_path` raises ProviderError if the user has no home directory.  Catch it as
     # Exception, because importing ProviderError would slow down every subcommand.
     with suppress(Exception):
@@ -60,8 +60,6 @@ def _make_private_or_explain(folder: Path) -> str:
     why, repair = trust.secure_state_folder(str(folder))
     if not why:
         return ""
-    import shlex  # noqa: PLC0415  # imported late, since only this error message needs it
-
     way_out = repair or "set XDG_STATE_HOME to a folder of your own"
     or_as_owner = "" if repair else ", or as its owner"
     return (
@@ -128,6 +126,4 @@ def _provider_error(text: str) -> Exception:
     """Build a ProviderError.  The class is imported only here, because a top-level import would
     double the startup time of each command.
     """
-    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
-
     return ProviderError(text)

@@ -7,6 +7,9 @@ a file, because it may hold credentials.
 import os
 from collections.abc import Callable
 from typing import Any
+lazy import tomllib
+
+lazy import yaml
 
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 
@@ -52,8 +55,6 @@ def check_yaml(text: str | bytes) -> None:
 
     Syntax errors are left for the caller's parser to report.
     """
-    import yaml  # noqa: PLC0415  # slow
-
     size = 0
     sizes: dict[str | None, int] = {}
     around: list[tuple[str | None, int]] = []
@@ -86,8 +87,6 @@ def check_yaml(text: str | bytes) -> None:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse a TOML file of a Python project.  Raises OverLimit, or ValueError if it is invalid."""
-    import tomllib  # noqa: PLC0415  # slow
-
     if TOO_LONG.search(text):
         raise OverLimit("a shorter key or number", "one that would stall the parser")
     try:

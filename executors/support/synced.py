@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+lazy import ctypes
 
 SINGLY_MAX = 32
 """The most files to sync one by one.  For more, syncing their whole file system is faster."""
@@ -76,9 +77,6 @@ def sync_files(paths: Sequence[str]) -> None:
 
 def _sync_file_system(descriptor: int) -> bool:
     """Sync the file system that holds this file.  Return False if the system lacks `syncfs`."""
-    # Import `ctypes` only when needed, because it is slow to load.
-    import ctypes  # noqa: PLC0415
-
     syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
     if syncfs is not None and syncfs(descriptor):
         number = ctypes.get_errno()

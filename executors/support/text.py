@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Sequence
+lazy from difflib import get_close_matches
 
 SAVE_AS_UTF8 = "save the file as UTF-8"
 
@@ -45,9 +46,6 @@ def printable(text: str) -> str:
 
 def closest_match(word: str, known: Iterable[str]) -> str | None:
     """Return the known word that is most similar to `word`, or None if none is similar."""
-    # Import late, because difflib is slow to load and is only needed for error messages.
-    from difflib import get_close_matches  # noqa: PLC0415
-
     return next(iter(get_close_matches(word[:100].lower(), known, n=1)), None)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster_reconciler.actors.interfaces.cli.output import Output
 from cluster_reconciler.actors.interfaces.cli.usage import PROGRAM, SHELLS, Parser
@@ -17,9 +17,8 @@ from cluster_reconciler.executors.support.durations import (
     Unattended,
     parse_duration_text,
 )
-
-if TYPE_CHECKING:
-    from cluster_reconciler.messages.start_mode import Mode
+lazy from cluster_reconciler.executors.providers.remote.transport import host_names
+lazy from cluster_reconciler.messages.start_mode import Mode
 
 BENCH_NODES = (1_000, 10_000, 100_000)
 BENCH_NODES_MAX = 1_000_000
@@ -356,9 +355,6 @@ def _add_resume_options(group: _Group, does: str) -> None:
 
 def start_mode_from_options(options: Options) -> "Mode":
     """Translate `--resume`, `--stale` and similar options into the rule for which jobs to run."""
-    # Import lazily, because every subcommand loads this file, and `messages` is slow to import.
-    from cluster_reconciler.messages.start_mode import Mode  # noqa: PLC0415
-
     if options.stale:
         return Mode.STALE
     if options.rerun:
@@ -1005,8 +1001,6 @@ def operation(text: str) -> str:
 
 def host(text: str) -> str:
     """Parse an SSH host name for argparse.  Raises ValueError if the name is invalid."""
-    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
-
     host_names.parse_host(text)
     return text
 

@@ -31,6 +31,7 @@ from cluster_reconciler.actors.interfaces.cli.output import Output, aligned_tabl
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.system.text import counted, joined_lines
 from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.actors.interfaces.bench import peers
 
 PEER_NODES_MAX = 10_000
 """The maximum cluster size for benchmarking Ray and Dask, which take minutes on larger clusters."""
@@ -96,8 +97,6 @@ def bench(options: Options, output: Output) -> int:
 
 def benchmark_other_tools(nodes: int, progress: Progress) -> Iterator[ToolComparison | SkippedTool]:
     """Benchmark Ray and Dask against this project, on a cluster of `nodes` nodes."""
-    from cluster_reconciler.actors.interfaces.bench import peers  # noqa: PLC0415  # slow to import
-
     return (peers.benchmark_against_tool(peer, nodes, progress) for peer in peers.PEERS)
 
 

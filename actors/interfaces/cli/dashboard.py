@@ -25,6 +25,7 @@ from cluster_reconciler.actors.runs.control.client.selection import find_run
 from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require_extra
+lazy from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard
 
 
 class _DashboardServer(Protocol):
@@ -64,9 +65,6 @@ def serve_dashboard(listen: _Listen, options: Options, output: Output) -> int:
 
 def _create_local_server(port: int, run: str | None) -> _DashboardServer:
     """Create the dashboard server for this machine's runs.  Raises OSError and ControlError."""
-    # Import late, because the server needs the optional dependency aiohttp.
-    from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard  # noqa: PLC0415
-
     if run is not None:
         find_run(run, ended=True)
     return Dashboard(port, run)

@@ -3,17 +3,14 @@
 import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.interfaces.cli.repeated_causes import REMEMBERED_MAX
 from cluster_reconciler.actors.runs.control.api.causes import cause_key, split_at_exit_message
 from cluster_reconciler.actors.runs.control.api.jobs import relative_if_under_cwd
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages.addresses import group_of
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.reports.events import ClusterEvent
-    from cluster_reconciler.actors.runs.control.api.reports import RunEvent
+lazy from cluster_reconciler.actors.reports.events import ClusterEvent
+lazy from cluster_reconciler.actors.runs.control.api.reports import RunEvent
 
 REPEAT_ERROR_AFTER = timedelta(minutes=10)
 """An error that has not occurred for this long is printed again."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, suppress
 from functools import partial
 from importlib import import_module
+lazy from importlib.metadata import version
 
 from cluster_reconciler.actors.interfaces.cli import exit_codes
 from cluster_reconciler.actors.interfaces.cli.arguments import Options, Verb, make_parser
@@ -18,6 +19,13 @@ from cluster_reconciler.actors.interfaces.cli.output import (
 from cluster_reconciler.actors.interfaces.cli.usage import PROGRAM, VERBS, WrongUsage
 from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
+lazy from cluster_reconciler.actors.interfaces.cli.controller.route import (
+    forwarding_handler,
+    report_startup_error,
+)
+lazy from cluster_reconciler.actors.runs.control.client import launch, standby
+lazy from cluster_reconciler.executors.providers import extras
+lazy from cluster_reconciler.executors.redaction import secret_words
 
 _MODULES = {
     **dict.fromkeys(("ps", "status", "logs", "events", "wait", "down", "fetch"), "running.command"),
@@ -100,8 +108,6 @@ def main(
 
 
 def _describe_unexpected_error(error: Exception) -> str:
-    from cluster_reconciler.executors.providers import extras  # noqa: PLC0415  # slow import
-
     if cause := extras.missing_dependency_message(error):
         return f"{cause}; {extras.reinstall_advice()}"
     return f"internal error: {type(error).__name__}: {error}; please report it"
@@ -129,8 +135,6 @@ def _parse_and_run(
         subparser.color = "--no-color" not in words
     options = parser.parse_args(words, Options())
     if options.version:
-        from importlib.metadata import version  # noqa: PLC0415  # slow, and only needed here
-
         output.data(f"{PROGRAM} {version(PROGRAM)} (Python {sys.version.split()[0]})")
     elif options.completion:
         output.data(parser.completion_script(options.completion))
@@ -139,8 +143,6 @@ def _parse_and_run(
     elif conflict := _option_conflict_error(options):
         parser.error(conflict)
     elif options.verb not in _WITHOUT_STATE and (refusal := foreign_state_refusal()):
-        from cluster_reconciler.actors.interfaces.cli.controller.route import report_startup_error  # noqa: PLC0415  # slow
-
         return report_startup_error(RequestRefused(refusal), options, output)
     else:
         forwarding = choose(options)
@@ -180,8 +182,6 @@ def _forwarding_handler(words: list[str], options: Options) -> Verb | None:
     may_involve_controller = "run" in options or options.verb in {"ps", "gc", "doctor", "offers"}
     if not may_involve_controller:
         return None
-    from cluster_reconciler.actors.interfaces.cli.controller.route import forwarding_handler  # noqa: PLC0415  # slow
-
     return forwarding_handler(words, options)
 
 
@@ -204,9 +204,6 @@ def _call_with_forked_reconciler(
     call: Callable[[], int], run_in_fork: Callable[[list[str]], int], output: Output
 ) -> int:
     """Fork a process that waits to become the run's reconciler, and run `call` in the parent."""
-    from cluster_reconciler.actors.runs.control.client import launch, standby  # noqa: PLC0415  # slow
-    from cluster_reconciler.executors.redaction import secret_words  # noqa: PLC0415  # slow import
-
     # This dummy call compiles the regular expressions that mask secrets.  Doing so before the fork
     # saves the parent and the child from each compiling them.
     secret_words.mask_secret_arguments(["word"])

@@ -1,6 +1,6 @@
 """The subcommand `plan`: compares two shape files and prints what would change.  Starts nothing."""
 
-# ruff: noqa: PLC0415  # Slow modules are imported inside the functions that need them.
+# Slow modules are imported inside the functions that need them.
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +21,15 @@ from cluster_reconciler.actors.runs.shape_files.comparison import (
 from cluster_reconciler.actors.runs.shape_files.faults import format_faults, shown_at_start
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages.start_mode import Mode
+lazy from cluster_reconciler.actors.interfaces.cli.plan_jobs import resume_hints, with_job_plans
+lazy from cluster_reconciler.actors.interfaces.cli.trace.pending_restarts import (
+    with_pending_restarts,
+)
+lazy from cluster_reconciler.actors.runs.control.client.connection import Connection
+lazy from cluster_reconciler.actors.runs.control.client.selection import hint
+lazy from cluster_reconciler.actors.runs.control.run_dir.folder import folders_with_id
+lazy from cluster_reconciler.actors.runs.control.run_dir.projects import canonical_path
+lazy from cluster_reconciler.actors.runs.manager.chosen_provider import load_shape_with_provider
 
 _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 
@@ -41,15 +50,9 @@ def plan(options: Options, output: Output) -> int:
     new = new.with_hazards_as_faults()
     report = plan_shape_file_changes(old, new)
     if options.trace is not None and report.valid:
-        from cluster_reconciler.actors.interfaces.cli.trace.pending_restarts import (
-            with_pending_restarts,
-        )
-
         report = with_pending_restarts(report, options.trace)
     progress: list[str] = []
     if resumes and new.loaded is not None:
-        from cluster_reconciler.actors.interfaces.cli.plan_jobs import with_job_plans
-
         mode = Mode.STALE if options.stale else Mode.RESUME
         try:
             report, progress = with_job_plans(
@@ -76,8 +79,6 @@ def plan(options: Options, output: Output) -> int:
     if old is None and not progress and new.loaded is not None:
         _warn_if_run_is_up(new.loaded, output)
         if new.loaded.shape.rows:
-            from cluster_reconciler.actors.interfaces.cli.plan_jobs import resume_hints
-
             output.inform_escaped(*resume_hints(new.loaded, output.inform_escaped))
     return report.exit_code
 
@@ -87,8 +88,6 @@ def _load_old_and_new(options: Options) -> tuple[shape_file.Loading | None, shap
     if options.old:
         old = shape_file.load(options.old, provider=options.provider)
         return old, shape_file.load(options.new, provider=options.provider)
-    from cluster_reconciler.actors.runs.manager.chosen_provider import load_shape_with_provider
-
     return None, load_shape_with_provider(options.new, options.provider)
 
 
@@ -97,11 +96,6 @@ def _warn_if_run_is_up(loaded: shape_file.LoadedShape, output: Output) -> None:
 
     `plan` itself ignores running nodes.  Also warn about nodes with outdated inputs.
     """
-    from cluster_reconciler.actors.runs.control.client.connection import Connection
-    from cluster_reconciler.actors.runs.control.client.selection import hint
-    from cluster_reconciler.actors.runs.control.run_dir.folder import folders_with_id
-    from cluster_reconciler.actors.runs.control.run_dir.projects import canonical_path
-
     for folder in folders_with_id(loaded.shape.run_id):
         if folder.is_up() and Path(canonical_path(loaded.file)) in folder.origin().files:
             compare = hint(folder, "apply --dry-run", loaded.file)

@@ -34,6 +34,7 @@ from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.money import dollars
+lazy from cluster_reconciler.actors.interfaces.cli.conformance import conformance
 
 _WAIT_NOTICE_AFTER_S = 5.0
 _COLOURS = {"ok": "\x1b[32m", "warning": "\x1b[33m", "error": "\x1b[31m"}
@@ -49,9 +50,6 @@ def doctor(options: Options, output: Output) -> int:
     check fails, and 2 if the file is invalid.
     """
     if options.conformance or options.spend or options.group or options.laws or options.first_law:
-        # Import `conformance` only when needed, because it is slow to load.
-        from cluster_reconciler.actors.interfaces.cli.conformance import conformance  # noqa: PLC0415
-
         return conformance(options, output)
     loading = load_shape_with_provider(options.file, options.provider)
     report = DoctorReport(loading.file, ok=False, faults=loading.faults, exit_code=INVALID)

@@ -13,6 +13,10 @@ import signal
 import sys
 from typing import NoReturn
 
+lazy from cluster_reconciler.actors.interfaces.cli.exit_codes import signal_exit_code
+lazy from cluster_reconciler.actors.interfaces.cli.main import main
+lazy from cluster_reconciler.actors.interfaces.controller.login import start_early_login
+
 if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
     # Let Ctrl-C kill the process during the imports, where a KeyboardInterrupt could get lost.
     # Nothing needs cleaning up yet.
@@ -36,13 +40,7 @@ def run() -> int:
     # Speed up `status` by logging in to the run's controller while the imports below run.  The SSH
     # login works only if stdin, stdout and stderr are all open.
     if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:
-        from cluster_reconciler.actors.interfaces.controller.login import start_early_login  # noqa: PLC0415
-
         start_early_login()
-    # These imports are slow, so they come after the preparations above.
-    from cluster_reconciler.actors.interfaces.cli.exit_codes import signal_exit_code  # noqa: PLC0415
-    from cluster_reconciler.actors.interfaces.cli.main import main  # noqa: PLC0415
-
     code = main(exit_now=os._exit, imported=resume_garbage_collection, may_fork=True)
     if code == signal_exit_code(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -1,5 +1,7 @@
 """Keeps a command from printing the same advice for each node that fails."""
 
+lazy from cluster_reconciler.executors.node.keeper.command import ADVICE
+
 
 class RepeatedAdviceFilter:
     """Removes the advice that the same command has already printed.
@@ -14,8 +16,6 @@ class RepeatedAdviceFilter:
         """Return the text, which is about to be printed, with each advice at most once in all."""
         if "; " not in text:
             return text
-        from cluster_reconciler.executors.node.keeper.command import ADVICE  # noqa: PLC0415  # slow
-
         for clause in (f"; {advice}" for advice in ADVICE):
             before, first, after = text.partition(clause)
             if first:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import islice
 from math import isnan
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -49,10 +49,13 @@ from cluster_reconciler.executors.support.patterns import lazy_pattern
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.interfaces.cli.columns import FittedTable
-    from cluster_reconciler.actors.runs.control.run_dir.summaries import JobRow
+lazy from cluster_reconciler.actors.interfaces.cli.columns import (
+    FittedTable,
+    split_rows_into_tables,
+)
+lazy from cluster_reconciler.actors.runs.control.run_dir import missing_files, recorded, summaries
+lazy from cluster_reconciler.actors.runs.control.run_dir.summaries import JobRow
+lazy from cluster_reconciler.executors.sources.code import has_nothing_to_restore
 
 ROWS_MAX = 20
 """The most jobs that the results table lists individually.  With more, jobs of the same group and
@@ -123,7 +126,6 @@ def _split_tables(rows: _Rows, metrics: _Metrics) -> Iterator[tuple[_Rows, _Metr
 
     Yield the rows and the metrics of each table.
     """
-    from cluster_reconciler.actors.interfaces.cli.columns import split_rows_into_tables  # noqa: PLC0415
 
     def metrics_of(part: _Rows) -> _Metrics:
         """Return the metrics for which at least one job in these table rows has a value."""
@@ -266,9 +268,6 @@ def _missing_file_hints(status: RunStatus, jobs: Sequence[NodeView]) -> Iterator
     use_git = [job for job in jobs if job.error and _MISSING_REPOSITORY.search(job.error)]
     if not (failed or use_git):
         return
-    # Import late, because these modules are slow to load.
-    from cluster_reconciler.actors.runs.control.run_dir import missing_files, recorded  # noqa: PLC0415
-
     files = Connection(locate_run_files(status.run), None, polls=True).current_files()
     if start := recorded.start_record_of(files):
         yield from missing_files.uncopied_file_hints(start, failed, use_git, status.run.file or "")
@@ -278,8 +277,6 @@ def _package_and_pruning_notes(status: RunStatus) -> tuple[str, ...]:
     """Return notes on jobs that ran with different package versions, and on pruned trials."""
     if status.run.jobs < 2 or not status.run.succeeded:
         return ()
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     files = Connection(locate_run_files(status.run), None, polls=True).current_files()
     jobs = job_nodes(status)
     pruning = recorded.pruning_summary(files, jobs, with_counts=False)
@@ -290,9 +287,6 @@ def _job_metrics(status: RunStatus) -> dict[str, "JobRow"]:
     """Read the final metrics and notes of the run's jobs, and return them by node name."""
     if not (any(group.has_metrics for group in status.groups) or may_share_outputs_folder(status)):
         return {}
-    # Import late, because these modules are slow to load.
-    from cluster_reconciler.actors.runs.control.run_dir import recorded, summaries  # noqa: PLC0415
-
     files = Connection(locate_run_files(status.run), None, polls=True).current_files()
     if isinstance(files, RunFolder) and not files.path.exists():
         # Show no metrics.  A metric may contain a secret, and the values to mask are known only
@@ -450,14 +444,10 @@ def fresh_start_hints(status: RunStatus, *, with_stale: bool, is_up: bool = Fals
     failed = [job for job in job_nodes(status) if job.state == "failed" and job.group in groups]
     if not (failed and run.file):
         return []
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow
-
     files = Connection(locate_run_files(run), None, polls=True).current_files()
     # A run with an open matrix refuses `--rerun`.
     if (start := recorded.start_record_of(files)) and any(g.open_matrix for g in start.groups):
         return []
-    from cluster_reconciler.executors.sources.code import has_nothing_to_restore  # noqa: PLC0415
-
     clean = {job.node for job in failed if job.outputs and has_nothing_to_restore(job.outputs)}
     jobs = [
         job for job in recorded.jobs_recorded_in(files) if job.checkpoint or job.node not in clean

@@ -35,6 +35,7 @@ from cluster_reconciler.actors.runs.shape_files.syntax.command_words import quot
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.paths import with_absolute_file_reference
 from cluster_reconciler.executors.origins import OUTPUTS_TO
+lazy from cluster_reconciler.actors.interfaces.cli.up import detached
 
 GROUP = "job"
 _RUNS_CODE = re.compile(
@@ -48,8 +49,6 @@ def run(options: Options, output: Output) -> int:
     with generated_shape_file(options, output) as (loading, name):
         options.file = loading.file
         if options.detach:
-            from cluster_reconciler.actors.interfaces.cli.up import detached  # noqa: PLC0415  # slow import
-
             return detached.up(options, output)
         return up(options, output, rerun=_rerun_text(options, name))
 

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.interfaces.cli.output import Output, as_json
 from cluster_reconciler.actors.runs.shape_files.faults import Caution, Fault, Notice, format_faults
 from cluster_reconciler.actors.runs.shape_files.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import counted, printable
+lazy from cluster_reconciler.actors.runs.shape_files import comparison
 
 
 class ShapeValidationResult(Struct, frozen=True, kw_only=True):
@@ -85,8 +86,6 @@ def _validate_file(
     """
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:
-        from cluster_reconciler.actors.runs.shape_files import comparison  # noqa: PLC0415  # slow import
-
         faults = comparison.shape_change_errors(old.loaded, loaded)
     has_warnings = not all(isinstance(caution, Notice) for caution in new.cautions)
     valid = not faults and not (strict and has_warnings)

@@ -4,7 +4,7 @@ The ssh transport takes longer to import than a login takes.  So the command lin
 successful `ssh` is kept and tried first, and the transport takes over if that gives no answer.
 """
 
-# ruff: noqa: PLC0415  # the ssh transport is slow to import
+# the ssh transport is slow to import
 
 import json
 import os
@@ -17,6 +17,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from zlib import adler32, crc32
+lazy import asyncio
+lazy from concurrent.futures import Future
+lazy from tempfile import TemporaryDirectory
 
 import msgspec
 
@@ -38,6 +41,17 @@ from cluster_reconciler.actors.interfaces.controller.requests import MARK
 from cluster_reconciler.actors.runs.control.errors import NoAnswer
 from cluster_reconciler.actors.runs.control.run_dir.controlled import RemoteRun, runs_on_controllers
 from cluster_reconciler.executors.node.trust import make_private_folder
+lazy from cluster_reconciler.actors.interfaces.controller import installer, package, trees
+lazy from cluster_reconciler.executors.node.trees.listing import BadStream
+lazy from cluster_reconciler.executors.node.trees.stream import SectionReader
+lazy from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.executors.providers.common.keeper_program import (
+    program_with_file_transfer,
+)
+lazy from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault
+lazy from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
+lazy from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
+lazy from cluster_reconciler.executors.support import synced
 
 QUICK_S, ANSWER_S = 10.0, 60.0
 _SCRIPT = """
@@ -282,13 +296,6 @@ def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> tuple[socket.s
     That code is slow to import.  So the `ssh` command line that it builds is saved, and later
     connections just run that command.  The connection lasts until the caller closes `opened`.
     """
-    import asyncio
-    from concurrent.futures import Future
-
-    from cluster_reconciler.executors.provider import ProviderError
-    from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault
-    from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
-    from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 
     async def download(channel: Channel) -> None:
         """Copy the remote command's output to the local socket, and then shut the socket down."""
@@ -337,16 +344,6 @@ def _connect_with_transport(run: RemoteRun, opened: ExitStack) -> tuple[socket.s
 
 def _install_release(run: RemoteRun, peer: socket.socket, inform: Callable[[str], None]) -> None:
     """Upload this program and its libraries over `peer`, and install them on the controller."""
-    from tempfile import TemporaryDirectory
-
-    from cluster_reconciler.actors.interfaces.controller import installer, package, trees
-    from cluster_reconciler.executors.node.trees.listing import BadStream
-    from cluster_reconciler.executors.node.trees.stream import SectionReader
-    from cluster_reconciler.executors.providers.common.keeper_program import (
-        program_with_file_transfer,
-    )
-    from cluster_reconciler.executors.support import synced
-
     inform(f"installing this release on the controller {run.host}")
     line = ""
     try:

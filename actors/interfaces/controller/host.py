@@ -22,6 +22,8 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
+lazy import asyncio
+lazy from hashlib import sha256
 
 import msgspec
 
@@ -40,6 +42,27 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, act
 from cluster_reconciler.actors.runs.control.run_dir.stored import RunFiles, StoredSource
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+lazy from cluster_reconciler.actors.interfaces.controller import live
+lazy from cluster_reconciler.actors.interfaces.controller.outputs import (
+    output_folder_id,
+    protect_results_from_upload,
+    result_folders,
+    send_folder,
+)
+lazy from cluster_reconciler.actors.interfaces.controller.records import send_records
+lazy from cluster_reconciler.actors.interfaces.controller.trees import receive_tree
+lazy from cluster_reconciler.actors.results.records.homes import record_folder_in_state_dir
+lazy from cluster_reconciler.actors.runs.control.api import protocol
+lazy from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
+lazy from cluster_reconciler.actors.runs.control.client.connection import Connection
+lazy from cluster_reconciler.actors.runs.control.client.selection import find_run
+lazy from cluster_reconciler.actors.runs.control.run_dir.intake import import_archived_runs
+lazy from cluster_reconciler.actors.runs.control.run_dir.locations import share_folders
+lazy from cluster_reconciler.actors.runs.control.run_dir.recorded import start_record_of
+lazy from cluster_reconciler.executors import origins
+lazy from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
+lazy from cluster_reconciler.executors.node.trees.stream import SectionReader
+lazy from cluster_reconciler.executors.redaction import handed_over
 
 
 class MirrorPaths(msgspec.Struct, frozen=True):
@@ -85,8 +108,6 @@ class _RequestHandler:
 
     def receive_secrets(self, secrets: requests.Secrets) -> None:
         """Keep the secrets from the user's machine, and put its cloud keys in the environment."""
-        from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
-        from cluster_reconciler.executors.redaction import handed_over
 
         def path_on_host(path: str) -> str:
             """Translate a secret file's path on the user's machine to its path on this host."""
@@ -125,24 +146,12 @@ class _RequestHandler:
             case requests.Mirror(path, is_data):
                 self._receive_upload(path, stream, is_data=is_data)
             case requests.Runs(ended):
-                from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
-
                 send_json(stream, HostReply(self._with_laptop_paths(list_runs(ended=ended))))
             case requests.Look():
                 send_json(stream, HostReply(self._query_run(request)))
             case requests.Send(folder):
-                from cluster_reconciler.actors.interfaces.controller.outputs import send_folder
-
                 send_folder(self.mirror.to_mirror_path(folder), stream)
             case requests.SendRecords(home, sizes, project):
-                from cluster_reconciler.actors.interfaces.controller.records import send_records
-                from cluster_reconciler.actors.results.records.homes import (
-                    record_folder_in_state_dir,
-                )
-                from cluster_reconciler.actors.runs.control.run_dir.intake import (
-                    import_archived_runs,
-                )
-
                 import_archived_runs(self.mirror.root)
                 here = (
                     record_folder_in_state_dir(self.mirror.to_mirror_path(project))
@@ -151,8 +160,6 @@ class _RequestHandler:
                 )
                 send_records(here, sizes, stream)
             case requests.AskLive(home):
-                from cluster_reconciler.actors.interfaces.controller import live
-
                 send_json(
                     stream,
                     HostReply(
@@ -177,8 +184,6 @@ class _RequestHandler:
 
     def _hashed_path(self, kind: str, path: str) -> str:
         """Return a path in the controller's subfolder `kind` that is named by a hash of `path`."""
-        from hashlib import sha256
-
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
     def _lock_mirror(self, paths: list[str], stream: LinkStream) -> None:
@@ -206,12 +211,6 @@ class _RequestHandler:
 
     def _receive_upload(self, path: str, stream: LinkStream, *, is_data: bool) -> None:
         """Update this host's copy of the user's file or folder `path`, preserving job results."""
-        from cluster_reconciler.actors.interfaces.controller.outputs import (
-            protect_results_from_upload,
-        )
-        from cluster_reconciler.actors.interfaces.controller.trees import receive_tree
-        from cluster_reconciler.executors.node.trees.stream import SectionReader
-
         work = self._prepare_mirror_path(os.path.dirname(path))
         records = self._hashed_path("trees", path)
         protect = partial(protect_results_from_upload, records, work, is_data=is_data)
@@ -235,8 +234,6 @@ class _RequestHandler:
         The request uploads job records, asks which folders are missing here, or uploads a folder.
         """
         from cluster_reconciler.actors.interfaces.controller import records, resuming
-        from cluster_reconciler.actors.results.records.homes import record_folder_in_state_dir
-        from cluster_reconciler.actors.runs.control.run_dir.locations import share_folders
 
         match request:
             case requests.TakeRecords(home, project):
@@ -259,11 +256,6 @@ class _RequestHandler:
 
     def _query_run(self, request: requests.Look) -> requests.RunOutputsReply:
         """Return whether the requested run is active, and which output folders this host has."""
-        from cluster_reconciler.actors.interfaces.controller.outputs import (
-            output_folder_id,
-            result_folders,
-        )
-        from cluster_reconciler.executors import origins
 
         def is_requested_run(folder: RunFolder) -> bool:
             """Return whether the run in `folder` may have the requested name or shape file."""
@@ -297,11 +289,6 @@ class _RequestHandler:
 
         An empty request is answered with a description of the run instead.
         """
-        from cluster_reconciler.actors.runs.control.api import protocol
-        from cluster_reconciler.actors.runs.control.client.connection import Connection
-        from cluster_reconciler.actors.runs.control.client.selection import find_run
-        from cluster_reconciler.actors.runs.control.run_dir.recorded import start_record_of
-
         if ask.run not in self._chosen:
             self._chosen[ask.run] = find_run(ask.run, results=True)
         run = Connection(self._chosen[ask.run], None)
@@ -321,10 +308,6 @@ class _RequestHandler:
             send_json(stream, HostReply(answer))
 
     def _serve_dashboard(self, run: str | None, stream: LinkStream) -> None:
-        import asyncio
-
-        from cluster_reconciler.actors.runs.control.client.selection import find_run
-
         try:
             from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard
         except ImportError as error:

@@ -1,7 +1,9 @@
 """`MetricsCollector`: gives prometheus-client the metrics of any number of clusters."""
 
 import threading
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+
+lazy from prometheus_client import Metric
 
 from cluster_reconciler.actors.interfaces.prometheus.samples import (
     METRICS,
@@ -15,9 +17,6 @@ from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.internals import ClusterInternals
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require_extra
-
-if TYPE_CHECKING:
-    from prometheus_client import Metric
 
 
 def require_prometheus_client() -> None:
@@ -114,8 +113,6 @@ class MetricsCollector:
 
     def describe(self) -> "list[Metric]":
         """Return all metrics without samples, as the Prometheus registry requires."""
-        from prometheus_client import Metric  # noqa: PLC0415 - an extra
-
         return [Metric(PREFIX + name, text, kind) for name, (kind, text) in METRICS.items()]
 
     def collect(self) -> "list[Metric]":

@@ -13,6 +13,8 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 from time import monotonic, sleep
 from typing import Any, Self
 
+lazy from prometheus_client import CollectorRegistry, MetricsHandler
+
 from cluster_reconciler.actors.interfaces.prometheus.address import MetricsAddress
 from cluster_reconciler.actors.interfaces.prometheus.collector import (
     AnyCluster,
@@ -99,7 +101,6 @@ def serve_metrics(source: AnyCluster | MetricsCollector, address: str | int) -> 
 
 def _make_metrics_handler_class(collector: MetricsCollector) -> type[BaseRequestHandler]:
     """Return an HTTP request handler class that serves the collector's metrics at `/metrics`."""
-    from prometheus_client import CollectorRegistry, MetricsHandler  # noqa: PLC0415 - an extra
 
     class Handler(MetricsHandler):
         """Answers `GET /metrics` with the collector's metrics, and any other path with 404."""

@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
@@ -40,9 +39,7 @@ from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS, PART_COS
 from cluster_reconciler.executors.support.locks import held
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import is_old_dropped_lines_marker
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.reports.events import ClusterEvent
+lazy from cluster_reconciler.actors.reports.events import ClusterEvent
 
 EVENTS_PART = 1024 * 1024
 OUTPUT_PART = KEPT_BYTES

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -31,10 +30,11 @@ from cluster_reconciler.executors.sources.copied_files import (
 from cluster_reconciler.executors.sources.named_inputs import parent_folders
 from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.messages import BootSpec
-
-# `untracked` is imported lazily, because a project without a Git repository does not need it.
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.results.records.untracked import UntrackedFiles, UntrackedPaths
+lazy from cluster_reconciler.actors.results.records.untracked import (
+    UntrackedFiles,
+    UntrackedPaths,
+    build_untracked_patch,
+)
 
 PREFIX = "commit."
 GIT_S = 2.0
@@ -88,8 +88,6 @@ def save_commit_info(
 
 def _save_untracked(folder: str, snapshot: str, secrets: Iterable[str]) -> None:
     """Save the names of the snapshot's untracked files, and their patch.  Raises OSError."""
-    from cluster_reconciler.actors.results.records.untracked import build_untracked_patch  # noqa: PLC0415
-
     if (paths := _untracked_paths(folder)) is None:
         return
     files, patch = build_untracked_patch(snapshot, paths, secrets, PATCH_BYTES_MAX)
@@ -101,8 +99,6 @@ def _save_untracked(folder: str, snapshot: str, secrets: Iterable[str]) -> None:
 
 def _untracked_paths(folder: str) -> "UntrackedPaths | None":
     """Return the folder's untracked paths, including those that Git ignores, or None if unknown."""
-    from cluster_reconciler.actors.results.records.untracked import UntrackedPaths  # noqa: PLC0415
-
     with suppress(OSError, ValueError, subprocess.SubprocessError):
         if Path(folder, MIRRORED_COMMIT).exists():
             prefix, paths, is_ignored = json.loads(Path(folder, MIRRORED_UNTRACKED).read_bytes())
@@ -187,8 +183,6 @@ def gitignore_untracked_patches(file: Path) -> None:
 
 def read_untracked(name: str | None, results: str) -> "UntrackedFiles | None":
     """Read a job's list of files outside Git, or return None if it is unknown or damaged."""
-    from cluster_reconciler.actors.results.records.untracked import UntrackedFiles  # noqa: PLC0415
-
     if name == "":
         return UntrackedFiles(0, {})
     with suppress(OSError, ValueError):

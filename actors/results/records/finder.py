@@ -10,7 +10,6 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from glob import escape, glob
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -32,9 +31,7 @@ from cluster_reconciler.actors.results.records.reader import (
 from cluster_reconciler.executors.origins import OUTPUTS_TO, PROJECT_COPY, RESULTS, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.support.text import printable
-
-if TYPE_CHECKING:
-    from cluster_reconciler.messages import ClusterShape
+lazy from cluster_reconciler.messages import ClusterShape
 
 _REUSED = (
     f"the results in {OUTPUTS_TO}/ are reused, although outputs_to has changed; "

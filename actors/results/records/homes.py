@@ -3,13 +3,10 @@
 import os
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING
 
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-
-if TYPE_CHECKING:
-    from cluster_reconciler.messages import ClusterShape
+lazy from cluster_reconciler.messages import ClusterShape
 
 
 def record_folder_in_state_dir(project: str) -> str:

@@ -1,16 +1,13 @@
 """Works out from a run's records what it has spent."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.results.records.finder import RunLocation, find_records_to_show
 from cluster_reconciler.actors.results.records.format import StartRecord
 from cluster_reconciler.actors.results.records.reader import RecordedStart
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.store.file import Stored
+lazy from cluster_reconciler.actors.store.file import Stored
 
 
 def recorded_spend(starts: Sequence[RecordedStart]) -> float:

@@ -1,12 +1,7 @@
 """The errors raised by operations on a running cluster."""
 
-from typing import TYPE_CHECKING
-
 from cluster_reconciler.executors.picklable import PicklableError
-
-# Every subcommand imports this module, so avoid the slow import of the reports at run time.
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.api.reports import ExecResult, RunStatus
+lazy from cluster_reconciler.actors.runs.control.api.reports import ExecResult, RunStatus
 
 
 class ControlError(PicklableError):

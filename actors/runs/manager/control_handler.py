@@ -69,6 +69,8 @@ from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import AttemptIdentity, OrderNodes, ShapeError, Step
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import ShapeRefused
+lazy from cluster_reconciler.actors.runs.manager.changes import succession
+lazy from cluster_reconciler.actors.runs.manager.step_table import build_results_file
 
 TICK_S = 0.2
 IDLE_S = 2.0
@@ -250,9 +252,6 @@ class ControlHandler:
         self, desired: ShapeFileApplier, folders: Mapping[str, str | None]
     ) -> bytes:
         """Build a pipeline step's `results_file`, the JSON table of the earlier jobs' results."""
-        # Import `step_table` only when needed, because it is slow to load.
-        from cluster_reconciler.actors.runs.manager.step_table import build_results_file  # noqa: PLC0415
-
         return build_results_file(
             OwnRunFiles(desired.cluster, desired.file, self._run.folder), folders
         )
@@ -665,9 +664,6 @@ class ControlHandler:
         self, request: protocol.ExitRequest, desired: ShapeFileApplier
     ) -> protocol.Answer:
         """Check that a new reconciler could take over, and exit if the request says so."""
-        # Import `succession` here, because it is rarely needed.
-        from cluster_reconciler.actors.runs.manager.changes import succession  # noqa: PLC0415
-
         folder = self._run.folder
         if not self._is_detached:
             raise RequestRefused(succession.why_reconciler_cannot_restart(folder))

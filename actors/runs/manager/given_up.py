@@ -19,6 +19,7 @@ from cluster_reconciler.executors.providers.common.abandoned import (
 )
 from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.messages import RunId
+lazy from cluster_reconciler.executors.providers.ssh.sweep import clean_up_leftover_nodes
 
 TIMEOUT_S, BACKGROUND_TIMEOUT_S = 2.0, 17.0
 """The connection timeouts, in seconds, for cleaning up nodes on a host that was unreachable: one
@@ -38,8 +39,6 @@ def remove_abandoned_nodes(
     """
     if not nodes:
         return []
-    from cluster_reconciler.executors.providers.ssh.sweep import clean_up_leftover_nodes  # noqa: PLC0415
-
     return clean_up_leftover_nodes(nodes, seconds, stop or threading.Event())
 
 

@@ -42,6 +42,7 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId, RunNodeGrou
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.pools import group_of_pool
 from cluster_reconciler.messages.provider_lists import Supply
+lazy from cluster_reconciler.executors.kinds import slurm
 
 
 def switch_off_forecast(
@@ -259,9 +260,6 @@ def _relocation_advice(desired: ShapeFileApplier) -> str:
     entries = [file.providers.get(group.provider) for group in file.shape.groups]
     can_run_it = all(entry and kind_of(entry.kind).can_run_reconciler for entry in entries)
     if can_run_it and not (file.has_passes or file.shape.lists_providers):
-        # Import `slurm` late, because it is slow to load.
-        from cluster_reconciler.executors.kinds import slurm  # noqa: PLC0415
-
         groups = file.shape.groups
         if not any(
             slurm.why_reconciler_job_unusable(g, file.providers[g.provider]) for g in groups

@@ -7,7 +7,6 @@ from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -54,9 +53,8 @@ from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.executors.support.durations import DRAIN_TIMEOUT, Unattended, in_seconds
 from cluster_reconciler.messages import ShapeRefused
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.manager.notify.notifier import Notifier
+lazy from cluster_reconciler.actors.runs.manager.notify import notifier
+lazy from cluster_reconciler.actors.runs.manager.notify.notifier import Notifier
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
@@ -458,9 +456,6 @@ class RunService:
         if self._notifier is not None:
             self._notifier.outbox.update_targets(desired.file)
         elif desired.file.notify:
-            # Import `notifier` only when needed, because it is slow to load.
-            from cluster_reconciler.actors.runs.manager.notify import notifier  # noqa: PLC0415
-
             info = partial(self._run_info, desired)
             self._notifier = notifier.Notifier(
                 desired, info, self.folder, self.warn, self.background

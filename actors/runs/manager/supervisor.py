@@ -13,7 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -55,9 +55,7 @@ from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import is_pool_name
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.manager.passes import SlurmPassScheduler
+lazy from cluster_reconciler.actors.runs.manager.passes import SlurmPassScheduler
 
 POLL_S = 0.25
 """The most seconds that the supervisor's main loop blocks at a time, so that it handles signals
@@ -453,8 +451,6 @@ class Supervisor:
 
     def _pass_scheduler_for(self, folder: RunFolder) -> "SlurmPassScheduler":
         """Return the object that queues the reconciler's Slurm jobs, creating it on first use."""
-        from cluster_reconciler.actors.runs.manager.passes import SlurmPassScheduler  # noqa: PLC0415  # slow import
-
         is_job = self._settings.is_slurm_job
         self._passes = self._passes or SlurmPassScheduler(folder, self.service.warn, is_job=is_job)
         return self._passes

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import repeat
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -56,11 +56,9 @@ from cluster_reconciler.messages.freshness import (
 from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
-
-# Avoid importing the runtime, which `up -d` does not need when it loads this module.
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.results.records.edited_tables import TableEdit
-    from cluster_reconciler.actors.runtime.cluster import RunningCluster
+lazy from cluster_reconciler.actors.results.records import edited_tables
+lazy from cluster_reconciler.actors.results.records.edited_tables import TableEdit
+lazy from cluster_reconciler.actors.runtime.cluster import RunningCluster
 
 
 class _StalenessBatch(Struct, frozen=True):
@@ -271,8 +269,6 @@ def _matrix_csv_edits(shape: ClusterShape) -> tuple[list["TableEdit"], list[str]
     for group in shape.groups:
         if not (table := group.boot.matrix_table):
             continue
-        from cluster_reconciler.actors.results.records import edited_tables  # noqa: PLC0415
-
         version = None
         with suppress(OSError):
             facts = os.stat(table)

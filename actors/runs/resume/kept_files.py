@@ -33,6 +33,7 @@ from cluster_reconciler.executors.providers.common.outputs import (
 from cluster_reconciler.executors.providers.state_dir import private_opener
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.records import JobRecord
+lazy from cluster_reconciler.actors.results.records import software
 
 
 class ReusedFilesInstaller:
@@ -131,9 +132,6 @@ class ReusedFilesInstaller:
         wanted = {(offer.home, offer.job.software) for offer in offers if offer.job.software}
         if not wanted:
             return
-        # Import this module lazily, because it is rarely needed.
-        from cluster_reconciler.actors.results.records import software  # noqa: PLC0415
-
         for home, digest in wanted:
             found = software.read_package_versions(self._found.record_folders(), digest)
             # Leave an empty outputs folder alone, because a job in a `workdir` may expect it to be

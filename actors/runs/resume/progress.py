@@ -3,7 +3,6 @@
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -69,9 +68,9 @@ from cluster_reconciler.messages.verdicts import (
     Stale,
     is_stale,
 )
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.images import RunsImages
+lazy from cluster_reconciler.actors.runs.resume.image_tags import compare_image_tags
+lazy from cluster_reconciler.executors.images import RunsImages
+lazy from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 
 Inform = Callable[[str], None]
 
@@ -192,9 +191,6 @@ class ResumeProgress(Struct, frozen=True):
 
 def chosen_tasks(words: Sequence[str], shape: ClusterShape) -> set[TaskKey]:
     """Return the tasks that `words` select, as they do for `cancel`.  Raises RequestRefused."""
-    # Import this module lazily, because it is rarely needed.
-    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # noqa: PLC0415
-
     if shape.added_rows():
         raise RequestRefused(
             "a run with `open_matrix` cannot rerun selected jobs at startup, because its rows "
@@ -335,8 +331,6 @@ def _compare_docker_tags(
     engines = loaded.engines if isinstance(loaded, ProgramShape) else {}
     if not (engines or any(kind_of(entry.kind).has_engine for entry in loaded.providers.values())):
         return {}
-    from cluster_reconciler.actors.runs.resume.image_tags import compare_image_tags  # noqa: PLC0415
-
     return compare_image_tags(loaded, engines, jobs, [*found.record_folders()])
 
 

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.runs.shape_files.shape_file import LoadedShape
 from cluster_reconciler.executors.made_from import Sources, recorded_settings_of
 from cluster_reconciler.executors.node.call_reads import mentioned_file_beginnings, variables_in
 from cluster_reconciler.executors.redaction.secret_references import PLAIN_ENV
+lazy from cluster_reconciler.executors.providers.process import sessions
 
 
 def inherited_digests(loaded: LoadedShape) -> dict[str, str | None]:
@@ -26,9 +27,6 @@ def inherited_digests(loaded: LoadedShape) -> dict[str, str | None]:
     if group.boot.lifecycle and group.boot.lifecycle.task_inputs:
         # A function call notes the variables that it reads.
         return {}
-    # Import lazily, because the provider's modules would slow down every `plan` and `results`.
-    from cluster_reconciler.executors.providers.process import sessions  # noqa: PLC0415
-
     folder = group.shape.options.get("workdir") or group.shape.options.get("copy") or ""
     words = [group.boot.start_swactor_command, *group.boot.args]
     with suppress(OSError):

@@ -5,7 +5,8 @@ import re
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from hashlib import blake2b
+lazy from pathlib import Path
 
 from msgspec import Struct, field
 from msgspec.structs import asdict, replace
@@ -75,11 +76,13 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.default_kind import KEPT_SERVICE, as_default_job, unedited_services
 from cluster_reconciler.messages.former_providers import Entries, has_independent_tasks
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from cluster_reconciler.executors.provider import Provider
+lazy from cluster_reconciler.actors.runs.shape_files.checks import provider_lists
+lazy from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import services_by_default
+lazy from cluster_reconciler.executors.kinds import slurm
+lazy from cluster_reconciler.executors.kinds.factory import make_provider
+lazy from cluster_reconciler.executors.provider import Provider, ProviderError
+lazy from cluster_reconciler.executors.providers import started_files
+lazy from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_random_id
 
 
 class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
@@ -219,9 +222,6 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
             ProviderError: one cannot be made.  The others are closed again.
         """
         if self.controller and not is_controller():
-            # Import `executors.provider` only when needed, because it is slow to load.
-            from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
-
             raise ProviderError(f"{self.file}: {ONLY_BY_UP}; use `up`, or remove `controller`")
         with ExitStack() as opened:
             made = [opened.enter_context(closing(self.make_provider(n))) for n in self.providers]
@@ -233,9 +233,6 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
 
         If `names_table` is true, an error message says which provider in the file it is about.
         """
-        # Import `factory` only when needed, because it is slow to load.
-        from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415
-
         entry = self.providers[ProviderKind(name)]
         of_the_file = self.file, self.name, self.unattended, self.finishes_jobs
         return make_provider(
@@ -363,8 +360,6 @@ def load(
         if checked.file.controller and not is_controller():
             check_on_local_computer(document, starts=starts and not has_own_store)
         if checked.lists:
-            from cluster_reconciler.actors.runs.shape_files.checks import provider_lists  # noqa: PLC0415
-
             provider_lists.check_provider_lists(each, is_whole=True)
         loaded = _build_loaded_shape(document, each, starts=starts) if not document.faults else None
         if loaded:
@@ -379,9 +374,6 @@ def load(
         if loaded:
             _warn_of_unused_providers(document, checked, loaded)
         if starts and loaded is not None:
-            # Import `started_files` only when needed, because it is slow to load.
-            from cluster_reconciler.executors.providers import started_files  # noqa: PLC0415
-
             started_files.remember_started_shape_file(file)
             _drop_cautions_of_unused_providers(document, loaded)
         loaded = _drop_allowed_hazards(document, checked.file.allow, loaded)
@@ -410,7 +402,6 @@ def _check_with_kept_services(
     paths = as_jobs.first.default_kinds
     if not (paths and (stores := _find_state_files(as_jobs.first.file))):
         return as_jobs
-    from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import services_by_default  # noqa: PLC0415  # slow
 
     def check_with(services: frozenset[str]) -> CheckedPerProvider:
         return CheckedPerProvider(replace(document, kept_services=services), check)
@@ -508,8 +499,6 @@ def _set_up_slurm_reconciler(document: Document, loaded: LoadedShape) -> LoadedS
 
     If other settings conflict with it, add errors to `document` and return None.
     """
-    from cluster_reconciler.executors.kinds import slurm  # noqa: PLC0415  # slow import
-
     if loaded.unattended is not None:
         cause = 'with reconciler = "job", jobs always run to their end'
         document.report_conflict(("unattended",), cause, "remove `unattended`")
@@ -531,9 +520,6 @@ def _find_state_files(file: keys.ShapeFile) -> list["Path"]:
     The folder layout is duplicated from `control.run_dir.folder`, because this package may not
     import that module.
     """
-    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow import
-    from cluster_reconciler.executors.providers.state_dir import default_state_dir  # noqa: PLC0415
-
     try:
         return [*default_state_dir().glob(f"runs/{_run_id(file, starts=False)}-*/store.json")]
     except OSError, ProviderError:
@@ -642,11 +628,6 @@ def run_id_from_name(name: str, *, create: bool, owner: str = "") -> RunId:
     Pass `create=True` when starting a run, to generate that value if it is missing.  Raises
     ShapeRefused if that fails.
     """
-    from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
-
-    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
-    from cluster_reconciler.executors.providers.state_dir import user_random_id  # noqa: PLC0415
-
     try:
         user = f"owner {owner}" if owner else user_random_id(create=create)
     except ProviderError as error:

@@ -30,6 +30,7 @@ from cluster_reconciler.actors.runs.start.loop import Actions, follow_start_rule
 from cluster_reconciler.actors.runs.start.table import PreviousRunCondition, StartMethod, StartStep
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.actors.runs.start import idle_run
 
 
 class BackgroundStartCallbacks(Protocol):
@@ -171,8 +172,6 @@ class DetachedStart:
         """
         why_not: str | None = "the options need a new reconciler"
         if self._may_reuse:
-            from cluster_reconciler.actors.runs.start import idle_run  # noqa: PLC0415  # slow import
-
             why_not = idle_run.rerun_jobs(last, self._caller.note, self._confirm_price)
         if why_not:
             end_idle_run(last, why_not)

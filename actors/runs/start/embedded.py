@@ -8,7 +8,7 @@ from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -66,9 +66,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.manager.run_service import RunService
+lazy from cluster_reconciler.actors.runs.manager import report, run_service, supervisor
+lazy from cluster_reconciler.actors.runs.manager.run_service import RunService
+lazy from cluster_reconciler.actors.runs.manager.step_table import build_results_file
 
 
 class ListedFileRun(Struct, frozen=True):
@@ -432,9 +432,6 @@ class _ProgramStart:
 
 
 def _build_results_file(files: OwnRunFiles, folders: Mapping[str, str | None]) -> bytes:
-    # Import `step_table` only when needed, because it is slow to load.
-    from cluster_reconciler.actors.runs.manager.step_table import build_results_file  # noqa: PLC0415
-
     return build_results_file(files, folders)
 
 
@@ -471,8 +468,6 @@ def supervised_run(mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()) -> Iter
 
     A ControlError becomes RunLocked or StartFailed, which are the Python API's exceptions.
     """
-    # These imports are slow, so do them only when needed.
-    from cluster_reconciler.actors.runs.manager import report, run_service, supervisor  # noqa: PLC0415
 
     class Listener(report.RunListener):
         """Sends the run's warnings to the Python program's log."""

@@ -41,6 +41,7 @@ from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.messages.start_mode import Mode
+lazy from cluster_reconciler.actors.runs.start.reconciler import plan_start
 
 
 def start_from_file[C: RunningCluster](
@@ -100,8 +101,6 @@ def _start_with_cli_access[C: RunningCluster](
     start: Callable[..., C], loaded: LoadedShape, mode: Mode, rerun: tuple[str, ...]
 ) -> C:
     """Start a shape file's cluster as a run that subcommands such as `status` can reach."""
-    from cluster_reconciler.actors.runs.start.reconciler import plan_start  # noqa: PLC0415 - slow
-
     with supervised_run(mode, rerun) as service:
         plan = plan_start(service, loaded)
         assert not isinstance(plan, RunStatus), "serving a shape file must start a cluster"

@@ -42,6 +42,7 @@ from cluster_reconciler.actors.runs.start.table import PreviousRunCondition, Sta
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.lasting_services import lasting_services
 from cluster_reconciler.messages.start_mode import Mode
+lazy from cluster_reconciler.actors.runs.control.client.run import Run
 
 
 class StartRequest(Struct, frozen=True, kw_only=True):
@@ -123,8 +124,6 @@ class LastRun:
     @cached_property
     def status(self) -> RunStatus:
         """Return the run's status, from its reconciler or else from its files."""
-        from cluster_reconciler.actors.runs.control.client.run import Run  # noqa: PLC0415  # slow import
-
         return Run(self.folder).status(details=False)
 
     @property

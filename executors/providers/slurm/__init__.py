@@ -15,13 +15,6 @@
 The provider is imported when it is first used, because checking a shape file does not need it.
 """
 
-from typing import TYPE_CHECKING
+lazy from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider
 
-from cluster_reconciler.lazy_names import lazy_names
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider as SlurmProvider
-else:  # A type checker must not see this `__getattr__`: it would accept any name.
-    __getattr__, __dir__, __all__ = lazy_names(
-        __name__, {f"{__name__}.machines": ("SlurmProvider",)}
-    )
+__all__ = ["SlurmProvider"]

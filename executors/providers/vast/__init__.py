@@ -12,14 +12,6 @@
 The provider is imported when it is first used, because checking a shape file does not need it.
 """
 
-from typing import TYPE_CHECKING
+lazy from cluster_reconciler.executors.providers.vast.provider import VastProvider
 
-from cluster_reconciler.lazy_names import lazy_names
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.providers.vast.provider import VastProvider as VastProvider
-else:
-    # Hide `__getattr__` from type checkers, which would otherwise accept any imported name.
-    __getattr__, __dir__, __all__ = lazy_names(
-        __name__, {f"{__name__}.provider": ("VastProvider",)}
-    )
+__all__ = ["VastProvider"]

@@ -12,7 +12,8 @@ from functools import partial
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
@@ -39,11 +40,42 @@ from cluster_reconciler.actors.runs.control.run_dir.projects import (
     canonical_path,
     cwd_and_project_file,
 )
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.interfaces.cli.controller.ps_listing import ControllerRuns
-    from cluster_reconciler.actors.interfaces.controller.project import ProjectFiles
-    from cluster_reconciler.actors.runs.control.api.reports import RunInfo
+lazy from cluster_reconciler.actors.interfaces.cli.controller.ps_listing import (
+    ControllerRuns,
+    print_ps_listing,
+)
+lazy from cluster_reconciler.actors.interfaces.cli.dashboard import serve_dashboard
+lazy from cluster_reconciler.actors.interfaces.cli.exec.common import CONNECT_TO_RUN
+lazy from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
+lazy from cluster_reconciler.actors.interfaces.cli.run import generated_shape_file
+lazy from cluster_reconciler.actors.interfaces.cli.running.command import print_fetch_report
+lazy from cluster_reconciler.actors.interfaces.cli.running.gc import gc
+lazy from cluster_reconciler.actors.interfaces.controller import mirror
+lazy from cluster_reconciler.actors.interfaces.controller.download import download_run
+lazy from cluster_reconciler.actors.interfaces.controller.live import SummaryDownloader
+lazy from cluster_reconciler.actors.interfaces.controller.outputs import (
+    has_unfetched_results,
+    query_run_outputs,
+)
+lazy from cluster_reconciler.actors.interfaces.controller.project import (
+    ProjectFiles,
+    project_to_upload,
+    read_secrets,
+)
+lazy from cluster_reconciler.actors.interfaces.controller.resuming import upload_results
+lazy from cluster_reconciler.actors.interfaces.controller.sessions import (
+    ControllerChannel,
+    RemoteDashboardProxy,
+)
+lazy from cluster_reconciler.actors.runs.control.api.reports import RunInfo
+lazy from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
+lazy from cluster_reconciler.actors.runs.control.client.selection import find_run, hint
+lazy from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
+lazy from cluster_reconciler.actors.runs.control.run_dir.recorded import RecordedSource
+lazy from cluster_reconciler.actors.runs.control.run_dir.stored import StoredSource
+lazy from cluster_reconciler.actors.runs.shape_files.faults import UploadNotice, format_faults
+lazy from cluster_reconciler.actors.runs.shape_files.shape_file import load
+lazy from cluster_reconciler.executors.providers.common import abandoned
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 
@@ -63,8 +95,6 @@ def of_results(words: list[str], runs: list[RemoteRun], options: Options, output
     The controller is asked first, because it may have a newer run, and has the logs of services.
     """
     from cluster_reconciler.actors.interfaces.cli.running import command
-    from cluster_reconciler.actors.runs.control.client.selection import find_run
-    from cluster_reconciler.actors.runs.control.run_dir.recorded import RecordedSource
 
     name = options.run or next(filter(runs[0].matches_name, options.names[:1]), None)
     fetched = None
@@ -145,8 +175,6 @@ def _send_files_and_secrets(
         if file != run.file:
             project = _load_project_if_applied_here(file, run, options)
     if project is not None:
-        from cluster_reconciler.actors.interfaces.controller import mirror
-
         if options.verb == "apply":
             _refuse_hazards(project)
             output.alert(*project.notices)
@@ -176,9 +204,6 @@ def _forward_while_downloading(
     """Run a subcommand on the controller, while downloading the summary files of running jobs."""
     if not any(run.outputs for run in runs):
         return forward_subcommand(link, verb, output)
-    from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
-    from cluster_reconciler.actors.interfaces.controller.live import SummaryDownloader
-
     with log_to_stderr(output), ExitStack() as stack:
         endings = [
             stack.enter_context(SummaryDownloader(link, run).downloading_in_background())
@@ -272,19 +297,11 @@ def _run_through_tunnel(run: RemoteRun, options: Options, output: Output) -> int
 
     The subcommand runs in this process, and its connections are tunnelled through that host.
     """
-    from cluster_reconciler.actors.interfaces.cli.exec.common import CONNECT_TO_RUN
-    from cluster_reconciler.actors.interfaces.controller.sessions import (
-        ControllerChannel,
-        RemoteDashboardProxy,
-    )
-
     verb = str(options.verb)
     if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
         options.run = options.names.pop(0)
     with _open_controller_link(run, output) as link:
         if verb == "dashboard":
-            from cluster_reconciler.actors.interfaces.cli.dashboard import serve_dashboard
-
             return serve_dashboard(partial(RemoteDashboardProxy, link), options, output)
         CONNECT_TO_RUN.set(partial(ControllerChannel, link, run.host))
         module = import_module(f"cluster_reconciler.actors.interfaces.cli.exec.{_SESSIONS[verb]}")
@@ -343,9 +360,6 @@ def run(words: list[str], options: Options, output: Output) -> int:
     """Carry out `run -H HOST`, which starts the user's command as a job that the remote HOST
     manages.
     """
-    from cluster_reconciler.actors.interfaces.cli.run import generated_shape_file
-    from cluster_reconciler.actors.interfaces.controller.project import project_to_upload
-
     if not (options.hosts or options.provider):
         cause = "-H only says where the reconciler runs, not where the jobs run"
         raise RequestRefused(f"{cause}; name the machines with --hosts or --provider")
@@ -368,12 +382,6 @@ def _upload_and_run_on_controller(
     After `up` or `run`, also fetch the outputs, unless the subcommand was interrupted or the run
     continues in the background.
     """
-    from cluster_reconciler.actors.interfaces.controller import mirror
-    from cluster_reconciler.actors.interfaces.controller.outputs import (
-        has_unfetched_results,
-        query_run_outputs,
-    )
-
     starts = options.verb in {"up", "run"}
     run = project.run
     output.alert(*project.notices)
@@ -397,8 +405,6 @@ def _upload_and_run_on_controller(
         # When resuming a run, upload the earlier results before the project.  The order matters
         # because a group's `inputs` can include one of those results.
         if starts and start_mode_from_options(options).resumes:
-            from cluster_reconciler.actors.interfaces.controller.resuming import upload_results
-
             upload_results(link, run, output.inform_escaped)
         mirror.upload_project(link, project)
         if (
@@ -465,13 +471,6 @@ def _load_project(
     An invalid file raises RequestRefused too, because a typo in it could get secrets uploaded as
     ordinary code.
     """
-    from cluster_reconciler.actors.interfaces.controller.project import project_to_upload
-    from cluster_reconciler.actors.runs.control.client.selection import hint
-    from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
-    from cluster_reconciler.actors.runs.control.run_dir.stored import StoredSource
-    from cluster_reconciler.actors.runs.shape_files.faults import UploadNotice, format_faults
-    from cluster_reconciler.actors.runs.shape_files.shape_file import load
-
     loading = load(file, provider=provider)
     if loading.loaded is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
@@ -517,8 +516,6 @@ def _refuse_on_save_error() -> Iterator[None]:
 def _send_secrets(link: ControllerLink, run: RemoteRun) -> None:
     """Send any secrets that the run needs to the remote host that manages the run."""
     if run.variables or run.secret_files or run.clouds:
-        from cluster_reconciler.actors.interfaces.controller.project import read_secrets
-
         requests.open_request(link, read_secrets(run))
 
 
@@ -538,10 +535,6 @@ def _download_outputs(
     fetch succeeded.  If the caller already knows why outputs cannot be fetched, it passes that
     message as `lacks`, which is printed and counts as a failure.
     """
-    from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
-    from cluster_reconciler.actors.interfaces.cli.running.command import print_fetch_report
-    from cluster_reconciler.actors.interfaces.controller.download import download_run
-
     is_asked = options.verb == "fetch"
     folders: list[str] = []
     errors = lacks.splitlines()
@@ -566,11 +559,6 @@ def ps(runs: list[RemoteRun], options: Options, output: Output) -> int:
     """List the local and remote runs started from this machine, or with `-H HOST` all runs that
     HOST manages.
     """
-    from concurrent.futures import ThreadPoolExecutor
-
-    from cluster_reconciler.actors.interfaces.cli.controller.ps_listing import print_ps_listing
-    from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
-
     # Collect the messages to print below the table, in the order in which the controllers answer.
     notes: list[str] = []
 
@@ -596,9 +584,6 @@ def _query_controller_runs(
 
     An error is stored in the result, or is raised if the user gave `--controller`.
     """
-    from cluster_reconciler.actors.interfaces.cli.controller.ps_listing import ControllerRuns
-    from cluster_reconciler.actors.runs.control.api.reports import RunInfo
-
     records = [run for run in runs if run.host == host]
     open_records = [run for run in records if run.is_open]
     known = (open_records or records or [RemoteRun(host)])[0]
@@ -618,9 +603,6 @@ def forget(runs: list[RemoteRun], options: Options, output: Output) -> int:
     First delete the local record of each run whose controller is one of those hosts.  Then run the
     ordinary `gc` subcommand.
     """
-    from cluster_reconciler.actors.interfaces.cli.running.gc import gc
-    from cluster_reconciler.executors.providers.common import abandoned
-
     for run in (run for run in runs if run.host in options.forget):
         run.path.unlink(missing_ok=True)
         if run.is_open:

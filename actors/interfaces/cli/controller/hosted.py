@@ -1,6 +1,6 @@
 """Runs a subcommand on the controller, with the laptop's paths and terminal settings."""
 
-# ruff: noqa: PLC0415  # each subcommand imports only the modules that it needs
+# each subcommand imports only the modules that it needs
 
 import io
 import json
@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster_reconciler.actors.interfaces.cli import exit_codes
 from cluster_reconciler.actors.interfaces.cli.arguments import Options, Verb
@@ -24,9 +24,16 @@ from cluster_reconciler.actors.interfaces.controller import requests
 from cluster_reconciler.actors.interfaces.controller.host import MirrorPaths
 from cluster_reconciler.actors.interfaces.controller.link import LinkStream, run_on_daemon_thread
 from cluster_reconciler.actors.runs.control.run_dir.controlled import LAPTOP_RUN_IDS, MIRROR_LOCKS
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.client.run import Run
+lazy from cluster_reconciler.actors.interfaces.cli.run import GROUP, cd_command
+lazy from cluster_reconciler.actors.interfaces.cli.running import command, reporting
+lazy from cluster_reconciler.actors.interfaces.cli.running.reporting import with_error_reporting
+lazy from cluster_reconciler.actors.interfaces.cli.up import detached
+lazy from cluster_reconciler.actors.interfaces.cli.up.follower import RunFollower
+lazy from cluster_reconciler.actors.runs.control.api.reports import LogLine
+lazy from cluster_reconciler.actors.runs.control.client.run import Run, connection_of
+lazy from cluster_reconciler.actors.runs.control.client.selection import find_run
+lazy from cluster_reconciler.actors.runs.control.run_dir.stored import saved_status_source
+lazy from cluster_reconciler.actors.runs.manager.command_file import shape_file_for_command
 
 
 class _ForwardedStream(io.TextIOBase):
@@ -142,11 +149,6 @@ def _run_job_on_controller(
     """Carry out the `run` subcommand on the controller host, after pointing the paths in `shape` at
     the uploaded copies of the user's files.
     """
-    from cluster_reconciler.actors.interfaces.cli.run import GROUP, cd_command
-    from cluster_reconciler.actors.interfaces.cli.running.reporting import with_error_reporting
-    from cluster_reconciler.actors.interfaces.cli.up import detached
-    from cluster_reconciler.actors.runs.manager.command_file import shape_file_for_command
-
     group = shape["groups"][GROUP]
     here = Path(mirror.to_mirror_path(mirror.directory))
     group |= {
@@ -177,11 +179,6 @@ def _up_and_follow(options: Options, output: Output) -> int:
 
     Ctrl-C then only detaches from the run.  Return the exit code.
     """
-    from cluster_reconciler.actors.interfaces.cli.running import command, reporting
-    from cluster_reconciler.actors.interfaces.cli.up import detached
-    from cluster_reconciler.actors.runs.control.client.run import Run
-    from cluster_reconciler.actors.runs.control.client.selection import find_run
-
     began = time.monotonic()
     own = copy(options)
     own.logs = False
@@ -211,12 +208,6 @@ def _up_and_follow(options: Options, output: Output) -> int:
 
 def _follow_run(run: "Run", options: Options, output: Output) -> int:
     """Print the run's output as `logs` does, and then its outcome as `wait` does."""
-    from cluster_reconciler.actors.interfaces.cli.running import command, reporting
-    from cluster_reconciler.actors.interfaces.cli.up.follower import RunFollower
-    from cluster_reconciler.actors.runs.control.api.reports import LogLine
-    from cluster_reconciler.actors.runs.control.client.run import connection_of
-    from cluster_reconciler.actors.runs.control.run_dir.stored import saved_status_source
-
     has_no_end = options.logs and not (options.once or run.status(details=False).run.jobs)
     follower = RunFollower(run, has_output=options.logs, timeout=options.timeout)
 

@@ -3,7 +3,7 @@
 Most subcommands pass through this module, so it imports little.
 """
 
-# ruff: noqa: PLC0415  # imports are lazy, so that local subcommands start quickly
+# imports are lazy, so that local subcommands start quickly
 
 import os
 import shlex
@@ -32,6 +32,16 @@ from cluster_reconciler.actors.runs.control.run_dir.projects import (
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, read_limited
+lazy from cluster_reconciler.actors.interfaces.cli.controller import commands
+lazy from cluster_reconciler.actors.interfaces.cli.running.reporting import print_error
+lazy from cluster_reconciler.actors.runs.control.client import selection
+lazy from cluster_reconciler.actors.runs.control.client.selection import matching_runs
+lazy from cluster_reconciler.actors.runs.control.run_dir.archive import ended_at, ended_runs
+lazy from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
+lazy from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
+lazy from cluster_reconciler.actors.runs.control.run_dir.stored import StoredSource
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.reading import read_document
+lazy from cluster_reconciler.executors.providers.common.abandoned import abandoned_directories
 
 
 def forwarding_handler(words: list[str], options: Options) -> Verb | None:
@@ -49,8 +59,6 @@ def forwarding_handler(words: list[str], options: Options) -> Verb | None:
 
 def report_startup_error(error: ControlError, options: Options, output: Output) -> int:
     """Print an error that prevents the subcommand from starting, and return the exit code."""
-    from cluster_reconciler.actors.interfaces.cli.running.reporting import print_error
-
     return print_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
 
 
@@ -62,8 +70,6 @@ def _lazy_handler(name: str, *arguments: object) -> Verb:
 
     def import_and_run(options: Options, output: Output) -> int:
         """Import `commands`, call its function `name`, and return the subcommand's exit code."""
-        from cluster_reconciler.actors.interfaces.cli.controller import commands
-
         try:
             return int(getattr(commands, name)(*arguments, options, output))
         except ControlError as error:
@@ -189,8 +195,6 @@ def _has_no_abandoned_nodes(hosts: list[str]) -> bool:
     A node is abandoned if it could not be removed because its host was unreachable.  Return False
     if `hosts` is empty.
     """
-    from cluster_reconciler.executors.providers.common.abandoned import abandoned_directories
-
     return bool(hosts) and not any(node.login.host in hosts for node in abandoned_directories())
 
 
@@ -201,8 +205,6 @@ def _route_by_shape_file(words: list[str], options: Options, runs: list[RemoteRu
         first = options.names[0]
         files = [first] if first.lower().endswith(SHAPE_SUFFIXES) or os.sep in first else files
     if options.verb in {"doctor", "offers"} and PROJECT_FILE in {*files} - {*words}:
-        from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
-
         # Refuse a `cluster.toml` from an untrusted owner.  The user has not named this file
         # explicitly, and `doctor` and `offers` would create the providers that it declares.
         trusted_opener(os.path.abspath(PROJECT_FILE))
@@ -251,8 +253,6 @@ def _read_controller_keys(
         if os.path.isfile(file) and (
             reads_all or b"controller" in read_limited(file, SHAPE_BYTES_MAX)
         ):
-            from cluster_reconciler.actors.runs.shape_files.syntax.reading import read_document
-
             if isinstance(tree := read_document(file, opener).tree, dict):
                 keys = map(tree.get, ("controller", "controller_python", "name"))
                 host, python, name = (value if isinstance(value, str) else "" for value in keys)
@@ -362,8 +362,6 @@ def _require_trusted_shape_file(run: RemoteRun) -> None:
 
     The file must also still name the controller and the Python interpreter that `run` has.
     """
-    from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
-
     host, python, _ = _read_controller_keys(run.file, opener=trusted_opener(run.file))
     if (host, python) != (run.host, run.python):
         raise RequestRefused(f"{run.file} changed while it was being read; try again")
@@ -380,10 +378,6 @@ def _names_node_or_group(word: str, options: Options) -> bool:
         return True
     if options.verb in {"wait", "down", "fetch"} or not _has_local_runs("runs"):
         return False
-    from cluster_reconciler.actors.runs.control.client.selection import matching_runs
-    from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
-    from cluster_reconciler.actors.runs.control.run_dir.stored import StoredSource
-
     nodes = (
         node
         for folder in matching_runs(active_run_folders(), None)
@@ -436,10 +430,6 @@ def _user_means_local_run(
     may_have_ended = is_exact or is_stray or not run.is_open
     if not _has_local_runs("runs", *["ended-runs"] * may_have_ended):
         return False
-    from cluster_reconciler.actors.runs.control.client import selection
-    from cluster_reconciler.actors.runs.control.run_dir.archive import ended_at, ended_runs
-    from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
-
     if is_exact:
         return bool(selection.matching_runs(ended_runs(), name))
     live = active_run_folders()

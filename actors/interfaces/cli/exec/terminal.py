@@ -9,6 +9,7 @@ import tty
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO
+lazy from tempfile import TemporaryFile
 
 from cluster_reconciler.actors.interfaces.cli.output import is_terminal_background_job
 from cluster_reconciler.actors.interfaces.cli.signals import temporary_signal_handler
@@ -127,8 +128,6 @@ class SharedStdin:
 
         New data is saved in a temporary file.
         """
-        from tempfile import TemporaryFile  # noqa: PLC0415 - only groups need it
-
         with self._reading:
             if at == self._size and not self._has_ended:
                 if piece := read_stdin_chunk():

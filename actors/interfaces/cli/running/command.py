@@ -1,6 +1,6 @@
 """The subcommands for a running cluster.  Each calls the client, and prints its result."""
 
-# ruff: noqa: PLC0415  # slow modules are imported inside the few functions that need them
+# slow modules are imported inside the few functions that need them
 
 import shutil
 import sys
@@ -79,6 +79,23 @@ from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import ShapeError, Step
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.uncoded import is_kept_for_outputs, is_note_from_this_tool
+lazy from cluster_reconciler.actors.interfaces.cli.running.result_table import (
+    as_csv,
+    as_plain_text,
+    as_terminal_text,
+)
+lazy from cluster_reconciler.actors.interfaces.cli.up.consent import confirm_price, quote_lines
+lazy from cluster_reconciler.actors.interfaces.cli.up.detached import take_over_to_wait
+lazy from cluster_reconciler.actors.interfaces.cli.up.restart import restart_reconciler
+lazy from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
+lazy from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
+lazy from cluster_reconciler.actors.runs.manager.chosen_provider import load_shape_with_provider
+lazy from cluster_reconciler.actors.runs.manager.given_up import clean_up_abandoned_nodes
+lazy from cluster_reconciler.actors.runs.manager.run_identity import (
+    project_may_have_active_run,
+    run_to_apply,
+)
+lazy from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 
 WATCH_INTERVAL_S = 0.5
 _SHOWS_A_RUN = {"status", "logs", "events", "results"}
@@ -118,8 +135,6 @@ def _raise_if_stdout_closed(output: Output) -> None:
 
 def ps(options: Options, output: Output) -> int:
     """List the runs."""
-    from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
-
     runs = list_runs(ended=options.all)
     table = tables.history_table if options.all else tables.runs_table
     output.data(as_json(RunList(runs)) if options.json else table(runs))
@@ -290,12 +305,6 @@ def events(options: Options, output: Output) -> int:
 @with_error_reporting
 def results(options: Options, output: Output) -> int:
     """Print the table of job results.  Failed jobs do not affect the exit code."""
-    from cluster_reconciler.actors.interfaces.cli.running.result_table import (
-        as_csv,
-        as_plain_text,
-        as_terminal_text,
-    )
-
     if options.csv and options.json:
         raise RequestRefused("--csv cannot be combined with --json")
     if options.descending and options.sort is None:
@@ -348,8 +357,6 @@ def apply(options: Options, output: Output) -> int:
     run, files = parse_run_and_arguments(options, output, most=1)
     file = files[0] if files else run.status(details=False).run.file
     plan = run.plan(file, restart=not options.no_restart)
-    from cluster_reconciler.actors.interfaces.cli.up.consent import quote_lines
-
     output.alert(*(text for text in plan.warnings if text not in plan.advice))
     later = [f"! {text} (needs `restart --reconciler`)" for text in plan.needs_restart]
     head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
@@ -399,8 +406,6 @@ def scale(options: Options, output: Output) -> int:
             raise RequestRefused(f"group {group} is named twice; give it one count")
         counts[group] = int(count)
     if not options.remove and (quote := run.quote(counts)):
-        from cluster_reconciler.actors.interfaces.cli.up.consent import confirm_price
-
         confirm_price(quote, options, output)
     return _change_run_and_report(
         run, partial(run.scale, counts, remove=options.remove), options, output
@@ -436,8 +441,6 @@ def cancel(options: Options, output: Output) -> int:
 
 def _messages_after_cancel(run: Run, words: list[str], status: RunStatus) -> Iterator[str]:
     """Yield messages that say which jobs `cancel` has cancelled, and which had succeeded."""
-    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # slow import
-
     jobs, chosen = {job.node: job for job in job_nodes(status)}, []
     # Find the jobs that the arguments of `cancel` select.  Ignore an error about an unknown job,
     # because a concurrent `apply` may have just removed that job.
@@ -479,8 +482,6 @@ def restart(options: Options, output: Output) -> int:
     if options.new_machine:
         return _replace_machines(options, output)
     if options.reconciler:
-        from cluster_reconciler.actors.interfaces.cli.up.restart import restart_reconciler
-
         return restart_reconciler(options, output)
     if not options.failed:
         run, names = parse_run_and_arguments(options, output, least=1, results=True)
@@ -508,8 +509,6 @@ def _replace_machines(options: Options, output: Output) -> int:
 
     First warn that the nodes lose their files, and have the user confirm any price.
     """
-    from cluster_reconciler.actors.interfaces.cli.up.consent import confirm_price
-
     if options.failed or options.reconciler:
         other = "--failed" if options.failed else "--reconciler"
         raise RequestRefused(f"--new-machine cannot be combined with {other}")
@@ -560,8 +559,6 @@ def wait(options: Options, output: Output) -> int:
     info = StoredSource(folder).info()
     is_alone = info.state == "unattended" and not (run.has_ended() or folder.is_ending())
     if is_alone and info.finishes_jobs and StoredSource(folder).results() is None:
-        from cluster_reconciler.actors.interfaces.cli.up.detached import take_over_to_wait
-
         take_over_to_wait(folder, options, output)
     final = (run.wait_can_leave if options.can_leave else run.wait)(options.timeout)
     if options.can_leave and final.leaving and not final.finished:
@@ -643,9 +640,6 @@ def down(options: Options, output: Output) -> int:
 
 def _report_nothing_to_take_down(not_up: NotUp, options: Options, output: Output) -> DownReport:
     """Handle `down` when no active run was found: tell the user, and return a report."""
-    from cluster_reconciler.actors.runs.manager.given_up import clean_up_abandoned_nodes
-    from cluster_reconciler.actors.runs.manager.run_identity import project_may_have_active_run
-
     message = "\n".join([str(not_up), *selection.still_up_messages()])
     # Fail if a run may still be up, so that a script does not conclude that its machines are gone.
     if project_may_have_active_run():
@@ -727,8 +721,6 @@ def parse_run_and_arguments(
         raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
     folder: RunFiles
     if name is None and words and options.verb == "apply":
-        from cluster_reconciler.actors.runs.manager.run_identity import run_to_apply
-
         folder = run_to_apply(words[0])
     else:
         for_table = options.verb == "results"
@@ -800,9 +792,6 @@ def _first_argument_names_run(options: Options, *, changes: bool, ended: bool) -
 
 def _declared_groups() -> set[str] | None:
     """Return the group names in the current project's file, or None if it cannot be read."""
-    from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
-    from cluster_reconciler.actors.runs.manager.chosen_provider import load_shape_with_provider
-
     if (project := selection.current_project_file()) is None:
         return set()
     try:

@@ -10,6 +10,7 @@ from cluster_reconciler.actors.interfaces.cli.running.reporting import with_erro
 from cluster_reconciler.actors.interfaces.cli.running.tables import format_table
 from cluster_reconciler.actors.runs.control.api.reports import Orphan
 from cluster_reconciler.actors.runs.doctor.orphans import find_orphans, forget_abandoned_nodes
+lazy from cluster_reconciler.actors.interfaces.cli.running.disk import gc_disk
 
 _FOREIGN = ", another owner"
 
@@ -18,9 +19,6 @@ _FOREIGN = ", another owner"
 def gc(options: Options, output: Output) -> int:
     """List or remove orphaned machines.  Return 1 if any could not be listed or removed."""
     if options.disk:
-        # Import `gc_disk` only when needed, because its module is slow to load.
-        from cluster_reconciler.actors.interfaces.cli.running.disk import gc_disk  # noqa: PLC0415
-
         return gc_disk(options, output)
     if options.forget:
         output.inform_escaped(*forget_abandoned_nodes(options.forget))

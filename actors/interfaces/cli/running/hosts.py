@@ -29,6 +29,8 @@ from cluster_reconciler.actors.runs.manager.given_up import clean_up_abandoned_n
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.fleet import HostGpu
 from cluster_reconciler.executors.support.text import closest_match, join_first_few
+lazy from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
+lazy from cluster_reconciler.actors.runs.manager.hosts import answer_hosts_without_reconciler
 
 _ACTION_SYNONYMS = {
     "cordon": "drain",
@@ -132,10 +134,6 @@ def _list_or_mark_hosts_directly(
     request: Request, files: RunFiles | None, options: Options, output: Output
 ) -> HostList:
     """List hosts or change their state directly through the providers, as no reconciler runs."""
-    # ruff: noqa: PLC0415  # slow imports that are needed only without a reconciler
-    from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
-    from cluster_reconciler.actors.runs.manager.hosts import answer_hosts_without_reconciler
-
     is_up = files is not None and not is_archived(files)
     with log_to_stderr(output, quiet=False):
         listing = answer_hosts_without_reconciler(request, files)

@@ -32,6 +32,8 @@ from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.uncoded import reason_in_queue
+lazy from cluster_reconciler.actors.runs.control.run_dir import recorded
+lazy from cluster_reconciler.actors.runs.resume import history
 
 _NOTABLE_KINDS = {"failed", "retry", "warning", "ready", "reaped", "progress"}
 _NOTABLE_KINDS |= {"succeeded", "given_up", "fetched", "finished", "budget_spent"}
@@ -166,9 +168,6 @@ def _would_revert_restore_results(files: RunFiles) -> bool:
     That applies if the job's later tries failed at once or never ran.  `up --stale` would then keep
     the earlier result.
     """
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-    from cluster_reconciler.actors.runs.resume import history  # noqa: PLC0415  # slow import
-
     records, own = recorded.records_of(files)
     starts = [start for start in records.starts if own and start.record.run == own.record.run]
     return history.has_restorable_success(starts)

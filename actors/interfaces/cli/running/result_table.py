@@ -19,6 +19,13 @@ from cluster_reconciler.actors.runs.control.api.result_table import (
 from cluster_reconciler.executors.support.text import printable
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import dollars
+lazy from cluster_reconciler.actors.interfaces.cli.columns import (
+    Column,
+    ColumnRole,
+    fit_table,
+    round_cells,
+    split_rows_into_tables,
+)
 
 _FORMULA_STARTS = ("=", "+", "-", "@")
 _Format = tuple[str, Callable[[float], str], str]
@@ -40,8 +47,6 @@ def as_terminal_text(
     rows count when deciding whether a setting varies.  Groups with different settings or metrics
     get their own tables.
     """
-    from cluster_reconciler.actors.interfaces.cli.columns import split_rows_into_tables  # noqa: PLC0415
-
     optional = {*table.settings, *table.numbers}
     filled = [[name for name in optional if row[name] is not None] for row in table.rows]
     parts = split_rows_into_tables(zip(map(_group_of_row, table.rows), filled, strict=True))
@@ -73,13 +78,6 @@ def _format_table_to_width(
 
     Columns that match a glob in `named` stay visible.  `top` limits the number of rows.
     """
-    from cluster_reconciler.actors.interfaces.cli.columns import (  # noqa: PLC0415
-        Column,
-        ColumnRole,
-        fit_table,
-        round_cells,
-    )
-
     roles = dict.fromkeys(table.settings, ColumnRole.SETTING) | dict.fromkeys(
         table.numbers, ColumnRole.NUMBER
     )

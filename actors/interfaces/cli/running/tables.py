@@ -54,6 +54,13 @@ from cluster_reconciler.messages import WaitKind
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import gpu_device_list
+lazy from cluster_reconciler.actors.interfaces.cli.columns import (
+    ColumnRole,
+    fit_table,
+    node_table_columns,
+)
+lazy from cluster_reconciler.actors.interfaces.cli.running import ended_programs
+lazy from cluster_reconciler.actors.runs.control.run_dir import recorded
 
 _PROGRAM = "(Python program)"
 _DEFAULT_DETAILS = ("gpus", "time_left", "directory", "container")
@@ -141,8 +148,6 @@ def _how_to_end_charges(run: RunInfo) -> str:
 def ended_program_warnings(run_id: int | None = None) -> Iterator[str]:
     """Yield warnings about rented machines that Python programs have left, of one run or of all."""
     if any((default_state_dir() / RENTALS).glob("*.json")):
-        from cluster_reconciler.actors.interfaces.cli.running import ended_programs  # noqa: PLC0415  # slow
-
         yield from ended_programs.left_machine_warnings(run_id)
 
 
@@ -153,8 +158,6 @@ def killed_program_warnings(run: RunInfo) -> list[str]:
 
 def older_runs_hint() -> Iterator[str]:
     """Yield a hint if the current project has records of runs that `ps --all` does not list."""
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     runs = recorded.past_runs(current_directory())
     if count := sum(isinstance(run, recorded.RecordedSource) for run in runs):
         yield f"this project's records have {counted(count, 'more run')}; see `results --all`"
@@ -486,12 +489,6 @@ def node_table_lines(
         heading, *rows = format_table(columns, cells).split("\n")
         below = []
     else:
-        from cluster_reconciler.actors.interfaces.cli.columns import (  # noqa: PLC0415
-            ColumnRole,
-            fit_table,
-            node_table_columns,
-        )
-
         roles = {
             "AGE": ColumnRole.URGENT,
             "SILENT": ColumnRole.URGENT,

@@ -5,6 +5,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.runs.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.runs.control.client.connection import Connection
 from cluster_reconciler.messages import WaitKind
+lazy from cluster_reconciler.actors.runs.manager.changes import file_edits
+lazy from cluster_reconciler.actors.runs.start import waiting_results
 
 
 def with_uncollected_results(run: Connection, status: RunStatus, details: bool) -> RunStatus:
@@ -13,9 +15,6 @@ def with_uncollected_results(run: Connection, status: RunStatus, details: bool) 
     Only the command line uses this function, because it may have to log in to other hosts.
     """
     if status.run.next_pass and details:
-        # Import `file_edits` only when needed, because it is slow to load.
-        from cluster_reconciler.actors.runs.manager.changes import file_edits  # noqa: PLC0415
-
         status = file_edits.with_unapplied_edit_notes(status, run.folder)
     if status.run.next_pass and uncollected_jobs(status):
         return _with_results_left_on_machines(run, status)
@@ -29,8 +28,6 @@ def with_uncollected_results(run: Connection, status: RunStatus, details: bool) 
 
 def _with_results_left_on_machines(run: Connection, status: RunStatus) -> RunStatus:
     """Add to the status the jobs that have ended, but whose results are still on their machines."""
-    from cluster_reconciler.actors.runs.start import waiting_results  # noqa: PLC0415  # slow import
-
     return waiting_results.with_unattended_job_updates(run.folder, status)
 
 

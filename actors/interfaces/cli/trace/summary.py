@@ -6,6 +6,7 @@ The columns of a query are the keys in the JSON output.
 import re
 from collections import Counter
 from collections.abc import Iterable
+lazy import sqlite3
 
 from msgspec import convert
 from msgspec.structs import asdict
@@ -64,8 +65,6 @@ class TraceStatistics:
     """
 
     def __init__(self, header: HeaderEntry, replay: Replay) -> None:
-        import sqlite3  # noqa: PLC0415  # some Python builds lack sqlite3
-
         self._header, self._replay = header, replay
         self._messages: Counter[str] = Counter()
         self._refused = 0

@@ -7,7 +7,6 @@ from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -46,9 +45,8 @@ from cluster_reconciler.actors.runs.start.own_process import run_reconciler
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.interfaces.prometheus.collector import MetricsCollector
+lazy from cluster_reconciler.actors.interfaces.cli.up import attached
+lazy from cluster_reconciler.actors.interfaces.prometheus.collector import MetricsCollector
 
 _CODES = {
     RunEnd.COMPLETED: exit_codes.DONE,
@@ -76,8 +74,6 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     started_files.exclude_own_log_from_code()
     loading = _load_if_sets_idle_timeout(options)
     if loading and loading.loaded:
-        from cluster_reconciler.actors.interfaces.cli.up import attached  # noqa: PLC0415 - rarely needed
-
         return attached.AttachedSession(options, output, rerun).run(loading, loading.loaded)
     session = UpSession(options, output, rerun)
     with on_signals(session.handle_signal, session.survives_hangup):

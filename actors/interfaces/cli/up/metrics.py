@@ -2,20 +2,21 @@
 run has shut down.
 """
 
-# ruff: noqa: PLC0415  # import the metrics server lazily, because most runs do not use it
+# import the metrics server lazily, because most runs do not use it
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.interfaces.cli.arguments import Options
 from cluster_reconciler.actors.interfaces.prometheus.address import MetricsAddress
 from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from cluster_reconciler.actors.runtime.errors import ClusterError
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.interfaces.prometheus.collector import MetricsCollector
-    from cluster_reconciler.actors.runs.manager.report import RunListener
+lazy from cluster_reconciler.actors.interfaces.prometheus.collector import (
+    MetricsCollector,
+    require_prometheus_client,
+)
+lazy from cluster_reconciler.actors.interfaces.prometheus.server import MetricsServer
+lazy from cluster_reconciler.actors.runs.manager.report import RunListener
 
 
 def metrics_address(options: Options) -> MetricsAddress | None:
@@ -25,8 +26,6 @@ def metrics_address(options: Options) -> MetricsAddress | None:
     """
     if options.metrics is None:
         return None
-    from cluster_reconciler.actors.interfaces.prometheus.collector import require_prometheus_client
-
     try:
         address = MetricsAddress.parse(options.metrics)
         require_prometheus_client()
@@ -61,9 +60,6 @@ def serve_metrics(
     The caller must hold the run's lock, which ensures that no earlier reconciler still uses the
     port.
     """
-    from cluster_reconciler.actors.interfaces.prometheus.collector import MetricsCollector
-    from cluster_reconciler.actors.interfaces.prometheus.server import MetricsServer
-
     collector = MetricsCollector()
     try:
         server = MetricsServer(collector, address)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -78,9 +78,8 @@ from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.uncoded import is_note_from_this_tool, last_traceback_frame
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.interfaces.cli.up.live_view import LiveView
+lazy from cluster_reconciler.actors.interfaces.cli.up.live_numbers import LiveMetricsReader
+lazy from cluster_reconciler.actors.interfaces.cli.up.live_view import LiveView
 
 PROBLEM_KINDS = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
 PROBLEM_KINDS |= {EventKind.GIVEN_UP, EventKind.BUDGET_SPENT}
@@ -205,9 +204,6 @@ class UpScreen(RunListener):
             # the table's writer thread (`_data`), so that they do not garble the table.
             before, self._prose = self._prose, self._data
             before.end(1.0)
-        from cluster_reconciler.actors.interfaces.cli.up.live_numbers import LiveMetricsReader  # noqa: PLC0415
-        from cluster_reconciler.actors.interfaces.cli.up.live_view import LiveView  # noqa: PLC0415
-
         numbers = LiveMetricsReader(cluster, folder) if folder else None
         self._view = LiveView(
             output, partial(cluster.internals.short_status, details=False), numbers

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.support.durations import format_duration, in_seconds
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.money import ALONE_MAX, Budget, KeptDisk, Spend, dollars
+lazy from cluster_reconciler.actors.store import file
 
 DISKS_NAMED_MAX = 20
 
@@ -56,8 +57,6 @@ def estimate_spend_from_state_file(
     """
     if not (os.path.lexists(store) or os.path.lexists(change_log_path(store))):
         return None
-    from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow import
-
     try:
         stored = file.RunStore(store).read()
     except file.StoreRefused:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from time import monotonic
+lazy from tempfile import TemporaryDirectory
 
 import msgspec
 from msgspec import Struct
@@ -358,8 +359,6 @@ def socket_path(folder: Path) -> Iterator[str]:
         else:
             # The path is too long for a Unix socket, so reach the folder through a short symlink.
             # Put the symlink under /tmp, because the path in TMPDIR might be too long as well.
-            from tempfile import TemporaryDirectory  # noqa: PLC0415  # slow import
-
             short = cleanup.enter_context(TemporaryDirectory(dir="/tmp"))
             os.symlink(folder.absolute(), f"{short}/run")
             yield f"{short}/run/socket"

@@ -40,6 +40,8 @@ from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.money import ALONE_MAX
 from cluster_reconciler.messages.uncoded import is_unknown_request_error
+lazy from cluster_reconciler.actors.runs.control.client.launch import ReconcilerLaunch
+lazy from cluster_reconciler.actors.runs.control.run_dir import passes
 
 HELLO_TIMEOUT_S, ANSWER_TIMEOUT_S = 5.0, 75.0
 """The timeouts for the reconciler's greeting and for its answer, in seconds.
@@ -257,9 +259,6 @@ class Connection:
 
     def _launch_pass(self) -> None:
         """Start a short-lived reconciler on this host, if the Slurm run has none at present."""
-        # Import `launch` only when needed, because it is slow to load.
-        from cluster_reconciler.actors.runs.control.client.launch import ReconcilerLaunch  # noqa: PLC0415
-
         if self.folder.pid() is None and self.folder.is_up():
             launch = ReconcilerLaunch([f"--pass-of={self.folder.path}"])
             error = launch.wait_for_start_error(ANSWER_TIMEOUT_S)
@@ -347,8 +346,6 @@ class Connection:
         """Explain why Slurm has stopped running the reconciler, or return ""."""
         if not self.folder.has_passes() or self.folder.is_ending():
             return ""
-        from cluster_reconciler.actors.runs.control.run_dir import passes  # noqa: PLC0415  # slow import
-
         return passes.why_no_pass(self.folder.path)
 
     def _old_version_message(self) -> str:

@@ -26,6 +26,7 @@ from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import is_pool_name
 from cluster_reconciler.messages.pools import IN_USE_GRACE
+lazy from cluster_reconciler.actors.runs.control.client import sync
 
 PIECE_BYTES = 64 * 1024
 COMMAND_BYTES_MAX = 128 * 1024
@@ -269,8 +270,6 @@ class ClientSessions:
         self, node: str, request: inside.Read | inside.Write, local: str, progress: Progress
     ) -> CopyResult | None:
         """Copy to or from a node only what the target lacks, or return None if unsupported."""
-        from cluster_reconciler.actors.runs.control.client import sync  # noqa: PLC0415 - slow for `exec`
-
         began = monotonic()
         limit = self._timeout or timedelta.max
 

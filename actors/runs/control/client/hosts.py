@@ -28,6 +28,7 @@ from cluster_reconciler.executors.support.durations import checked_timeout
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.codes import FOR_CAPACITY
 from cluster_reconciler.messages.money import dollars
+lazy from cluster_reconciler.actors.runs.control.client import repeated_failures
 
 ACTIONS: dict[str, Cordon | None] = {"drain": "drained", "gone": "gone", "resume": None}
 """Maps each action of the `hosts` subcommand to the state that it gives a host.  None puts the host
@@ -112,8 +113,6 @@ class _NodeMoveWaiter:
         answer: HostList,
         services: Collection[str],
     ) -> None:
-        from cluster_reconciler.actors.runs.control.client import repeated_failures  # noqa: PLC0415 - slow
-
         self._run = run
         self._news = news
         self._answer = answer

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -30,9 +30,11 @@ from cluster_reconciler.actors.runs.control.run_dir.judged import StatusWithStal
 from cluster_reconciler.actors.runs.control.run_dir.stored import RunFiles
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.ids import ENTRY_POOL, is_pool_name, pool_group_id
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.run_dir.summaries import JobMetricsReader
+lazy from cluster_reconciler.actors.runs.control.run_dir import judging, recorded, summaries
+lazy from cluster_reconciler.actors.runs.control.run_dir.summaries import (
+    JobMetricsReader,
+    jobs_matching,
+)
 
 LAST_LINES = 10
 FOLLOW_INTERVAL_S = 0.1
@@ -77,8 +79,6 @@ def mark_stale_from_records(files: RunFiles, status: RunStatus) -> StatusWithSta
     """
     if status.run.pid is not None or not status.run.jobs:
         return StatusWithStaleness(status)
-    from cluster_reconciler.actors.runs.control.run_dir import judging  # noqa: PLC0415  # slow import
-
     return judging.mark_stale_in_saved_status(files, status)
 
 
@@ -90,8 +90,6 @@ class RunReader:
 
     @cached_property
     def _metrics_reader(self) -> "JobMetricsReader":
-        from cluster_reconciler.actors.runs.control.run_dir import summaries  # noqa: PLC0415  # slow
-
         return summaries.JobMetricsReader()
 
     def mark_stale_results(self, status: RunStatus) -> StatusWithStaleness:
@@ -129,8 +127,6 @@ class RunReader:
         judged = self._status_with_staleness([name for name in names if "=" not in name])
         status = judged.status
         if any("=" in name for name in names):
-            from cluster_reconciler.actors.runs.control.run_dir.summaries import jobs_matching  # noqa: PLC0415
-
             names = (*jobs_matching(names, {job.node: job.values for job in job_nodes(status)}),)
         table = self._metrics_reader.table(
             judged, names, self.source.files(), needed_columns(sort, columns)
@@ -288,8 +284,6 @@ class RunReader:
         files = self.source.files()
         reader = OutputReader(files.path, lambda: self.source.files().path)
         if self.source.has_ended():
-            from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow
-
             reader.elsewhere = recorded.saved_log_folders(files)
         return reader
 

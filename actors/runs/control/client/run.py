@@ -62,6 +62,8 @@ from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.support.durations import checked_timeout
 from cluster_reconciler.messages.codes import Step
 from cluster_reconciler.messages.matrix import normalize_rows
+lazy from cluster_reconciler.actors.runs.control.client import cancellations
+lazy from cluster_reconciler.executors.support.log import logger
 
 Span = timedelta | float
 Location = str | os.PathLike[str]
@@ -348,8 +350,6 @@ class Run:
             if not self._run.folder.is_up():
                 raise NoAnswer(f"nothing was cancelled: {self._run.no_reconciler_message()}")
             return self._request_change(protocol.Cancel(names), wait, timeout)
-        from cluster_reconciler.actors.runs.control.client import cancellations  # noqa: PLC0415  # slow
-
         cancellations.cancel(self._run.current_files(), names, self._run.warn)
         return self.status(details=False)
 
@@ -360,8 +360,6 @@ class Run:
         """
         if not self.has_ended():
             return self._request_change(protocol.Start(names), wait, timeout)
-        from cluster_reconciler.actors.runs.control.client import cancellations  # noqa: PLC0415  # slow
-
         cancellations.undo_cancel(self._run.current_files(), names, self._run.warn)
         return self.status(details=False)
 
@@ -372,8 +370,6 @@ class Run:
         limit = checked_timeout(timeout)
         news = self.news()
         if notices := self._run.ask(request, protocol.Done).lines:
-            from cluster_reconciler.executors.support.log import logger  # noqa: PLC0415  # slow
-
             logger.warning("{}", "; ".join(notices))
         if not wait:
             status = self.status(details=False)

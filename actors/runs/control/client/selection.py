@@ -50,6 +50,9 @@ from cluster_reconciler.actors.runs.control.run_dir.projects import (
 from cluster_reconciler.actors.runs.control.run_dir.stored import RunFiles, saved_status_source
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages.start_mode import Mode
+lazy from cluster_reconciler.actors.runs.control.run_dir import recorded
+lazy from cluster_reconciler.executors.kinds.paths import FROM_PYTHON
+lazy from cluster_reconciler.executors.sources.code import has_nothing_to_restore
 
 
 def current_directory() -> Path | None:
@@ -103,16 +106,12 @@ def ended_run_display_id(files: RunFiles) -> str:
 
 def _recorded_run_label(files: RunFiles) -> str | None:
     """Return the run's NAME@HASH id as `results --all` shows it, or None without a record."""
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     start = recorded.start_record_of(files)
     return recorded.recorded_run_label(start) if start else None
 
 
 def past_runs() -> list[RunFiles]:
     """Return the ended runs in the archive and in this project's records, latest first."""
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     return recorded.past_runs(current_directory())
 
 
@@ -349,8 +348,6 @@ def _ended_run_advice(last: RunFiles, name: str | None) -> list[str]:
 
 def _unreadable_record_warnings() -> list[str]:
     """Return a warning for each of the current project's record files that cannot be read."""
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     directory = current_directory()
     return recorded.project_records(directory).faults if directory else []
 
@@ -391,8 +388,6 @@ def _should_skip_refused_run(ended: RunFiles, for_table: bool) -> bool:
     Such a run must not hide the results of the run before it.  But if its folder is in this user's
     state directory, only `results` skips it, so that `status`, `wait` and `logs` show the refusal.
     """
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     if isinstance(ended, RunFolder) and not for_table:
         return False
     start = recorded.start_record_of(ended)
@@ -421,9 +416,6 @@ def _gets_files_back(job: NodeView) -> bool:
     """Return whether an unfinished job's next try begins with a checkpoint or fetched outputs."""
     if job.checkpoint or job.is_torn or not job.outputs:
         return bool(job.checkpoint)
-    # Import late, because `down` needs this slow module only here.
-    from cluster_reconciler.executors.sources.code import has_nothing_to_restore  # noqa: PLC0415
-
     return not has_nothing_to_restore(job.outputs)
 
 
@@ -438,8 +430,6 @@ def rerun_instruction(
     """Describe the command that reruns this ended run's unsuccessful jobs, and those in `rerun`."""
     origin = ended.origin()
     if origin.is_command:
-        from cluster_reconciler.executors.kinds.paths import FROM_PYTHON  # noqa: PLC0415  # slow
-
         if Path(origin.file).name == FROM_PYTHON:
             return f"the same Python call with `{python_args_by_resume_mode(mode, rerun)[mode]}`"
         flags = ["--name", origin.name, *up_flags_for_mode(mode, rerun)]

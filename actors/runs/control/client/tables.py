@@ -8,6 +8,7 @@ from cluster_reconciler.actors.runs.control.api.result_table import DEVIATION, R
 from cluster_reconciler.actors.runs.control.client.selection import current_directory
 from cluster_reconciler.actors.runs.control.errors import RequestRefused
 from cluster_reconciler.executors.support.text import join_first_few
+lazy from cluster_reconciler.actors.runs.control.run_dir import experiments
 
 
 def all_results(
@@ -23,8 +24,6 @@ def all_results(
     `names` selects runs, groups, nodes or settings.  The other arguments are those of
     `Run.results`.  Raises RequestRefused.
     """
-    from cluster_reconciler.actors.runs.control.run_dir import experiments  # noqa: PLC0415  # slow
-
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to the project's folder")
     table = experiments.all_runs_result_table(here, names, needed_columns(sort, columns))

@@ -30,6 +30,9 @@ from cluster_reconciler.actors.runs.control.run_dir.stored import (
 from cluster_reconciler.executors.support.durations import checked_duration, format_duration
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import Step
+lazy from cluster_reconciler.actors.runs.control.run_dir import passes
+lazy from cluster_reconciler.actors.runs.control.run_dir.archiving import archive_run_folder
+lazy from cluster_reconciler.actors.runs.control.run_dir.killed import machines_left
 
 PROGRESS_EXTENSION_S = 60.0
 """The extra seconds that a run's shutdown is allowed each time it makes progress, by downloading
@@ -212,8 +215,6 @@ def _final_report(run: Connection, news: RotatedLogReader[RunEvent]) -> DownRepo
     for event in news.read():
         run.progress(event)
     if (record := ended.record()) and record.pass_name:
-        from cluster_reconciler.actors.runs.control.run_dir import passes  # noqa: PLC0415  # slow import
-
         passes.await_last_pass(record.pass_name, record.environment)
     report = _down_report_from_archive(run, ended)
     if results := StoredSource(ended).results():
@@ -255,9 +256,6 @@ def _archive_python_api_run(run: Connection) -> DownReport:
     Only that program knew how to reach the providers, so no machine can be removed.  This just
     archives the run's folder, and lists the remaining machines in the report.
     """
-    from cluster_reconciler.actors.runs.control.run_dir.archiving import archive_run_folder  # noqa: PLC0415  # slow
-    from cluster_reconciler.actors.runs.control.run_dir.killed import machines_left  # noqa: PLC0415  # slow
-
     folder, source = run.folder, StoredSource(run.folder)
     left = machines_left(source.last_status().nodes, source.state_file())
     if not folder.acquire(create=False):

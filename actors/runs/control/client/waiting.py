@@ -58,6 +58,10 @@ from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.boot import ready_check_timeout, verify_commands_timeout
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
+lazy from cluster_reconciler.actors.runs.control.client.repeated_failures import (
+    RepeatedFailureCounter,
+)
+lazy from cluster_reconciler.executors.providers.remote.transport import host_names
 
 _KEPT_CONTAINER = r"-kept-[0-9a-f]{6}$"
 KEPT_NAMED_MAX = 5
@@ -196,8 +200,6 @@ def unfetched_output_lines(folders: Sequence[str]) -> list[str]:
 
 def _scp_hint(folder: str) -> str:
     """Return a clause with the command that fetches HOST:PATH, or "" if it is on no SSH host."""
-    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
-
     host, _, path = folder.removeprefix("ssh://").partition(":/")
     if re.search(_KEPT_CONTAINER, host):
         return ""
@@ -385,10 +387,6 @@ class _StartupWatcher:
     """Follows a run from poll to poll, and tells whether its nodes have started, or never will."""
 
     def __init__(self, run: Connection, *, leaves_queues: bool, until_healthy: bool) -> None:
-        from cluster_reconciler.actors.runs.control.client.repeated_failures import (  # noqa: PLC0415
-            RepeatedFailureCounter,
-        )
-
         self._leaves_queues = leaves_queues
         self._trials = TrialWatcher(run.progress) if until_healthy else None
         self._failures = RepeatedFailureCounter(only_waits=True)

@@ -18,6 +18,8 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import (
     runs_dir,
 )
 from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.actors.results.records.finder import records_written_by
+lazy from cluster_reconciler.actors.results.records.writer import read_start_record
 
 RETENTION = timedelta(days=7)
 
@@ -127,16 +129,11 @@ def has_records_at_old_path(folder: RunFolder) -> bool:
 
     Such a run must stay in the archive, because its folder holds the only pointer to that path.
     """
-    from cluster_reconciler.actors.results.records.finder import records_written_by  # noqa: PLC0415  # slow
-    from cluster_reconciler.actors.results.records.writer import read_start_record  # noqa: PLC0415
-
     noted = read_start_record(folder.store) if folder.origin().is_project_replaced else None
     return bool(noted and records_written_by(noted).starts)
 
 
 def lacks_records(folder: RunFolder) -> bool:
     """Return whether an ended run may have results that were not yet saved as job records."""
-    from cluster_reconciler.actors.results.records.writer import read_start_record  # noqa: PLC0415  # slow
-
     noted = read_start_record(folder.store)
     return not (noted and noted.ended_at) and os.path.exists(folder.path / "results.json")

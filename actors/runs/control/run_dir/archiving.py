@@ -17,6 +17,7 @@ from cluster_reconciler.actors.runs.control.run_dir.archive import (
 )
 from cluster_reconciler.actors.runs.control.run_dir.folder import ENDED_RUNS, RunFolder
 from cluster_reconciler.executors.providers.state_dir import private_opener
+lazy from cluster_reconciler.actors.runs.control.run_dir import intake
 
 RUNS_MAX = 50
 BYTES_MAX = 512 * 1024 * 1024
@@ -78,8 +79,6 @@ def archive_run_folder(folder: RunFolder) -> None:
 
 def _save_records_before_deletion(folder: RunFolder) -> bool:
     """Write any records that the archived run lacks, and return whether it may now be deleted."""
-    from cluster_reconciler.actors.runs.control.run_dir import intake  # noqa: PLC0415  # slow import
-
     return not intake.import_archived_run(folder, skips_deleted=True)
 
 

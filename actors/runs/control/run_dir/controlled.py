@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from zlib import adler32, crc32
+lazy from shlex import quote
 
 import msgspec
 from msgspec import Struct
@@ -198,8 +199,6 @@ def controller_conflict_error(host: str, file: str, name: str) -> str | None:
     The run is looked up by its `name` or by its shape `file`, which must be a path returned by
     `canonical_path`.  An empty `host` means this machine.
     """
-    from shlex import quote  # noqa: PLC0415
-
     for run in runs_on_controllers():
         if run.is_open and run.host != host and (name in run.names or (file and file == run.file)):
             return (

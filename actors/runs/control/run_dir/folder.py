@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -45,9 +45,8 @@ from cluster_reconciler.executors.providers.state_dir import (
     foreign_state_refusal,
 )
 from cluster_reconciler.executors.support.synced import sync_folder, write_atomically
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.run_dir.passes import SlurmQueueState
+lazy from cluster_reconciler.actors.runs.control.run_dir import passes
+lazy from cluster_reconciler.actors.runs.control.run_dir.passes import SlurmQueueState
 
 VERSION = 6
 """The format in which `run.json` is written.  All earlier formats are read too."""
@@ -448,8 +447,6 @@ class RunFolder:
         """Return the state of the run's Slurm jobs, or None if no reconciler job will run."""
         if not (self.has_passes() and (record := self.record())):
             return None
-        from cluster_reconciler.actors.runs.control.run_dir import passes  # noqa: PLC0415  # slow import
-
         queue = passes.cached_slurm_queue(
             self.path, record.pass_name, record.environment, record.pass_interval
         )

@@ -1,16 +1,12 @@
 """Joins a status with what the records add to it."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.runs.control.api.reports import RunStatus
-
-# These modules are slow to import, and a status from a running reconciler needs neither.
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.results.logs.scalars import PrintedMetrics
-    from cluster_reconciler.actors.results.records.summary import Summary
+lazy from cluster_reconciler.actors.results.logs.scalars import PrintedMetrics
+lazy from cluster_reconciler.actors.results.records.summary import Summary
 
 
 class StatusWithStaleness(Struct, frozen=True):

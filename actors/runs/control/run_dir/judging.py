@@ -65,6 +65,8 @@ from cluster_reconciler.messages.freshness import WantedTasks, wanted_tasks
 from cluster_reconciler.messages.records import Fingerprints, JobRecord, task_key
 from cluster_reconciler.messages.uncoded import is_mid_run_summary
 from cluster_reconciler.messages.verdicts import Done, FolderDiff, Verdict
+lazy from cluster_reconciler.actors.results.logs.scalars import PrintedMetrics
+lazy from cluster_reconciler.actors.results.records import edited_tables
 
 _UNKNOWN = Done(("code", "command", "env_file", "inputs"))
 
@@ -124,8 +126,6 @@ class StaleResultChecker:
             for group in shape.groups if shape else ():
                 if group.group_id not in wanted or not group.boot.matrix_table:
                     continue
-                from cluster_reconciler.actors.results.records import edited_tables  # noqa: PLC0415
-
                 edit = edited_tables.compare_table_with_tasks(
                     group, wanted[group.group_id].tasks, group.matrix
                 )
@@ -310,8 +310,6 @@ def mark_stale_in_saved_status(folder: RunFiles, status: RunStatus) -> StatusWit
         nodes.append(with_located_outputs(view, records.outputs_folder_of(job)))
         folders[node.node] = records.folder_with_outputs_of(job)
         if job.printed or job.group in edited:
-            from cluster_reconciler.actors.results.logs.scalars import PrintedMetrics  # noqa: PLC0415  # slow
-
             printed[node.node] = PrintedMetrics.from_record(job, is_outdated=job.group in edited)
         if summary := _recorded_summary(job, records, in_workdir=job.group in in_workdir):
             summaries[node.node] = summary

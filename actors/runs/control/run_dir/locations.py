@@ -27,6 +27,7 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import (
 from cluster_reconciler.actors.runs.control.run_dir.projects import SHAPE_SUFFIXES, parse_shape_text
 from cluster_reconciler.executors.origins import OUTPUTS_TO, names_in
 from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, read_limited
+lazy from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file
 
 _SHARED = "CLUSTER_RECONCILER_SHARED_OUTPUTS"
 """On a controller, passes `RunLocation.shared` to the reconciler that a connection starts."""
@@ -126,8 +127,6 @@ def _written_folders(text: bytes, file: Path) -> dict[str, str]:
     """Return the absolute `outputs_to` of each group that sets this key in the shape file."""
     if b"outputs_to" not in text:
         return {}
-    from cluster_reconciler.executors.kinds.paths import resolve_from_shape_file  # noqa: PLC0415  # slow
-
     return {
         name: os.path.normpath(resolve_from_shape_file(str(file), path))
         for name, path in _written_paths(text, file.suffix).items()

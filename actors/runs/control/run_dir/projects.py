@@ -4,10 +4,15 @@ import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+lazy import json
+
+lazy import tomli
 
 from cluster_reconciler.actors.runs.control import PROJECT_FILE
 from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, TOO_LONG, read_limited
 from cluster_reconciler.executors.support.text import decode_file
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.document import Document
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.yaml_tree import read_yaml
 
 PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
 SHAPE_SUFFIXES = (".toml", ".yaml", ".yml", ".json")
@@ -123,19 +128,12 @@ def _parse_without_validation(file: Path) -> dict[str, Any] | None:
 
 def parse_shape_text(content: bytes, suffix: str) -> dict[str, Any] | None:
     """Parse a TOML, YAML or JSON shape file into a dict, or return None if that fails."""
-    import json  # noqa: PLC0415  # slow, like the next imports, and rarely needed
-
-    import tomli  # noqa: PLC0415
-
     # Catch every exception, because each parser raises its own types.
     with suppress(Exception):
         text = decode_file(content)
         if TOO_LONG.search(text):
             return None
         if suffix.lower() in {".yaml", ".yml"}:
-            from cluster_reconciler.actors.runs.shape_files.syntax.document import Document  # noqa: PLC0415
-            from cluster_reconciler.actors.runs.shape_files.syntax.yaml_tree import read_yaml  # noqa: PLC0415
-
             document = Document("")
             document.text = text
             read_yaml(document, text)

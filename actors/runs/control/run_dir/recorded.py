@@ -60,6 +60,9 @@ from cluster_reconciler.actors.runs.control.run_dir.results import task_key_of, 
 from cluster_reconciler.executors.origins import SOFTWARE, names_in
 from cluster_reconciler.executors.support.text import printable
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+lazy from cluster_reconciler.actors.results.records.mixed_software import mixed_software_notes
+lazy from cluster_reconciler.actors.results.records.pruning_notes import describe_pruning
+lazy from cluster_reconciler.actors.results.records.shared_outputs import shared_output_warnings
 
 
 class RecordedSource:
@@ -337,8 +340,6 @@ def shared_output_notes_by_node(
     files: RunFolder | RecordedSource, jobs: Iterable[NodeView]
 ) -> dict[str, str]:
     """Return a note for each of these jobs that may have another task's outputs, by node name."""
-    from cluster_reconciler.actors.results.records.shared_outputs import shared_output_warnings  # noqa: PLC0415
-
     start, records = start_record_of(files), jobs_recorded_in(files)
     notes = shared_output_warnings(start.groups if start else (), records)
     done = {task_key_of(job): job.node for job in jobs if job.state == "succeeded"}
@@ -356,8 +357,6 @@ def pruning_summary(
     sweeps = [(g, g.prune) for g in (start.groups if start else ()) if g.prune and g.name in shown]
     if not sweeps:
         return ()
-    from cluster_reconciler.actors.results.records.pruning_notes import describe_pruning  # noqa: PLC0415
-
     records = {job.task: job for job in jobs_recorded_in(files)}
     lines: list[str] = []
     for group, prune in sweeps:
@@ -396,8 +395,6 @@ def software_mismatch_notes(
     """
     if len({name for home in homes for name in names_in(f"{home}/{SOFTWARE}")}) < 2:
         return ()
-    from cluster_reconciler.actors.results.records.mixed_software import mixed_software_notes  # noqa: PLC0415
-
     return tuple(mixed_software_notes(jobs, homes))
 
 

@@ -5,7 +5,6 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -25,10 +24,8 @@ from cluster_reconciler.actors.runs.control.run_dir.archive import is_archived, 
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.runs.control.run_dir.moved_outputs import with_moved_outputs
 from cluster_reconciler.messages.codes import WaitKind
-
-# Import this module only for type checking.  It loads slowly, and an active run does not need it.
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.control.run_dir.recorded import RecordedSource
+lazy from cluster_reconciler.actors.runs.control.run_dir import killed, passes
+lazy from cluster_reconciler.actors.runs.control.run_dir.recorded import RecordedSource
 
 type RunFiles = RunFolder | RecordedSource
 """What a run has on disk: a folder in the state directory, or only the records of its jobs."""
@@ -181,8 +178,6 @@ class StoredSource:
         if results := self.results():
             if self.has_ended():
                 return results
-            from cluster_reconciler.actors.runs.control.run_dir import killed  # noqa: PLC0415  # slow
-
             nodes = killed.with_remaining_nodes_unknown(results.nodes, self.state_file())
             run = with_job_counts(results.run, nodes, groups=results.groups)
             return replace(results, run=run, nodes=nodes)
@@ -196,8 +191,6 @@ class StoredSource:
             for node in last.nodes
         )
         if any(node.is_job for node in nodes) and self._folder.pid() is None:
-            from cluster_reconciler.actors.runs.control.run_dir import killed  # noqa: PLC0415  # slow
-
             nodes = killed.with_stored_results(nodes, self.state_file())
         has_all_results = all(node.result for node in nodes if node.is_job)
         return RunStatus(
@@ -218,8 +211,6 @@ class StoredSource:
 
         Return None if no pass runs and none will follow.
         """
-        from cluster_reconciler.actors.runs.control.run_dir import passes  # noqa: PLC0415  # slow import
-
         last = self._read_status_with_changes()
         info = self.info()
         if info.state not in {"starting", "running", "stopping"}:

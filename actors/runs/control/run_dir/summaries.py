@@ -56,6 +56,8 @@ from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.lifecycle import Pruned, summary_path_with_row_values
 from cluster_reconciler.messages.row_files import row_with_node_paths
+lazy from cluster_reconciler.actors.runs.control.run_dir import masking
+lazy from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 
 _FIXED = ("node", "state", "duration", "cost", "note")
 _NONE = Summary()
@@ -419,8 +421,6 @@ class JobMetricsReader:
             for job, group in to_read
         }
         if summaries:
-            from cluster_reconciler.actors.runs.control.run_dir import masking  # noqa: PLC0415  # slow
-
             summaries |= masking.masked_summaries(files, (job for job, _ in ended), summaries)
         summaries |= unread
         for node, recorded in judged.summaries.items():
@@ -525,8 +525,6 @@ def jobs_matching(words: Sequence[str], jobs: Mapping[str, dict[str, str]]) -> l
 
     The rules are those of `cancel`.  Raises RequestRefused.
     """
-    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # noqa: PLC0415  # slow import
-
     try:
         return chosen_jobs(words, jobs)
     except ShapeError as error:

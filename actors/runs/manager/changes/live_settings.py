@@ -20,6 +20,7 @@ from cluster_reconciler.executors.support.durations import Unattended
 from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ProviderKind
 from cluster_reconciler.messages.shape import with_their_gangs
+lazy from cluster_reconciler.executors.providers.slurm import request
 
 DisplacedNodes = Mapping[str, list[LogicalNodeId]]
 """Maps each host that is removed from the shape file to the nodes that run on it."""
@@ -141,9 +142,6 @@ def with_immediate_poll_interval(report: PlanReport) -> PlanReport:
 
 def _reconciler_sbatch_options(file: LoadedShape) -> set[str]:
     """Return the `sbatch` options of the Slurm jobs in which the reconciler itself runs."""
-    # Import `request` only when needed, because it is slow to load.
-    from cluster_reconciler.executors.providers.slurm import request  # noqa: PLC0415
-
     group = file.shape.groups[0]
     own = file.providers[group.provider].settings.get("reconciler_sbatch", "")
     # The caller refuses any edit that changes the returned options.  Leave out `memory`, so that

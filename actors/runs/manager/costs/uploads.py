@@ -18,6 +18,7 @@ from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
 from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
+lazy from cluster_reconciler.executors.sources import row_files
 
 COUNT_S = 1.0
 """The time limit, in seconds, for counting the files to upload when building a price quote."""
@@ -97,8 +98,6 @@ def _upload_sources(
 
 def _row_file_paths(files: RowFiles, rows: Rows) -> Iterator[str]:
     """Yield the paths that `row_files` uploads: those named in the rows, and all below them."""
-    from cluster_reconciler.executors.sources import row_files  # noqa: PLC0415
-
     for cell in files.paths_in_rows(rows):
         source = row_files.absolute_row_file_path(files, cell)
         yield from _paths_under_input("row", source, InputLinks({"row": source}))

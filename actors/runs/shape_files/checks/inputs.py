@@ -33,8 +33,31 @@ from cluster_reconciler.executors.support.text import join_first_few, printable,
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.lifecycle import Lifecycle, normalize_input_name, why_invalid_input
 from cluster_reconciler.messages.matrix import substitute_variables
+lazy from cluster_reconciler.actors.runs.shape_files.checks import conda_channels
+lazy from cluster_reconciler.actors.runs.shape_files.checks import requirements as checks
+lazy from cluster_reconciler.actors.runs.shape_files.checks.input_links import report_input_links
+lazy from cluster_reconciler.actors.runs.shape_files.checks.install import (
+    check_install,
+    runs_installed_project,
+    settings_to_install,
+)
+lazy from cluster_reconciler.actors.runs.shape_files.checks.matrix_files import (
+    matrix_file_conflicts,
+)
+lazy from cluster_reconciler.actors.runs.shape_files.checks.other_software import (
+    check_unintended_packages,
+)
+lazy from cluster_reconciler.actors.runs.shape_files.checks.results_file import check_results_files
+lazy from cluster_reconciler.actors.runs.shape_files.checks.row_files import (
+    check_row_files,
+    suggest_row_files,
+)
+lazy from cluster_reconciler.executors.node.call import FILE
+lazy from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.executors.providers.state_dir import default_state_dir
+lazy from cluster_reconciler.executors.sources import copied_files, named_inputs, requirements
 
-# ruff: noqa: PLC0415  # Import lazily to keep `validate` quick.  Few shapes need these checks.
+# Import lazily to keep `validate` quick.  Few shapes need these checks.
 
 _Problem = tuple[Path, str, str, str]
 """An error in a group's `inputs` or `env_file` setting, as (position in the shape file, what was
@@ -55,10 +78,6 @@ def check_inputs(
         if group.matrix_files or group.lifecycle_setting("row_files"):
             _check_per_task_files(document, checked, path, takes_over)
         elif group.matrix_table and not (checked.file.controller or document.faults):
-            from cluster_reconciler.actors.runs.shape_files.checks.row_files import (
-                suggest_row_files,
-            )
-
             suggest_row_files(document, path, group)
         problems = [*_env_file_problems(document, checked, path)]
         for key_path, name, source in _validate_and_list_inputs(document, checked, path):
@@ -97,8 +116,6 @@ def check_input_links(document: Document, checked: CheckedFile, shape: ClusterSh
     """Report the links in the folders that `inputs` uploads."""
     jobs = (group.boot.lifecycle for group in shape.on_each_provider())
     if document.advises and any(job and job.inputs for job in jobs):
-        from cluster_reconciler.actors.runs.shape_files.checks.input_links import report_input_links
-
         report_input_links(document, checked, shape)
 
 
@@ -107,10 +124,6 @@ def _check_results_files(
 ) -> None:
     """Check that each `results_file`, a table of earlier jobs' results, can be written."""
     if any(group.lifecycle_setting("results_file") for group in checked.groups.values()):
-        from cluster_reconciler.actors.runs.shape_files.checks.results_file import (
-            check_results_files,
-        )
-
         check_results_files(document, checked, takes_over)
 
 
@@ -144,14 +157,8 @@ def check_requirements(
             )
         elif not _copy_folder_is_package(document, checked, path):
             continue
-        from cluster_reconciler.actors.runs.shape_files.checks.install import check_install
-
         check_install(document, checked, path, key_path, is_needed=is_needed)
         if (file or group.lifecycle_setting("install")) and not document.faults:
-            from cluster_reconciler.actors.runs.shape_files.checks.other_software import (
-                check_unintended_packages,
-            )
-
             check_unintended_packages(document, checked, path)
 
 
@@ -168,9 +175,6 @@ def _check_environment_changes(
     document: Document, checked: CheckedFile, path: Path, key_path: Path
 ) -> None:
     """Report a `setup` or command that installs packages, or switches to another Python."""
-    from cluster_reconciler.actors.runs.shape_files.checks import requirements as checks
-    from cluster_reconciler.executors.sources import requirements
-
     group = checked.groups[path]
     setup = group.lifecycle_setting("setup") or ""
     command = group.command_line
@@ -205,14 +209,6 @@ def _check_requirements_file(
 
     Otherwise add any notices to `document`, and return None.
     """
-    from cluster_reconciler.actors.runs.shape_files.checks import conda_channels
-    from cluster_reconciler.actors.runs.shape_files.checks import requirements as checks
-    from cluster_reconciler.actors.runs.shape_files.checks.install import (
-        runs_installed_project,
-        settings_to_install,
-    )
-    from cluster_reconciler.executors.sources import requirements
-
     group = checked.groups[path]
     file = requirements_path_of(document.file, group)
     variables = {*group.boot.env, *group.short.get("env", {})}
@@ -242,10 +238,6 @@ def _may_be_used_by_stored_run(file: str, checked: CheckedFile, store: str) -> b
     Such a file must not be rejected.  An older release has accepted it, and an error now would
     prevent a takeover of the run.
     """
-    from cluster_reconciler.executors.provider import ProviderError
-    from cluster_reconciler.executors.providers.state_dir import default_state_dir
-    from cluster_reconciler.executors.sources import requirements
-
     digest = requirements.digest_of(file)
     if digest == requirements.UNREADABLE:
         return False
@@ -278,8 +270,6 @@ def _check_task_inputs(document: Document, checked: CheckedFile, path: Path) -> 
     own = [*map(normalize_input_name, group.lifecycle_setting("task_inputs"))]
     if not own:
         return
-    from cluster_reconciler.executors.node.call import FILE
-
     if own != [FILE]:
         document.report_conflict(key_path, "this key is reserved for ClusterExecutor", "use inputs")
     elif look_up_folder_setting("workdir", checked, path)[1]:
@@ -303,9 +293,6 @@ def _check_per_task_files(
 
     Reject settings that would mix up those files, such as a shared `workdir`.
     """
-    from cluster_reconciler.actors.runs.shape_files.checks.matrix_files import matrix_file_conflicts
-    from cluster_reconciler.actors.runs.shape_files.checks.row_files import check_row_files
-
     key_path = (*path, "matrix")
     if document.faults:
         return
@@ -425,9 +412,6 @@ def _input_name_clashes(
     name.  `source` is where the input comes from.  `key_path` locates the input in the shape file,
     and `path` locates the group.
     """
-    from cluster_reconciler.executors.provider import ProviderError
-    from cluster_reconciler.executors.sources import named_inputs
-
     wanted = "an input name that is not already in use"
     copy, workdir = (look_up_folder_setting(key, checked, path)[1] for key in ("copy", "workdir"))
     if workdir:
@@ -453,8 +437,6 @@ def _shadowed_files(copy: str, name: str, source: str, excluded: tuple[str, ...]
     """Return the files in the code folder `copy` that would be replaced on the node when the input
     `source` is placed at the path `name`.
     """
-    from cluster_reconciler.executors.sources import copied_files, named_inputs
-
     holders = named_inputs.parent_folders(name)
     is_source = os.path.realpath(os.path.join(copy, name)) == os.path.realpath(source)
     is_taken = os.path.lexists(os.path.join(copy, name)) and not is_source

@@ -64,6 +64,15 @@ from cluster_reconciler.messages.lifecycle import (
 from cluster_reconciler.messages.matrix import Rows, substitute_variables
 from cluster_reconciler.messages.row_files import RowFiles, row_with_node_paths
 from cluster_reconciler.messages.turns import OWN_FOLDERS
+lazy from cluster_reconciler.actors.runs.shape_files.checks import omitted_paths
+lazy from cluster_reconciler.executors.checkpoints import COPY_NAME
+lazy from cluster_reconciler.executors.origins import RESULTS
+lazy from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.executors.providers.extras import require_extra
+lazy from cluster_reconciler.executors.sources import copied_files, row_files
+lazy from cluster_reconciler.executors.sources.copied_files import mark_copy_exclude
+lazy from cluster_reconciler.executors.sources.gitignore import pattern_matcher
+lazy from cluster_reconciler.executors.sources.matrix_files import copy_exclusions
 
 DECISIVE = (
     "restart",
@@ -222,8 +231,6 @@ def _check_workdir_inside_outputs(
     for job in checked.groups.values():
         if not job.all_outputs or job.group_id in before or f"/{job.group_id}-" not in real:
             continue
-        from cluster_reconciler.executors.checkpoints import COPY_NAME  # noqa: PLC0415  # rarely needed
-
         target = job.lifecycle_setting("outputs_to") or OUTPUTS_TO
         relative = os.path.relpath(
             real, os.path.realpath(resolve_from_shape_file(document.file, target))
@@ -489,9 +496,6 @@ def _check_outputs_and_metrics(document: Document, checked: CheckedFile, path: P
 
 def _check_tensorboard_extra(document: Document, key_path: Path, summary: str) -> None:
     """Warn if the library that reads TensorBoard's event files is missing."""
-    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow import
-    from cluster_reconciler.executors.providers.extras import require_extra  # noqa: PLC0415
-
     try:
         require_extra("tensorboard", "tensorboard")
     except ProviderError as error:
@@ -668,8 +672,6 @@ def check_copied_files(
                     substitute_variables(line, row) for row in group.matrix[:_ROWS_MAX] or [{}]
                 )
     for folder, key_path in copy_keys.items():
-        from cluster_reconciler.executors.sources.copied_files import mark_copy_exclude  # noqa: PLC0415  # slow
-
         output_keys = outputs.get(folder, {})
         limit = None if starts else HAZARD_SEARCH_S
         matched = [
@@ -727,8 +729,6 @@ def check_uncopied_paths(
     limit = None if starts else HAZARD_SEARCH_S
     for group in shape.groups if document.advises else ():
         if group.is_used and group.shape.options.get("copy"):
-            from cluster_reconciler.actors.runs.shape_files.checks import omitted_paths  # noqa: PLC0415  # slow
-
             path = paths[group.group_id]
             copy = look_up_folder_setting("copy", checked, path)
             omitted_paths.check_omitted_paths(
@@ -747,13 +747,9 @@ def _per_task_file_exclusions(
 ) -> Iterator[str]:
     """Yield patterns that exclude per-task matrix files from the shared copy of `folder`."""
     for files in document.matrix_files.values():
-        from cluster_reconciler.executors.sources.matrix_files import copy_exclusions  # noqa: PLC0415  # slow
-
         yield from copy_exclusions(folder, files)
     for group in checked.groups.values():
         if variables := group.lifecycle_setting("row_files"):
-            from cluster_reconciler.executors.sources import row_files  # noqa: PLC0415  # slow
-
             named = RowFiles(variables, shape_file_base_folder(document.file))
             yield from row_files.copy_exclusions(folder, named, group.matrix)
 
@@ -776,10 +772,6 @@ def _find_copy_folder_surprises(
     `fetched_to` names the folders of fetched outputs, and `matched` the files of single tasks and
     those that all groups exclude or send as inputs.  Neither are part of the copy.
     """
-    from cluster_reconciler.executors.origins import RESULTS  # noqa: PLC0415
-    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
-    from cluster_reconciler.executors.sources import copied_files  # noqa: PLC0415  # slow import
-
     left_out: _LeftOut = {}
     unlisted: dict[str, str] = {}
     homes: list[str] = []
@@ -805,9 +797,6 @@ def _warn_of_copied_results(
     document: Document, folder: str, homes: Sequence[str], excluded: Sequence[_Exclusions]
 ) -> None:
     """Add a notice to the first group that copies `homes`, the folders of another run's results."""
-    from cluster_reconciler.executors.origins import RESULTS  # noqa: PLC0415
-    from cluster_reconciler.executors.sources.gitignore import pattern_matcher  # noqa: PLC0415  # slow
-
     for key_path, patterns in excluded:
         is_excluded = pattern_matcher(folder, patterns)
         if copied := [home for home in homes if not is_excluded(f"{home}/{RESULTS}")]:

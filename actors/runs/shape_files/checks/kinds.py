@@ -2,7 +2,7 @@
 using the network.
 """
 
-# ruff: noqa: PLC0415  # import only the provider kinds that the shape file uses
+# import only the provider kinds that the shape file uses
 
 import os
 from collections.abc import Sequence
@@ -28,6 +28,9 @@ from cluster_reconciler.executors.support.text import (
     printable,
     quoted,
 )
+lazy from cluster_reconciler.executors.kinds.plug_in import IMPORT_PATH, installed_plug_ins
+lazy from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.executors.providers.extras import require_extra, require_openssh
 
 _FLAG = ("--provider",)
 _OWN_KIND = 'a kind of your own is written "module:Class"'
@@ -84,8 +87,6 @@ def _check_provider_names(document: Document, checked: CheckedFile) -> None:
     offered = {*kinds.BUILT_IN}
     if offered.issuperset((names | texts["kind"]).values()):
         return
-    from cluster_reconciler.executors.kinds.plug_in import IMPORT_PATH, installed_plug_ins
-
     names |= {path: kind for path, kind in texts["kind"].items() if not IMPORT_PATH.fullmatch(kind)}
     if not offered.issuperset(names.values()):
         offered.update(installed_plug_ins())
@@ -217,9 +218,6 @@ def _check_ignored_settings(document: Document, path: Path, group: GroupTable, k
 
 def _check_software_installed(document: Document, key_path: Path, kind: Kind) -> None:
     """Warn if an optional library or a program that a provider needs is not installed."""
-    from cluster_reconciler.executors.provider import ProviderError
-    from cluster_reconciler.executors.providers.extras import require_extra, require_openssh
-
     for extra, library in kind.extras.items():
         try:
             require_extra(extra, library)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from cluster_reconciler.executors.support.text import join_first_few, quoted
+lazy from cluster_reconciler.executors.sources.copied_files import tracked_paths
 
 _NAMED_MAX = 3
 _FOLDERS_MAX = 8
@@ -40,8 +41,6 @@ def find_uses_of_tracked_files(
     script: str, folder: str, files: Iterable[str]
 ) -> dict[str, FileUse]:
     """Return how `script` may read or append to those `files` that Git tracks in `folder`."""
-    from cluster_reconciler.executors.sources.copied_files import tracked_paths  # noqa: PLC0415  # slow
-
     named = (file for file in files if os.path.basename(file) in script)
     uses = {file: use for file in named if (use := _first_use(script, file))}
     tracked = tracked_paths(folder) if uses else set()

@@ -50,9 +50,22 @@ from cluster_reconciler.messages.matrix import (
     substitute_variables,
     variables_in,
 )
+lazy from cluster_reconciler.actors.runs.shape_files.checks.matrix_files import (
+    expand_file_pattern,
+    warn_of_unexpanded_glob,
+)
+lazy from cluster_reconciler.actors.runs.shape_files.checks.matrix_ranges import (
+    draw_samples,
+    parse_range,
+)
+lazy from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import stored_rows
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.table import (
+    BadTable,
+    UndecodableTable,
+    read_csv_table,
+)
 
 # Import the code for files and ranges only when a matrix uses them, to keep `validate` fast.
-# ruff: noqa: PLC0415
 
 EXPANDED_MAX = 10_000
 GLOBS_TRIED = 10
@@ -168,10 +181,6 @@ def _warn_of_first_literal_glob(document: Document, path: Path, group: GroupTabl
     """Warn about the first matrix value that looks like a glob but is passed as plain text."""
     globs = (item for item in _literal_matrix_values(group) if "*" in item[1] or "?" in item[1])
     for name, value in islice(globs, GLOBS_TRIED):
-        from cluster_reconciler.actors.runs.shape_files.checks.matrix_files import (
-            warn_of_unexpanded_glob,
-        )
-
         if warn_of_unexpanded_glob(document, (*path, "matrix", name), name, value):
             return
 
@@ -245,20 +254,12 @@ def why_output_not_expandable(output: str, rows: Rows) -> str | None:
 
 def _read_csv_rows(document: Document, path: Path, written: str) -> Rows:
     """Read the rows of the CSV file that a `matrix` names."""
-    from cluster_reconciler.actors.runs.shape_files.syntax.table import (
-        BadTable,
-        UndecodableTable,
-        read_csv_table,
-    )
-
     file = document.matrix_tables[path[:-1]] = os.path.normpath(
         resolve_from_shape_file(document.file, written)
     )
     try:
         table = read_csv_table(file)
     except BadTable as bad:
-        from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import stored_rows
-
         rows: Rows = ()
         if isinstance(bad, UndecodableTable):
             remedy = f"{quoted(written)} is not UTF-8 text, so {bad.hint}"
@@ -353,11 +354,6 @@ def _sample_rows_from_ranges(
     """Draw random rows from the matrix's ranges.  Without ranges, return one empty row."""
     if not tables:
         return [{}]
-    from cluster_reconciler.actors.runs.shape_files.checks.matrix_ranges import (
-        draw_samples,
-        parse_range,
-    )
-
     ranges = {
         name: parse_range(document, (*path, name), tables[name], _variable_values)
         for name in tables
@@ -368,10 +364,6 @@ def _sample_rows_from_ranges(
 def _variable_values(document: Document, path: Path, values: object) -> list[str]:
     """Return a matrix variable's values as strings, from one value, a list or a file pattern."""
     if isinstance(values, dict):
-        from cluster_reconciler.actors.runs.shape_files.checks.matrix_files import (
-            expand_file_pattern,
-        )
-
         return expand_file_pattern(document, path, values)
     if not isinstance(values, list):
         return [_value_as_text(document, path, values)]

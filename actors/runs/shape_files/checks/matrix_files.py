@@ -21,6 +21,7 @@ from cluster_reconciler.executors.support.text import (
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import output_folder_name
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles
+lazy from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import stored_rows
 
 KEYS = "files", "shards"
 PLAIN_GLOB_MAX = 255
@@ -136,8 +137,6 @@ def matrix_file_conflicts(
 
 def _values_from_stored_run(document: Document, path: Path, files: MatrixFiles) -> list[str]:
     """Return the file names that an existing run has saved for this matrix variable, if any."""
-    from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import stored_rows  # noqa: PLC0415  # slow
-
     rows = stored_rows(document, (*path, "files"), files)
     if rows:
         document.matrix_files[path[:-2]] = files

@@ -48,6 +48,16 @@ from cluster_reconciler.executors.support.text import printable, quoted, shorten
 from cluster_reconciler.messages.group import INHERITED_RUN_ID
 from cluster_reconciler.messages.service_version import ServiceVersion
 from cluster_reconciler.messages.shape import NODES_MAX
+lazy from cluster_reconciler.actors.runs.shape_files.checks import (
+    hidden_failures,
+    launchers,
+    matrix_command,
+    pasted_lines,
+    unused_settings,
+)
+lazy from cluster_reconciler.actors.swarm import address
+lazy from cluster_reconciler.executors.provider import ProviderError
+lazy from cluster_reconciler.executors.providers.common import node_spec
 
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
 _SHELL_NAME = r"[A-Za-z_]\w*"
@@ -127,18 +137,9 @@ def _check_commands(document: Document, checked: CheckedFile) -> None:
 
     The checks are imported lazily, because most subcommands do not need them.
     """
-    from cluster_reconciler.actors.runs.shape_files.checks import (  # noqa: PLC0415
-        hidden_failures,
-        launchers,
-        matrix_command,
-        pasted_lines,
-    )
-
     for path, group in checked.groups.items():
         matrix_command.check_matrix_command(document, path, group)
         if group.matrix and not document.faults:
-            from cluster_reconciler.actors.runs.shape_files.checks import unused_settings  # noqa: PLC0415  # slow
-
             unused_settings.check_overwritten_settings(document, checked, path)
             unused_settings.check_unused_settings(document, checked, path)
         hidden_failures.check_hidden_failures(document, checked, path)
@@ -405,9 +406,6 @@ def _check_join_after(document: Document, path: Path, group: GroupTable) -> None
     """Check that the group's `join_after` option is a valid duration, such as "2s"."""
     shape = group.shape
     if "join_after" in shape.options:
-        from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
-        from cluster_reconciler.executors.providers.common import node_spec  # noqa: PLC0415
-
         try:
             node_spec.parse_join_after(shape.options["join_after"])
         except ProviderError:
@@ -418,9 +416,6 @@ def _check_join_after(document: Document, path: Path, group: GroupTable) -> None
 def _check_swarm_and_retry(document: Document, file: keys.ShapeFile) -> None:
     """Validate the shape file's `[swarm]` (heartbeat listener) and `[retry]` tables."""
     if file.swarm.listen != keys.SwarmSettings().listen:
-        # Import `address` only when needed, to avoid loading the socket module.
-        from cluster_reconciler.actors.swarm import address  # noqa: PLC0415
-
         try:
             host, _ = address.parse_address(file.swarm.listen)
             if host not in {"localhost", "::1"} and not host.startswith("127."):

@@ -18,6 +18,7 @@ from cluster_reconciler.executors.support.shell_code import (
     find_bash_syntax,
 )
 from cluster_reconciler.executors.support.text import quoted
+lazy from cluster_reconciler.actors.runs.shape_files.checks import requirements
 
 _SIGNS = (
     "source", "shopt", "pushd", "declare", "function", "pipefail", "activate", "module",
@@ -89,8 +90,6 @@ def _has_refused_activation(group: GroupTable, line: str) -> bool:
     )
     if not (has_packages and "activate" in line and line == group.command_line):
         return False
-    from cluster_reconciler.actors.runs.shape_files.checks import requirements  # noqa: PLC0415  # slow
-
     switch = requirements.find_python_switch(line, group.lifecycle_setting("setup") or "")
     return bool(switch and switch.is_hazard)
 

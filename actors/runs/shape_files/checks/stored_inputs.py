@@ -24,6 +24,7 @@ from cluster_reconciler.executors.support.text import printable
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
+lazy from cluster_reconciler.executors.providers.ssh import host_list
 
 KEPT_WITHIN = (
     "all trials are compared with each other until this run ends, because it began that way; "
@@ -61,8 +62,6 @@ def with_stored_hosts(document: Document, path: Path, settings: Values) -> Value
     """Return the settings of the provider at `path`, with the hosts that an existing run has saved
     if its `hosts_file` is unreadable.  The error about that file then becomes a notice.
     """
-    from cluster_reconciler.executors.providers.ssh import host_list  # noqa: PLC0415  # slow
-
     key_path, file = (*path, "hosts_file"), settings["hosts_file"]
     try:
         host_list.read_host_file_text(file)

@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from glob import escape
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster_reconciler.actors.runs.shape_files.checks.controller import (
     paths_on_controller_host,
@@ -29,9 +29,8 @@ from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
 from cluster_reconciler.messages import ClusterShape, ProviderKind, RunNodeGroupSpec
 from cluster_reconciler.messages.spec_changes import COPY
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runs.shape_files.checks.secret_search import SecretFinder
+lazy from cluster_reconciler.actors.runs.shape_files.checks.secret_search import SecretFinder
+lazy from cluster_reconciler.executors.redaction.secret_files import has_name_of_env_file
 
 _NAMED_MAX = 5
 
@@ -110,8 +109,6 @@ def find_secret_uploads(
 
 
 def _make_finder(file: str, shape: ClusterShape, settings: ShapeFile | None) -> SecretFinder:
-    from cluster_reconciler.actors.runs.shape_files.checks.secret_search import SecretFinder  # noqa: PLC0415  # slow
-
     env_files = (path for group in shape.on_each_provider() for path in group.boot.env_file)
     return SecretFinder(
         env_files=frozenset(map(os.path.realpath, env_files)),
@@ -135,8 +132,6 @@ def _describe(secrets: Mapping[str, str], group: RunNodeGroupSpec, remedy: str) 
 
 def _remedy(shape_file: str, secrets: Collection[str], input_name: str = "") -> str:
     """Say how to keep these files out of the copy or the input, and how to send what is needed."""
-    from cluster_reconciler.executors.redaction.secret_files import has_name_of_env_file  # noqa: PLC0415  # slow
-
     if is_file_of_run(shape_file):
         ignore_list, env_file, inputs = ".gitignore", "--env-file", "--inputs"
     else:

@@ -52,8 +52,15 @@ from cluster_reconciler.executors.support.durations import parse_duration
 from cluster_reconciler.executors.support.text import closest_match, quoted
 from cluster_reconciler.messages import ProviderKind, RunNodeGroupSpec
 from cluster_reconciler.messages.provider_lists import LISTED_MAX
+lazy from cluster_reconciler.actors.runs.shape_files.checks import stored_inputs
+lazy from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import with_stored_hosts
+lazy from cluster_reconciler.actors.runs.shape_files.checks.unknown_keys import (
+    looks_like_a_key,
+    misplaced_key_hint,
+    report_unknown_key,
+)
 
-# ruff: noqa: PLC0415  # Import `unknown_keys` late, since only invalid shape files need it.
+# Import `unknown_keys` late, since only invalid shape files need it.
 
 _FORMS: dict[type, tuple[set[type], str]] = {
     bool: ({bool}, "true or false"),
@@ -207,10 +214,6 @@ class CheckedFile:
 
     def _report_wrong_value(self, key: Key, value: object, path: Path, expected: str) -> None:
         """Report that a setting's value is not as `expected`, with a hint on how to fix it."""
-        from cluster_reconciler.actors.runs.shape_files.checks.unknown_keys import (
-            misplaced_key_hint,
-        )
-
         form, _ = _expected_type(key, value)
         hint = _repair_hint(form, value, key) or (
             None if key.name else misplaced_key_hint(str(path[-1]))
@@ -271,10 +274,6 @@ class CheckedFile:
                 self._report_unknown_key(ProviderEntry, allowed, table, key_path)
         completed = kinds.kind_of(kind).complete_settings(self._document, path, settings)
         if settings.get("hosts_file") and self._document.has_fault((*path, "hosts_file")):
-            from cluster_reconciler.actors.runs.shape_files.checks.stored_inputs import (
-                with_stored_hosts,  # slow
-            )
-
             completed = with_stored_hosts(self._document, path, completed)
         return ProviderEntry(kind, completed, arguments)
 
@@ -468,8 +467,6 @@ class CheckedFile:
         refuse_samples_without_range(self._document, path, matrix, sampling)
         prune, within = values.get("prune"), lists_crossed_with_ranges(matrix)
         if prune and within and "within" not in written["prune"]:
-            from cluster_reconciler.actors.runs.shape_files.checks import stored_inputs  # slow
-
             if stored_inputs.compares_all_trials(values.get("group_id"), values["matrix"], prune):
                 self._document.add_notice((*path, "prune"), stored_inputs.KEPT_WITHIN)
             else:
@@ -515,10 +512,6 @@ class CheckedFile:
         self, wanted: type, keys: Keys, table: dict[str, Any], path: Path
     ) -> str | None:
         """Report an unknown key in the shape file, and return the key probably meant, if any."""
-        from cluster_reconciler.actors.runs.shape_files.checks.unknown_keys import (
-            report_unknown_key,
-        )
-
         return report_unknown_key(self._document, path, wanted, keys, table)
 
 
@@ -538,8 +531,6 @@ def _looks_like_nested_group(name: str, keys: Keys, table: dict[str, Any]) -> bo
     This happens when a TOML file has `[groups.NAME]` after `[[groups]]`.  `keys` are the valid keys
     of a group.
     """
-    from cluster_reconciler.actors.runs.shape_files.checks.unknown_keys import looks_like_a_key
-
     value = table[name]
     if not isinstance(value, dict):
         return False

@@ -19,6 +19,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
 )
 from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME
 from cluster_reconciler.executors.support.text import join_first_few
+lazy from cluster_reconciler.executors.providers.process import sessions
 
 _FOLDER_VARIABLES = (
     "CUDA_HOME",
@@ -113,8 +114,6 @@ def variables_left_in_shell(
     may_get_any = given in (True, "true") or group.open_matrix or "BASH_ENV" in declared
     if may_get_any or inherits_env(document, checked):
         return set()
-    from cluster_reconciler.executors.providers.process import sessions  # noqa: PLC0415  # slow
-
     patterns = [_OF_EVERY_NODE, sessions.NEVER_INHERITED.pattern, *sessions.INHERITED]
     patterns += [_OF_A_GANG] if group.lifecycle_setting("together") else []
     patterns += [_OF_AN_ENVIRONMENT] if group.lifecycle_setting("requirements") else []

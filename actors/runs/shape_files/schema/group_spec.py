@@ -34,6 +34,8 @@ from cluster_reconciler.messages.boot import normalize_signal_name
 from cluster_reconciler.messages.lifecycle import ALL_MADE, RestartOn, normalize_input_name
 from cluster_reconciler.messages.settings import needs_lifecycle
 from cluster_reconciler.messages.spec_changes import COPY
+lazy from cluster_reconciler.executors.own_packages.entries import local_packages_to_install
+lazy from cluster_reconciler.executors.sources.requirements import digest_of, requirement_file_paths
 
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
@@ -182,10 +184,6 @@ def _with_requirements_read(lifecycle: Lifecycle, copy: str) -> Lifecycle:
 
     Local package folders that the file names are added to `install`.
     """
-    # These imports are slow, so do them only when needed.
-    from cluster_reconciler.executors.own_packages.entries import local_packages_to_install  # noqa: PLC0415
-    from cluster_reconciler.executors.sources.requirements import digest_of  # noqa: PLC0415
-
     file = lifecycle.requirements
     install = local_packages_to_install(lifecycle.install, file, copy)
     return replace(lifecycle, requirements_digest=file and digest_of(file), install=install)
@@ -323,9 +321,6 @@ def referenced_files(file: str, group: GroupTable, provider: ProviderEntry) -> l
         if value
     ]
     if requirements := requirements_path_of(file, group):
-        # Import `requirements` only when needed, because it is slow to load.
-        from cluster_reconciler.executors.sources.requirements import requirement_file_paths  # noqa: PLC0415
-
         files += requirement_file_paths(requirements)
     return files
 

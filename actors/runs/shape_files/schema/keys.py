@@ -26,6 +26,7 @@ from cluster_reconciler.messages.boot import PORT_MAX, duration_hint_if_invalid,
 from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.money import Budget, amount_hint_if_invalid
 from cluster_reconciler.messages.uncoded import strip_expected_prefix
+lazy from cluster_reconciler.executors.providers.remote.transport import host_names
 
 _LIFECYCLE_TABLE_KEYS = LIFECYCLE_KEYS | {
     "requirements_digest": Key(
@@ -55,8 +56,6 @@ def _owner_problem(text: str) -> str | None:
 
 def _ssh_host_problem(text: str) -> str | None:
     """Return None if `text` is a valid SSH host, or else a description of what is expected."""
-    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
-
     try:
         host_names.parse_host(text)
     except ValueError as error:

@@ -5,6 +5,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
+lazy import unicodedata
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
@@ -39,8 +40,6 @@ is left uncompiled, because compiling is slow and most shape files never need it
 
 def character_name(character: str) -> str:
     """Return the name of a character, such as `no-break space (U+00A0)`."""
-    import unicodedata  # noqa: PLC0415  # only needed for error messages
-
     unnamed = "next-line character" if character == "\x85" else "character"
     return f"{unicodedata.name(character, unnamed).lower()} (U+{ord(character):04X})"
 

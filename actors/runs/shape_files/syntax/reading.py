@@ -19,6 +19,8 @@ from cluster_reconciler.executors.support.file_limits import (
 )
 from cluster_reconciler.executors.support.patterns import lazy_pattern
 from cluster_reconciler.executors.support.text import SAVE_AS_UTF8, NotUtf8, decode_file, quoted
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.errors import report_all_syntax_errors
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.yaml_tree import read_yaml
 
 SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
@@ -55,16 +57,8 @@ def read_document(file: str, opener: Opener | None = None) -> Document:
     try:
         read, sign = (_read_toml, "=") if suffix == ".toml" else (_read_json, ":")
         if suffix in {".yaml", ".yml"}:
-            # Import the YAML reader here, so that other formats do not load PyYAML.
-            from cluster_reconciler.actors.runs.shape_files.syntax.yaml_tree import read_yaml  # noqa: PLC0415
-
             read, sign = read_yaml, ": "
         if document.text.strip() and read(document, document.text) is not None:
-            # Import late, because the module is slow to load and only needed for syntax errors.
-            from cluster_reconciler.actors.runs.shape_files.syntax.errors import (  # noqa: PLC0415
-                report_all_syntax_errors,
-            )
-
             report_all_syntax_errors(document, read, sign)
     except (OverLimit, RecursionError) as error:
         document.tree = None
