@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
 from typing import Any
 
-lazy import cloudpickle
+lazy import cloudpickle  # type: ignore[import-untyped]
 
 from cluster_reconciler.executors.picklable import PicklableError
 

@@ -26,7 +26,7 @@ def default_state_dir() -> Path:
     """
     folder = _state_dir_path()
     if refusal := _make_private_or_explain(folder):
-        raise _provider_error(refusal)
+        raise ProviderError(refusal)
     return folder
 
 
@@ -42,7 +42,7 @@ def foreign_state_refusal() -> str:
 def replaceable_state_dir_warning() -> str:
     """Return a warning with advice if any user could replace the state directory, or else ""."""
     # `_state_dir_path` raises ProviderError if the user has no home directory.  Catch it as
-    # Exception, because importing ProviderError would slow down every subcommand.
+    # Exception, because naming ProviderError here would import it for every subcommand.
     with suppress(Exception):
         folder = _state_dir_path()
         if trust.is_replaceable_by_anyone(str(folder)):
@@ -96,7 +96,7 @@ def expand_home(path: Path | str) -> Path:
     try:
         return Path(path).expanduser()
     except RuntimeError:
-        raise _provider_error(
+        raise ProviderError(
             f"cannot expand the ~ in {path}, because the user's home directory is unknown; "
             "set HOME or XDG_STATE_HOME to a folder where cluster-reconciler can store its state"
         ) from None
@@ -117,13 +117,6 @@ def user_random_id(*, create: bool) -> str:
                 link.symlink_to(os.urandom(16).hex())
         return str(link.readlink())
     except OSError as error:
-        raise _provider_error(
+        raise ProviderError(
             f"the state directory cannot be used: {error}; set XDG_STATE_HOME to another folder"
         ) from error
-
-
-def _provider_error(text: str) -> Exception:
-    """Build a ProviderError.  The class is imported only here, because a top-level import would
-    double the startup time of each command.
-    """
-    return ProviderError(text)

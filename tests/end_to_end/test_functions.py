@@ -151,7 +151,6 @@ with ClusterExecutor(name="tune", resume=True) as pool:
 """
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs `lazy import`")
 def test_a_call_that_uses_lazy_imports_is_reused_until_such_a_module_changes(user):
     Path("model.py").write_text("lazy from rates import rate\ndef fit(): return rate()")
     Path("rates.py").write_text("RATE = 1\ndef rate(): return RATE")

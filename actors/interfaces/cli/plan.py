@@ -1,7 +1,5 @@
 """The subcommand `plan`: compares two shape files and prints what would change.  Starts nothing."""
 
-# Slow modules are imported inside the functions that need them.
-
 from collections.abc import Iterator
 from pathlib import Path
 

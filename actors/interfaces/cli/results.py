@@ -50,7 +50,11 @@ from cluster_reconciler.executors.support.text import join_first_few
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.start_mode import Mode
 lazy from cluster_reconciler.actors.interfaces.cli.columns import (
+    Column,
+    ColumnRole,
     FittedTable,
+    fit_table,
+    node_table_columns,
     split_rows_into_tables,
 )
 lazy from cluster_reconciler.actors.runs.control.run_dir import missing_files, recorded, summaries
@@ -192,17 +196,14 @@ def _table_fitted_to_terminal(
     others: Sequence[NodeView],
 ) -> "FittedTable":
     """Build the job table with its metrics and settings, hiding columns that exceed `width`."""
-    # Import this module late, because only output to a terminal needs it.
-    from cluster_reconciler.actors.interfaces.cli import columns  # noqa: PLC0415
-
-    roles = {"OUTPUTS": columns.ColumnRole.NOTE} if len(rows) == 1 else {}
+    roles = {"OUTPUTS": ColumnRole.NOTE} if len(rows) == 1 else {}
     settings = [*map(_matrix_values_of_row, rows)]
-    table = columns.node_table_columns(headings, cells, settings, roles, [n.values for n in others])
+    table = node_table_columns(headings, cells, settings, roles, [n.values for n in others])
     for name, values in metrics.items():
         of_rows = ([values[n.node] for n in row if n.node in values] for row in rows)
         texts = [range_text(numbers, keeps_integers=True) for numbers in of_rows]
-        table.insert(-1, columns.Column(printable(name), texts, columns.ColumnRole.NUMBER))
-    return columns.fit_table(table, width, SEE_RESULTS if metrics else SEE_NODE)
+        table.insert(-1, Column(printable(name), texts, ColumnRole.NUMBER))
+    return fit_table(table, width, SEE_RESULTS if metrics else SEE_NODE)
 
 
 def _matrix_values_of_row(row: Sequence[NodeView]) -> Mapping[str, str]:

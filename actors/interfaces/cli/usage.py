@@ -6,10 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from msgspec import Struct
+lazy import shtab
 
 from cluster_reconciler.actors.interfaces.cli.exit_codes import INVALID
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.support.text import closest_match
+lazy from cluster_reconciler.executors.providers import extras
 
 PROGRAM = "cluster-reconciler"
 SHELLS = ("bash", "zsh", "fish", "tcsh", "powershell")
@@ -198,20 +200,17 @@ class Parser(argparse.ArgumentParser):
         every Tab press would be too slow.
         """
         try:
-            import shtab  # noqa: PLC0415  # an optional package that only --completion needs
+            complete = shtab.complete  # The first use imports the package.
         except ModuleNotFoundError:
-            # Import `extras` only when needed, because it is slow to load.
-            from cluster_reconciler.executors.providers import extras  # noqa: PLC0415
-
             self.error(f"--completion needs the package shtab: `{extras.install_command('shtab')}`")
         # Skip shtab's file completion for bash, which completes and quotes file names itself.
         if shell == "bash":
             name = PROGRAM.replace("-", "_")
-            script = shtab.complete(self, shell, root_prefix=name).rstrip("\n")
+            script = complete(self, shell, root_prefix=name).rstrip("\n")
             return script + _BASH_NAMES
         for verb in self.verbs.values():
             for action in verb._actions:
                 if action.nargs != 0 and not action.choices:
                     # Tell shtab to complete this argument with file names.
                     action.complete = shtab.FILE  # type: ignore[attr-defined]
-        return shtab.complete(self, shell).rstrip("\n")
+        return complete(self, shell).rstrip("\n")

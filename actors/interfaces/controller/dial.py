@@ -4,8 +4,6 @@ The ssh transport takes longer to import than a login takes.  So the command lin
 successful `ssh` is kept and tried first, and the transport takes over if that gives no answer.
 """
 
-# the ssh transport is slow to import
-
 import json
 import os
 import select
@@ -60,7 +58,7 @@ case ${{XDG_STATE_HOME-}} in /*) d=$XDG_STATE_HOME;; *) d=$HOME/.local/state;; e
 d=$d/cluster-reconciler/controller/releases/{release};
 [ -x "$d/bin/ready" ] && exec "$d/bin/python" -I -c {start} {run};
 for p in {pythons}; do
-"$p" -I -c 'import sys; sys.exit(sys.version_info < (3, 14))' </dev/null >/dev/null 2>&1 &&
+"$p" -I -c 'import sys; sys.exit(sys.version_info < (3, 15))' </dev/null >/dev/null 2>&1 &&
 echo {mark}install && exec "$p" -I -S -c {loader} "$d";
 done; echo {mark}no-python
 """.replace("\n", " ")
@@ -93,7 +91,7 @@ def _build_startup_script(run: RemoteRun) -> bytes:
     `run.python` names an interpreter, it first looks for the Python version of this machine, so
     that libraries can be copied from here instead of downloaded.
     """
-    versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(14, 20))])
+    versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(15, 20))])
     pythons = " ".join(
         f'python{version} "$HOME/.local/bin/python{version}"' for version in versions
     )
@@ -199,7 +197,7 @@ def _unusable_controller_error(run: RemoteRun, cause: str) -> Exception:
 def _no_python_message(run: RemoteRun) -> str:
     cause = f"{run.python} is no" if run.python else "it has no"
     return (
-        f"{cause} Python 3.14 or later; install one there, as with `uv python install 3.15` or "
+        f"{cause} Python 3.15 or later; install one there, as with `uv python install 3.15` or "
         "conda, and name it in controller_python unless it is in the PATH or in ~/.local/bin"
     )
 

@@ -7,8 +7,6 @@ STATE/controller/locks/HASH       see `requests.Hold`
 STATE/controller/id               a link whose target is `RemoteRun.host_id`
 """
 
-# ruff: noqa: PLC0415  # import only what a request needs, so that subcommands start quickly
-
 import gc
 import json
 import os
@@ -42,15 +40,19 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, act
 from cluster_reconciler.actors.runs.control.run_dir.stored import RunFiles, StoredSource
 from cluster_reconciler.executors.node.trust import make_private_folder
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-lazy from cluster_reconciler.actors.interfaces.controller import live
+lazy from cluster_reconciler.actors.interfaces.controller import live, resuming
 lazy from cluster_reconciler.actors.interfaces.controller.outputs import (
     output_folder_id,
     protect_results_from_upload,
     result_folders,
     send_folder,
 )
-lazy from cluster_reconciler.actors.interfaces.controller.records import send_records
+lazy from cluster_reconciler.actors.interfaces.controller.records import (
+    receive_records,
+    send_records,
+)
 lazy from cluster_reconciler.actors.interfaces.controller.trees import receive_tree
+lazy from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard
 lazy from cluster_reconciler.actors.results.records.homes import record_folder_in_state_dir
 lazy from cluster_reconciler.actors.runs.control.api import protocol
 lazy from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
@@ -233,8 +235,6 @@ class _RequestHandler:
 
         The request uploads job records, asks which folders are missing here, or uploads a folder.
         """
-        from cluster_reconciler.actors.interfaces.controller import records, resuming
-
         match request:
             case requests.TakeRecords(home, project):
                 here = (
@@ -242,7 +242,7 @@ class _RequestHandler:
                     if project
                     else self._prepare_mirror_path(home)
                 )
-                records.receive_records(here, stream)
+                receive_records(here, stream)
             case requests.Lacking(run, homes, project, file):
                 shared = [*map(self.mirror.to_mirror_path, homes)]
                 share_folders(shared)
@@ -308,13 +308,12 @@ class _RequestHandler:
             send_json(stream, HostReply(answer))
 
     def _serve_dashboard(self, run: str | None, stream: LinkStream) -> None:
-        try:
-            from cluster_reconciler.actors.interfaces.dashboard.server import Dashboard
-        except ImportError as error:
-            raise RequestRefused(f"the dashboard cannot start on the controller: {error}") from None
         if run is not None:
             find_run(run, ended=True)
-        server = Dashboard(0, run)
+        try:
+            server = Dashboard(0, run)
+        except ImportError as error:
+            raise RequestRefused(f"the dashboard cannot start on the controller: {error}") from None
         self._dashboard = server.port
         send_json(stream, HostReply(server.address))
         asyncio.run(server.serve(asyncio.Event()))

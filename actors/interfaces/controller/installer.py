@@ -80,7 +80,7 @@ def _finish_install(folder: str, site: str, tree: Tree) -> None:
     os.symlink(python, f"{folder}/bin/python")
     with open(f"{folder}/pyvenv.cfg", "w") as file:
         file.write(f"home = {os.path.dirname(python)}\ninclude-system-site-packages = false\n")
-    trial = [f"{folder}/bin/python", "-I", "-c", "import cluster_reconciler, msgspec, tomli, yaml"]
+    trial = [f"{folder}/bin/python", "-I", "-c", "import cluster_reconciler, msgspec, yaml"]
     done = subprocess.run(trial, input=b"", capture_output=True, check=False)
     if done.returncode:
         last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]

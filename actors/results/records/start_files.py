@@ -33,6 +33,10 @@ from cluster_reconciler.executors.origins import RESULTS, names_in
 from cluster_reconciler.executors.support.synced import write_atomically
 from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.records import JobRecord
+lazy from cluster_reconciler.actors.results.records.software import (
+    read_package_versions,
+    save_package_versions,
+)
 
 
 class RunRecordWriter:
@@ -213,15 +217,10 @@ class RunRecordWriter:
 
     def _write_package_versions(self) -> None:
         """Write the queued lists of jobs' package versions beside the job records."""
-        # Import this module lazily, because it is rarely needed.
-        from cluster_reconciler.actors.results.records import software  # noqa: PLC0415
-
         homes = [*self._files, self._waiting]
         for home, digest in self._due_software:
-            if found := self._software.get(digest) or software.read_package_versions(homes, digest):
-                software.save_package_versions(
-                    home if home in self._files else self._waiting, found
-                )
+            if found := self._software.get(digest) or read_package_versions(homes, digest):
+                save_package_versions(home if home in self._files else self._waiting, found)
         self._due_software.clear()
 
     def _save_run_description(self) -> None:

@@ -31,6 +31,7 @@ from cluster_reconciler.actors.results.series.series import NAMES_MAX, Series
 from cluster_reconciler.executors.support.text import shortened
 from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.records import Extremes, JobRecord, StoredNumber
+lazy from cluster_reconciler.executors.node.files import paths_matching
 
 Mask = Callable[[str], str]
 BYTES_MAX = 20_000_000
@@ -272,10 +273,7 @@ def _find_summary_files(folder: str, pattern: str) -> tuple[dict[str, os.stat_re
         faults.append(f"{name} {describe_file_error(error)}")
 
     if has_wildcard(pattern) and not os.path.lexists(f"{folder}/{pattern}"):
-        # Import this module lazily, because it is slow to load.
-        from cluster_reconciler.executors.node import files  # noqa: PLC0415
-
-        names = files.paths_matching(folder, pattern, note_error)
+        names = paths_matching(folder, pattern, note_error)
     folders = {}
     for name in names:
         try:

@@ -58,6 +58,7 @@ from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, t
 from cluster_reconciler.messages.verdicts import Stale, Verdict
 lazy from cluster_reconciler.actors.results.records import edited_tables
 lazy from cluster_reconciler.actors.results.records.edited_tables import TableEdit
+lazy from cluster_reconciler.actors.runs.shape_files.syntax.table import BadTable, read_csv_table
 lazy from cluster_reconciler.actors.runtime.cluster import RunningCluster
 
 
@@ -289,12 +290,9 @@ def _cached_csv_rows(path: str, _version: object) -> tuple[Rows, str]:
 
     `_version` is only part of the cache key.
     """
-    # Import late, because few runs read their matrix from a CSV file.
-    from cluster_reconciler.actors.runs.shape_files.syntax import table  # noqa: PLC0415
-
     try:
-        return table.read_csv_table(path).rows, ""
-    except table.BadTable as bad:
+        return read_csv_table(path).rows, ""
+    except BadTable as bad:
         return (), bad.found
 
 

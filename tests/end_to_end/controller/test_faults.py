@@ -168,7 +168,7 @@ def test_up_command_explains_how_to_install_python_when_the_controller_host_lack
 
     said = laptop("up", code=1).stderr
 
-    assert "~/no such; python is no Python 3.14 or later" in said and "uv python install" in said
+    assert "~/no such; python is no Python 3.15 or later" in said and "uv python install" in said
     assert list(laptop.state.glob("*/controllers/*.json")) == []
 
 

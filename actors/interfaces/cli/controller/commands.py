@@ -1,7 +1,5 @@
 """Runs the subcommands that `route` sends to a controller.  All of them raise ControlError."""
 
-# ruff: noqa: PLC0415  # imports are lazy, so that `status` starts quickly
-
 import json
 import os
 import shlex
@@ -48,7 +46,11 @@ lazy from cluster_reconciler.actors.interfaces.cli.dashboard import serve_dashbo
 lazy from cluster_reconciler.actors.interfaces.cli.exec.common import CONNECT_TO_RUN
 lazy from cluster_reconciler.actors.interfaces.cli.log import log_to_stderr
 lazy from cluster_reconciler.actors.interfaces.cli.run import generated_shape_file
-lazy from cluster_reconciler.actors.interfaces.cli.running.command import print_fetch_report
+lazy from cluster_reconciler.actors.interfaces.cli.running.command import (
+    logs,
+    print_fetch_report,
+    results,
+)
 lazy from cluster_reconciler.actors.interfaces.cli.running.gc import gc
 lazy from cluster_reconciler.actors.interfaces.controller import mirror
 lazy from cluster_reconciler.actors.interfaces.controller.download import download_run
@@ -94,8 +96,6 @@ def of_results(words: list[str], runs: list[RemoteRun], options: Options, output
 
     The controller is asked first, because it may have a newer run, and has the logs of services.
     """
-    from cluster_reconciler.actors.interfaces.cli.running import command
-
     name = options.run or next(filter(runs[0].matches_name, options.names[:1]), None)
     fetched = None
     with suppress(RequestRefused):
@@ -122,7 +122,7 @@ def of_results(words: list[str], runs: list[RemoteRun], options: Options, output
         start = fetched.listed.record
         is_fetched = options.verb == "results" and start.id == there.start and bool(start.ended_at)
     if is_fetched:
-        return int(getattr(command, str(options.verb))(options, output))
+        return results(options, output) if options.verb == "results" else logs(options, output)
     return of_runs(words, runs, options, output)
 
 

@@ -1,7 +1,5 @@
 """Runs a subcommand on the controller, with the laptop's paths and terminal settings."""
 
-# each subcommand imports only the modules that it needs
-
 import io
 import json
 import os

@@ -3,8 +3,6 @@
 Most subcommands pass through this module, so it imports little.
 """
 
-# imports are lazy, so that local subcommands start quickly
-
 import os
 import shlex
 from collections.abc import Callable
@@ -62,20 +60,16 @@ def report_startup_error(error: ControlError, options: Options, output: Output) 
     return print_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
 
 
-def _lazy_handler(name: str, *arguments: object) -> Verb:
-    """Return a subcommand handler that calls the function `name` of the `commands` module.
+def _handler(command: Callable[..., int], *arguments: object) -> Verb:
+    """Return a subcommand handler that calls `command` with `arguments`, and reports its errors."""
 
-    The module is imported only when the handler runs, to keep startup fast.
-    """
-
-    def import_and_run(options: Options, output: Output) -> int:
-        """Import `commands`, call its function `name`, and return the subcommand's exit code."""
+    def run(options: Options, output: Output) -> int:
         try:
-            return int(getattr(commands, name)(*arguments, options, output))
+            return command(*arguments, options, output)
         except ControlError as error:
             return report_startup_error(error, options, output)
 
-    return import_and_run
+    return run
 
 
 def _remote_handler(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
@@ -86,7 +80,7 @@ def _remote_handler(words: list[str], options: Options, runs: list[RemoteRun]) -
     match options.verb:
         case "ps":
             is_remote = options.controller or any(run.is_open for run in runs)
-            return _lazy_handler("ps", runs) if is_remote else None
+            return _handler(commands.ps, runs) if is_remote else None
         case "results" if options.all:
             # `results --all` runs locally, because it reads only the downloaded records.
             return None
@@ -108,7 +102,7 @@ def _route_run_subcommand(words: list[str], options: Options) -> Verb | None:
         why := controller_conflict_error(options.controller or "", "", options.name)
     ):
         raise RequestRefused(why)
-    return _lazy_handler("run", words) if options.controller else None
+    return _handler(commands.run, words) if options.controller else None
 
 
 def _route_gc(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb | None:
@@ -117,7 +111,7 @@ def _route_gc(words: list[str], options: Options, runs: list[RemoteRun]) -> Verb
     The choice depends on the hosts given with `--forget`, or else on the shape files.
     """
     if any(run.host in options.forget for run in runs):
-        return _lazy_handler("forget", runs)
+        return _handler(commands.forget, runs)
     if not options.files and _has_no_abandoned_nodes(options.forget):
         # Forward `gc --forget` to the controller of the current project's run.  This machine has no
         # records of abandoned nodes on the named hosts, but the controller may have some.
@@ -139,8 +133,8 @@ def _route_existing_run(words: list[str], options: Options, runs: list[RemoteRun
             "`accept` does not support a run on a controller; `up --resume` keeps stale results, "
             "and `up --rerun JOB` repeats only the chosen ones"
         )
-    handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
-    return _lazy_handler(handler, words, meant)
+    command = commands.of_results if options.verb in {"results", "logs"} else commands.of_runs
+    return _handler(command, words, meant)
 
 
 def _replace_file_with_run_name(
@@ -222,7 +216,7 @@ def _route_by_shape_file(words: list[str], options: Options, runs: list[RemoteRu
                 "run the command for this file alone"
             )
         if host:
-            return _lazy_handler("of_file", words, file, runs)
+            return _handler(commands.of_file, words, file, runs)
     return None
 
 
@@ -250,13 +244,13 @@ def _read_controller_keys(
     contains the word "controller".  Pass `reads_all=True` to get the name from other files too.
     """
     with suppress(OSError, ValueError):
-        if os.path.isfile(file) and (
+        is_read = os.path.isfile(file) and (
             reads_all or b"controller" in read_limited(file, SHAPE_BYTES_MAX)
-        ):
-            if isinstance(tree := read_document(file, opener).tree, dict):
-                keys = map(tree.get, ("controller", "controller_python", "name"))
-                host, python, name = (value if isinstance(value, str) else "" for value in keys)
-                return host, python, name
+        )
+        if is_read and isinstance(tree := read_document(file, opener).tree, dict):
+            keys = map(tree.get, ("controller", "controller_python", "name"))
+            host, python, name = (value if isinstance(value, str) else "" for value in keys)
+            return host, python, name
     return "", "", ""
 
 

@@ -1,7 +1,5 @@
 """The subcommands for a running cluster.  Each calls the client, and prints its result."""
 
-# slow modules are imported inside the few functions that need them
-
 import shutil
 import sys
 import time

@@ -2,8 +2,6 @@
 run has shut down.
 """
 
-# import the metrics server lazily, because most runs do not use it
-
 from collections.abc import Callable
 from contextlib import ExitStack
 

@@ -5,8 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 lazy import json
-
-lazy import tomli
+lazy import tomllib
 
 from cluster_reconciler.actors.runs.control import PROJECT_FILE
 from cluster_reconciler.executors.support.file_limits import SHAPE_BYTES_MAX, TOO_LONG, read_limited
@@ -138,5 +137,5 @@ def parse_shape_text(content: bytes, suffix: str) -> dict[str, Any] | None:
             document.text = text
             read_yaml(document, text)
             return document.tree if isinstance(document.tree, dict) else None
-        return {**(json if suffix.lower() == ".json" else tomli).loads(text)}
+        return {**(json if suffix.lower() == ".json" else tomllib).loads(text)}
     return None

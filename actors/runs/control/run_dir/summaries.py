@@ -57,6 +57,12 @@ from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.lifecycle import Pruned, summary_path_with_row_values
 from cluster_reconciler.messages.row_files import row_with_node_paths
 lazy from cluster_reconciler.actors.runs.control.run_dir import masking
+lazy from cluster_reconciler.actors.runs.control.run_dir.recorded import (
+    jobs_recorded_in,
+    mixed_software_lines,
+    pruning_summary,
+    shared_output_notes_by_node,
+)
 lazy from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 
 _FIXED = ("node", "state", "duration", "cost", "note")
@@ -290,8 +296,6 @@ class JobMetricsReader:
 
         An invalid summary file gives a note in its row, never an exception.
         """
-        from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow
-
         jobs = _jobs_for_results(judged.status, names)
         remarks = stale_summary_lines((job for job in jobs if job.remarks), with_remarks=True)
         rows, warnings = self.rows(judged, jobs, files), (*judged.warnings, *remarks)
@@ -305,8 +309,8 @@ class JobMetricsReader:
         )
         if table.provider and (spend := judged.status.run.spend):
             table = replace(table, spent=spend.by_provider)
-        table = replace(table, pruning=recorded.pruning_summary(files, jobs, with_counts=True))
-        return replace(table, mixed_software=recorded.mixed_software_lines(files, jobs))
+        table = replace(table, pruning=pruning_summary(files, jobs, with_counts=True))
+        return replace(table, mixed_software=mixed_software_lines(files, jobs))
 
     def series(
         self, judged: StatusWithStaleness, names: Sequence[str], files: RunFiles
@@ -339,9 +343,7 @@ class JobMetricsReader:
         ]
         if judged.is_complete or not may_share_outputs_folder(judged.status):
             return rows
-        from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow
-
-        shared = recorded.shared_output_notes_by_node(files, jobs)
+        shared = shared_output_notes_by_node(files, jobs)
         return [replace(row, notes=(*row.notes, shared.get(row.node, ""))) for row in rows]
 
     def _read_job_metrics(
@@ -552,11 +554,9 @@ def _recorded_summaries(jobs: _Jobs, files: RunFiles) -> dict[str, Summary]:
     }
     if not current:
         return {}
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     return {
         record.node: summary_from_record(record)
-        for record in recorded.jobs_recorded_in(files)
+        for record in jobs_recorded_in(files)
         if (job := current.get((record.node, record.summary)))
         if record.extremes and record.outcome == "succeeded" and job.origin in {None, record.fetch}
     }
@@ -570,11 +570,9 @@ def _initially_absent_summaries(jobs: _Jobs, files: RunFiles) -> dict[str, str]:
     in_workdir = {job.node: job for job, group in jobs if group.workdir}
     if not in_workdir:
         return {}
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
     return {
         record.node: record.absent_summary
-        for record in recorded.jobs_recorded_in(files)
+        for record in jobs_recorded_in(files)
         if (job := in_workdir.get(record.node)) and job.origin in {None, record.fetch}
     }
 
@@ -586,9 +584,7 @@ def _interrupted_durations(jobs: Iterable[NodeView], files: RunFiles) -> dict[st
     }
     if not ended:
         return {}
-    from cluster_reconciler.actors.runs.control.run_dir import recorded  # noqa: PLC0415  # slow import
-
-    records = recorded.jobs_recorded_in(files)
+    records = jobs_recorded_in(files)
     return {r.node: r.duration for r in records if ended.get(r.node) == (r.outcome, r.values)}
 
 

@@ -57,8 +57,6 @@ lazy from cluster_reconciler.executors.provider import ProviderError
 lazy from cluster_reconciler.executors.providers.state_dir import default_state_dir
 lazy from cluster_reconciler.executors.sources import copied_files, named_inputs, requirements
 
-# Import lazily to keep `validate` quick.  Few shapes need these checks.
-
 _Problem = tuple[Path, str, str, str]
 """An error in a group's `inputs` or `env_file` setting, as (position in the shape file, what was
 expected, what was found, advice).

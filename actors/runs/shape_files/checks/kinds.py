@@ -2,8 +2,6 @@
 using the network.
 """
 
-# import only the provider kinds that the shape file uses
-
 import os
 from collections.abc import Sequence
 from typing import get_origin

@@ -65,8 +65,6 @@ lazy from cluster_reconciler.actors.runs.shape_files.syntax.table import (
     read_csv_table,
 )
 
-# Import the code for files and ranges only when a matrix uses them, to keep `validate` fast.
-
 EXPANDED_MAX = 10_000
 GLOBS_TRIED = 10
 _HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'

@@ -27,6 +27,7 @@ from cluster_reconciler.executors.sources.requirements import (
 )
 from cluster_reconciler.executors.support.shell_code import blank_text
 from cluster_reconciler.executors.support.text import join_first_few, printable
+lazy from cluster_reconciler.actors.runs.shape_files.checks import uv_lock
 
 _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
@@ -180,7 +181,7 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
     Return None if the two files cannot be compared.
     """
     try:
-        from cluster_reconciler.actors.runs.shape_files.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
+        compare = uv_lock.outdated_packages  # The first use imports `packaging`.
     except ModuleNotFoundError as error:
         if cause := extras.missing_dependency_message(error):
             raise UnusableRequirements(cause, extras.reinstall_advice()) from None
@@ -191,9 +192,9 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
     texts = read_text_or_empty(project), read_text_or_empty(project.with_name(LOCK))
     for folder in entries.local_package_folders(str(project)):
         member = folder.entry, read_text_or_empty(project.parent / folder.entry / PROJECT)
-        if names := outdated_packages(*texts, no_sources=True, member=member):
+        if names := compare(*texts, no_sources=True, member=member):
             return tuple(f"{name} (of {folder.entry})" for name in names)
-    return outdated_packages(*texts, no_sources=no_sources)
+    return compare(*texts, no_sources=no_sources)
 
 
 def notices_on_uncheckable_lock(file: str, variables: Container[str]) -> Iterator[str]:

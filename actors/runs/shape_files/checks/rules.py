@@ -133,10 +133,7 @@ def check_groups(document: Document, checked: CheckedFile) -> None:
 
 
 def _check_commands(document: Document, checked: CheckedFile) -> None:
-    """Report probable mistakes in the groups' commands.
-
-    The checks are imported lazily, because most subcommands do not need them.
-    """
+    """Report probable mistakes in the groups' commands."""
     for path, group in checked.groups.items():
         matrix_command.check_matrix_command(document, path, group)
         if group.matrix and not document.faults:

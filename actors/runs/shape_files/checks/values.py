@@ -60,8 +60,6 @@ lazy from cluster_reconciler.actors.runs.shape_files.checks.unknown_keys import 
     report_unknown_key,
 )
 
-# Import `unknown_keys` late, since only invalid shape files need it.
-
 _FORMS: dict[type, tuple[set[type], str]] = {
     bool: ({bool}, "true or false"),
     int: ({int}, "an integer"),

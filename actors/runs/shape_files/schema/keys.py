@@ -165,7 +165,7 @@ class ShapeFile(Struct, frozen=True):
         str,
         Key(
             "The Python interpreter to use on the controller.  Default: the first one found that "
-            "is 3.14 or later.",
+            "is 3.15 or later.",
             expected=lambda text: None if text.isprintable() else "the name or path of a program",
         ),
     ] = ""

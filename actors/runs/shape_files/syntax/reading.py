@@ -3,9 +3,8 @@
 import json
 import os
 import re
+import tomllib
 from collections.abc import Callable
-
-import tomli
 
 from cluster_reconciler.actors.runs.shape_files.syntax.document import Broken, Document
 from cluster_reconciler.executors.kinds.key import Path
@@ -99,7 +98,7 @@ def _read_text(document: Document, opener: Opener | None) -> str:
 def _read_toml(document: Document, text: str) -> Broken | None:
     """Parse TOML into `document`.  Return a syntax error as (message, offset), or None."""
     try:
-        document.tree = tomli.loads(text)
+        document.tree = tomllib.loads(text)
     except ValueError as error:
         reason, _, location = str(error).rpartition(" (at ")
         at = len(text)
@@ -122,7 +121,7 @@ def _read_toml(document: Document, text: str) -> Broken | None:
 
 
 def _unquote_toml_string(written: str) -> str:
-    return str(tomli.loads(f"key = {written}")["key"])
+    return str(tomllib.loads(f"key = {written}")["key"])
 
 
 def _read_json(document: Document, text: str) -> Broken | None:

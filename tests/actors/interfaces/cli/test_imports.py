@@ -18,7 +18,7 @@ pytestmark = pytest.mark.scan
 
 __all__ = ["user"]
 
-OF_READING_SHAPES = {"actors.runs.shape_files.shape_file", "tomli", "tomllib"}
+OF_READING_SHAPES = {"actors.runs.shape_files.shape_file", "tomllib"}
 OF_JUDGING = {*OF_READING_SHAPES, "executors.made_from"}
 OF_DETACHING = {*OF_JUDGING, "decider", "executors.node.files"}
 OF_RECONCILING = {
@@ -153,37 +153,3 @@ def test_validating_a_file_with_remote_providers_imports_none_of_their_libraries
     names = imports_of("validate")
 
     assert names & {"asyncio", "docker"} == set()
-
-
-@pytest.mark.parametrize(
-    "folder",
-    ["actors", "actors/front", "actors/swarm", "actors/trace", "executors"]
-    + [
-        f"executors/providers/{kind}"
-        for kind in ("docker", "kubernetes", "process", "slurm", "vast")
-    ],
-)
-def test_lazy_package_exports_match_their_type_checking_imports(folder, repository):
-    # given what the package imports for the type checker alone
-    tree = ast.parse((repository / folder / "__init__.py").read_text(encoding="utf-8"))
-    told = {
-        alias.name: node.module
-        for branch in tree.body
-        if isinstance(branch, ast.If)
-        for node in branch.body
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-        if alias.asname == alias.name
-    }
-    package = import_module(
-        ".".join(("cluster_reconciler", *folder.split("/"))).removesuffix(".actors.front")
-    )
-
-    # then it gives these, all that it promises, and nothing else
-    assert {name: getattr(package, name) for name in package.__all__} == {
-        name: getattr(import_module(module), name) for name, module in told.items() if module
-    }
-    assert set(package.__all__) - set(dir(package)) == set()
-    assert sorted(package.__all__) == package.__all__
-    with pytest.raises(AttributeError, match="has no attribute 'absent'"):
-        _ = package.absent

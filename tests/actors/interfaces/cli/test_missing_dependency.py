@@ -26,7 +26,6 @@ def test_a_lock_cannot_be_checked_without_packaging(tmp_path, monkeypatch):
     ("module", "text"),
     [
         ("yaml", "install cluster-reconciler again"),
-        ("tomli", "install cluster-reconciler again"),
         ("rich.table", "install cluster-reconciler again"),
         ("typo", "internal error"),
     ],

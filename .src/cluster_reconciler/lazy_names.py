@@ -1,1 +1,0 @@
-../../actors/front/lazy_names.py
