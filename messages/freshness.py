@@ -117,7 +117,7 @@ class FreshnessAssessment(NamedTuple):
     groups: dict[str, WantedTasks]
     """The groups in the order of their dependencies, the earliest steps first."""
     verdicts: dict[TaskKey, Verdict]
-    reproducible: Mapping[TaskKey, str] = {}
+    reproducible: Mapping[TaskKey, str] = frozendict()
     """The tasks of earlier steps that are due, but are expected to give the same files again, each
     with the id of those files.
     """
@@ -415,11 +415,11 @@ class _CurrentSources(NamedTuple):
 
     Each key is the data's hash after the change.  Its value is the entry in the job's record.
     """
-    elsewhere: Mapping[str, Fingerprints] = {}
+    elsewhere: Mapping[str, Fingerprints] = frozendict()
     after: tuple[str, ...] = ()
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
     code_gaps: CodeGaps = CodeGaps()
-    tags: Mapping[str, ImageTag] = {}
+    tags: Mapping[str, ImageTag] = frozendict()
     same_variables: frozenset[tuple[str | None, str | None]] = frozenset()
 
     def with_task_files(self, own: TaskFiles) -> _CurrentSources:

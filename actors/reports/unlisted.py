@@ -5,7 +5,6 @@ any of the listed ones.
 """
 
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 
 from cluster_reconciler.messages import LogicalNodeId
 
@@ -16,7 +15,7 @@ EXAMPLES = 5
 
 Unlisted = Mapping[LogicalNodeId, Sequence[LogicalNodeId]]
 """Maps a listed task to the unlisted tasks that have its state, its wait and its code."""
-NONE_UNLISTED: Unlisted = MappingProxyType({})
+NONE_UNLISTED: Unlisted = frozendict()
 
 
 def tasks_to_hide[T](

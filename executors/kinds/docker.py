@@ -146,7 +146,7 @@ class _DockerKind(Kind):
     settings = declared_keys(_DockerSettings)
     group_keys = declared_keys(DockerGroupKeys)
     opt_in = OF_DOCKER
-    extras = {"docker": "docker"}
+    extras = frozendict(docker="docker")
     supply = Supply.GPUS
     is_free = True
     is_one_computer = True

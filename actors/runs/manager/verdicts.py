@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from contextlib import suppress
 from functools import lru_cache
 from itertools import repeat
-from types import MappingProxyType
 from typing import Any
 
 from msgspec import Struct
@@ -78,7 +77,7 @@ def with_staleness(
     cluster: "RunningCluster",
     fingerprinter: Fingerprinter,
     file: LoadedShape,
-    nodes: Mapping[Any, ManagedNode] = MappingProxyType({}),
+    nodes: Mapping[Any, ManagedNode] = frozendict(),
 ) -> RunStatus:
     """Return the status with each successful job marked as up to date or out of date.
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from types import MappingProxyType
 from typing import Protocol
 
 from msgspec import Struct
@@ -79,7 +78,7 @@ class DetachedStart:
         arguments: Sequence[str],
         *,
         has_own_options: bool = False,
-        more_actions: Actions[RunFolder] = MappingProxyType({}),
+        more_actions: Actions[RunFolder] = frozendict(),
     ) -> None:
         """Prepare the start.  `arguments` are those of a new reconciler's `up` command.
 

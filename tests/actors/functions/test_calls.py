@@ -365,10 +365,9 @@ def test_a_large_call_keeps_its_objects_shared_and_can_spawn_workers(tmp_path, m
     ("script", "remedy"),
     [
         ("def f(x: Absent): pass", "put the annotation in quotes"),
-        pytest.param(
+        (
             "lazy import absent\ndef f(): return absent.x",
             "'absent'; install that module here, or import it inside the function",
-            marks=pytest.mark.skipif(sys.version_info < (3, 15), reason="needs `lazy import`"),
         ),
     ],
     ids=["annotation", "lazy import"],

@@ -101,7 +101,12 @@ class Engine:
 
     @contextmanager
     def stream(
-        self, request: str, seconds: float, headers: Mapping[str, str] = {}, *, reuse: bool = False
+        self,
+        request: str,
+        seconds: float,
+        headers: Mapping[str, str] = frozendict(),
+        *,
+        reuse: bool = False,
     ) -> Iterator[HTTPResponse]:
         """Send a request and yield the response, whose body is still unread.  Raises
         NoEngineAnswer, EngineRefused, OSError or HTTPException.
@@ -316,7 +321,7 @@ def send_engine_request(
     request: str,
     body: Json | None,
     seconds: float | None,
-    headers: Mapping[str, str] = {},
+    headers: Mapping[str, str] = frozendict(),
 ) -> HTTPResponse:
     """Send Docker or Podman a request such as "GET /info", and return the response with its body
     unread.  Raises EngineRefused, OSError or HTTPException.

@@ -34,7 +34,7 @@ def sources_of_code(start: BootstrapSessionSpec, copy: str) -> UploadSources:
 
 
 def sources_of_inputs(
-    start: BootstrapSessionSpec, life: LifeSpec, copy: str, links: Mapping[str, str] = {}
+    start: BootstrapSessionSpec, life: LifeSpec, copy: str, links: Mapping[str, str] = frozendict()
 ) -> UploadSources:
     """Describe a node's inputs.  Each is identified by its local path, whatever its name is.
 

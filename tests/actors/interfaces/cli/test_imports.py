@@ -1,9 +1,7 @@
 """A command imports nothing that only another verb needs: imports are most of its time."""
 
-import ast
 import subprocess
 import sys
-from importlib import import_module
 from pathlib import Path
 
 import pytest
