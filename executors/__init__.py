@@ -26,6 +26,7 @@ lazy from cluster_reconciler.executors.redaction.secret_references import (
     is_reference,
     looks_like_secret,
 )
+lazy from cluster_reconciler.executors.sources.code import inputs_tree
 
 __all__ = [
     "ActorHandle",
@@ -42,6 +43,7 @@ __all__ = [
     "Stream",
     "SubmissionRefused",
     "SwarmTicket",
+    "inputs_tree",
     "is_reference",
     "looks_like_secret",
 ]

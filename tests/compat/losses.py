@@ -8,8 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, ClusterShape, Group, ProviderError, RetryPolicy
-from cluster_reconciler.actors.runtime.store import RunStore
+from cluster_reconciler import Cluster, ClusterShape, Group, ProviderError, RetryPolicy, RunStore
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import Disposition, EndCause, LifeEnd
 

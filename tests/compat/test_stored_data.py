@@ -156,8 +156,7 @@ def stored(project):
 
 @files_of("b118468")
 def test_a_stored_run_of_b118468_is_read(project, stored):
-    from cluster_reconciler import connect
-    from cluster_reconciler.actors.runtime.store import RunStore
+    from cluster_reconciler import RunStore, connect
 
     found = RunStore(stored / "store.json").read()
     assert {group.group_id: group.count for group in found.shape.groups} == {"here": 1, "there": 2}
@@ -194,8 +193,7 @@ def test_a_forgotten_machine_of_b118468_is_found(project, stored):
     ("version", "sample"), [(2, "store-2.json"), (3, "store-3.json"), (4, "store-4.json")]
 )
 def test_a_store_of_cfbb0b7(project, version, sample):
-    from cluster_reconciler import ClusterShape, Group
-    from cluster_reconciler.actors.runtime.store import RunStore
+    from cluster_reconciler import ClusterShape, Group, RunStore
 
     found = RunStore(shutil.copy(project.kept / sample, "store.json")).read()
     group = Group("web", **run_path("stored_groups.py")["GROUPS"][version])
@@ -646,7 +644,7 @@ def test_a_killed_list_of_d88da291_completes_its_failover(project):
     succeeded, d ran on `lab`, and e is queued. The command was then edited without restarts.
     queued-0 has left its queue for `full`, and is back. web-1 ran on `shop`. The rented
     machines are still listed, but have lost their nodes."""
-    from cluster_reconciler.actors.runtime.store import RunStore
+    from cluster_reconciler import RunStore
 
     project.restore("killed_failover.json")
     [store], queue = project.state.glob("runs/*/store.json"), os.listdir("queue")
@@ -702,7 +700,7 @@ def test_a_search_by_epoch_is_continued(project, sample, unfinished):
 @files_of("a26a2285")
 def test_a_store_of_a26a2285_has_the_keys_of_its_shape_file(project):
     """`up` would hide a lost key, because it reads the shape file again."""
-    from cluster_reconciler.actors.runtime.store import RunStore
+    from cluster_reconciler import RunStore
 
     project.restore("killed_search.json")
     [store] = (project.state / "runs").rename("runs").glob("*/store.json")  # Leaves no run to end.
@@ -831,7 +829,7 @@ def test_a_result_in_a_former_outputs_folder_of_35af908c_is_found_and_not_repeat
 def test_a_killed_run_of_35af908c_keeps_its_encryption_and_its_machine(project):
     """A service on a rented machine with the option `encrypted`. The store is read before `up`,
     which would hide a lost option because it reads the shape file again."""
-    from cluster_reconciler.actors.runtime.store import RunStore
+    from cluster_reconciler import RunStore
 
     project.restore("killed_encrypted.json")
     [machine], [store] = project.machines(), project.state.glob("runs/*/store.json")

@@ -1,1 +1,0 @@
-"""Keeps two import paths that the manual shows."""
