@@ -43,14 +43,14 @@ def blank_text(line: str) -> str:
     return re.sub(_TEXT, filler_for, line)
 
 
-def without_comments(line: str) -> str:
-    """Remove a command's comments and arithmetic, in which no word names a file."""
-    return re.sub(_TEXT, lambda m: " " if m["nothing"] or m[0].startswith("((") else m[0], line)
+def without_comments(line: str, *, keeps_arithmetic: bool = False) -> str:
+    """Replace each of a command's comments with a space, and by default its arithmetic too."""
 
+    def replacement_for(match: re.Match[str]) -> str:
+        is_dropped = match["nothing"] or (match[0].startswith("((") and not keeps_arithmetic)
+        return " " if is_dropped else match[0]
 
-def blank_comments(line: str) -> str:
-    """Replace each of a command's comments with a space, and keep its strings and arithmetic."""
-    return re.sub(_TEXT, lambda match: " " if match["nothing"] else match[0], line)
+    return re.sub(_TEXT, replacement_for, line)
 
 
 def possible_code(line: str) -> str:

@@ -18,9 +18,9 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.node.call_reads import beginning_of
 from cluster_reconciler.executors.support.shell_code import (
     BEGIN,
-    blank_comments,
     blank_text,
     unwrap_sh_c_script,
+    without_comments,
 )
 from cluster_reconciler.executors.support.text import printable
 
@@ -107,7 +107,9 @@ def _find_hidden_failure(
     code = re.sub(r"(?s)\b(?:el)?if\s.*?\bthen\s", ":;", code)
     lists = [re.split(r"(?<!&)&(?!&)", part) for part in re.split(r"[;\n]", code)]
     background = [programs[:-1] for programs in lists if programs[1:]]
-    found = _find_background_failure(blank_comments(line), code, background)
+    found = _find_background_failure(
+        without_comments(line, keeps_arithmetic=True), code, background
+    )
     if found or is_unclear or only_wait:
         return found
     parts = (programs[-1].strip() for programs in lists)
