@@ -1,6 +1,6 @@
 """The table that decides a node's next step: the first row that holds is used.
 
-A row looks at one node, its desired spec and the time.  `reconcile.py` adds what concerns several
+A row looks at one node, its desired spec and the time.  `planner.py` adds what concerns several
 nodes, such as limits.
 
 The order of the rows matters:

@@ -25,7 +25,7 @@ from cluster_reconciler.decider import (
     reconcile,
 )
 from cluster_reconciler.decider.lives.groups import GroupCounts
-from cluster_reconciler.decider.reconcile import count_occupied_slots
+from cluster_reconciler.decider.planner import count_occupied_slots
 from cluster_reconciler.messages import LogicalNodeId
 
 QUOTED_CHARS_MAX = 600

@@ -19,7 +19,7 @@ from cluster_reconciler.decider.invariants.plan import KIND_OF, check_actions
 from cluster_reconciler.decider.lives.backlog import with_free_capacity
 from cluster_reconciler.decider.lives.groups import GroupCounts
 from cluster_reconciler.decider.plan import ExpandedShape, ReconcilePlan
-from cluster_reconciler.decider.reconcile import reconcile
+from cluster_reconciler.decider.planner import reconcile
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.versions import has_old_version
 from cluster_reconciler.messages import (

@@ -175,7 +175,7 @@ FAULTS = {
         lambda _right, _machines, _nodes, _node_id, observation: observation,
     ),
     "all lost nodes are repaired at once": (
-        "decider.reconcile:slot_limit decider.incremental:slot_limit",
+        "decider.planner:slot_limit decider.incremental:slot_limit",
         lambda right, gate, *more: (
             1_000 if gate.limit is ConcurrencyLimitKind.REPAIRS else right(gate, *more)
         ),
@@ -197,7 +197,7 @@ FAULTS = {
     ),
     "a change has one place more": (
         (
-            "decider.reconcile:free_turns decider.incremental:free_turns "
+            "decider.planner:free_turns decider.incremental:free_turns "
             "decider.invariants.paced:RollingUpdateChecker.check"
         ),
         _one_place_more,

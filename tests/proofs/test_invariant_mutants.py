@@ -22,7 +22,7 @@ from cluster_reconciler.decider import convergence, reconcile_node, steps
 from cluster_reconciler.decider.folding import results
 from cluster_reconciler.decider.invariants import change, limits, plan, state
 from cluster_reconciler.decider.limits import slot_limit
-from cluster_reconciler.decider.reconcile import assign_attempt_ids, reconcile
+from cluster_reconciler.decider.planner import assign_attempt_ids, reconcile
 from cluster_reconciler.messages import NodeLost, NodeObserved
 from tests.kits.decider.decider_words import G0, POLICY, group, shape
 

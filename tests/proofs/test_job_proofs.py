@@ -47,7 +47,7 @@ def give_one_place_more(put):
         return right(gate, *values) + (gate.limit is limits.MACHINES)
 
     put(incremental, "slot_limit", wrong)
-    put(import_module("cluster_reconciler.decider.reconcile"), "slot_limit", wrong)
+    put(import_module("cluster_reconciler.decider.planner"), "slot_limit", wrong)
 
 
 def take_any_session(put):
