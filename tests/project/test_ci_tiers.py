@@ -13,7 +13,7 @@ from tests.kits.waiting import DEADLINE_S
 pytestmark = [pytest.mark.process, pytest.mark.scan]
 
 STATIC = {"types", "lint", "imports", "scans", "site"}
-README = {"first-command", "oldest-python"}
+README = {"first-command", "readme-tests"}
 QUICK = STATIC | README | {"quick-tests"}
 FULL = STATIC | README | {"tests", "compat", "wheel", "coverage", "proofs"}
 

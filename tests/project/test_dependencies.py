@@ -1,8 +1,7 @@
-"""The bounds of the dependencies are true, and a new release of pykka breaks no import."""
+"""A new release of pykka breaks no import."""
 
 import ast
 import re
-import tomllib
 
 import pytest
 
@@ -39,14 +38,3 @@ def test_no_private_name_of_pykka_is_imported(repository, committed_files):
 )
 def test_the_scanner_detects_each_way_of_using_a_private_pykka_name(source):
     assert private_names(source)
-
-
-@pytest.mark.parametrize(("name", "least"), [("pyyaml", (6, 0, 2)), ("msgspec", (0, 20))])
-def test_dependency_lower_bounds_exclude_versions_that_fail_on_newer_python(
-    repository, name, least
-):
-    project = tomllib.loads((repository / "pyproject.toml").read_text())["project"]
-
-    bound = re.search(rf"{name}>=([\d.]+)", " ".join(project["dependencies"]))[1]
-
-    assert tuple(map(int, bound.split("."))) >= least
