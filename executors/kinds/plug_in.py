@@ -42,9 +42,10 @@ def _without_validation(key: Key) -> Key:
 class _PlugInKind(login.MachinesKind):
     """Declares the settings common to all plug-in providers, and loads such providers."""
 
-    group_keys = {
-        name: _without_validation(key) for name, key in remote_group_keys().items()
-    } | login.CloudKind.group_keys
+    group_keys = frozendict(
+        {name: _without_validation(key) for name, key in remote_group_keys().items()},
+        **login.CloudKind.group_keys,
+    )
     # A plug-in may wrap the SSH or Docker provider, so it shares their `opt_in` options, which work
     # only if a group's `enable` option lists them.  `copy` is exempt because plug-ins supported it
     # in earlier releases.  Adding it to `enable` now would make existing nodes look edited.

@@ -85,4 +85,4 @@ def test_a_job_runs_if_the_user_has_made_all_imports_lazy(user):
         timeout=DEADLINE_S,
     )
 
-    assert (done.returncode, "1 of 1 job succeeded" in done.stdout) == (0, True), done.stderr
+    assert (done.returncode, "1 of 1 job succeeded" in done.stderr) == (0, True), done.stderr
