@@ -1,6 +1,6 @@
 """Executes the instructions that the driver returns.
 
-The runtime, the stepped clusters of tests, the bench and the replay of a trace all use this module,
+The runtime, the stepped clusters of tests, benchmarks and the replay of a trace all use this module,
 each with a `DriverHost` of its own.
 """
 

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.actors.interfaces.bench.report import BenchReport
 from cluster_reconciler.actors.interfaces.cli.dashboard import DashboardReport
 from cluster_reconciler.actors.interfaces.cli.trace.document import (
     Entry,
@@ -48,7 +47,7 @@ DOCS = Path(__file__).resolve().parent.parent.parent / "docs"
 
 JSON = (
     ValidateReport, PlanReport, UpReport, EventLine, ShapeLine, HeaderEntry, Entry, TraceSummary,
-    ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
+    ReplayReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
     HostList, DashboardReport, reports.FetchReport, ResultTable, DiskReport, AcceptReport,

@@ -204,6 +204,12 @@ PROOFS = {
         tests.proofs.slurm_nights kills --seed SEED""",
     ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),
+    "bench": Proof(
+        "the reconciler's own overhead, and the same work in Ray and Dask",
+        """tests.proofs.bench
+        tests.proofs.bench --only local
+        tests.proofs.bench --only ray dask""",
+    ),
     "dashboard": Proof("how soon the page is usable with 10 000 nodes", "tests.proofs.dashboard"),
     "timeline-costs": Proof("a timeline, in turns with `replay`", "tests.proofs.timeline_costs"),
     "results-costs": Proof(

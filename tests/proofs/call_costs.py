@@ -1,5 +1,5 @@
 """Measures what the calls of `ClusterExecutor` cost, and fails if a figure misses its aim.  Run it
-on a quiet machine, with the extra `peers` and TMPDIR on a disk.  Install the package without `-e`,
+on a quiet machine, with the group `peers` and TMPDIR on a disk.  Install the package without `-e`,
 which slows every start of Python.
 
     python -m tests.proofs.call_costs [trivial] [one-more] [latency] [records] [many-files] [shared]
@@ -320,7 +320,7 @@ def main():
     if min(options.calls, options.seconds, options.after, options.turns) <= 0:
         parser.error("--calls, --seconds, --after and --turns must be above 0")
     if "trivial" in parts and not find_spec("submitit"):
-        parser.error("submitit is not installed; install the extra `peers`, or `submitit`")
+        parser.error("submitit is not installed; run `pip install --group peers`")
     # The CPU time of a background process counts only if this process adopts it.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     signal.signal(signal.SIGTERM, signal.default_int_handler)

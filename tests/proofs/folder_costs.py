@@ -30,7 +30,7 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.interfaces.bench.local import process_memory_bytes
+from tests.proofs.bench.local import process_memory_bytes
 from tests.proofs.command_line import parser_of
 from tests.proofs.local_costs import PARALLEL, PR_SET_CHILD_SUBREAPER, UP, below, collect_all
 

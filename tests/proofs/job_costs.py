@@ -20,9 +20,6 @@ from loguru import logger
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, RetryPolicy
-from cluster_reconciler.actors.interfaces.bench.loop import DriverLoop
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of, simulated_success_replies
-from cluster_reconciler.actors.interfaces.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import (
     BootSpec,
     CommandEnded,
@@ -32,6 +29,9 @@ from cluster_reconciler.messages import (
     NodeObserved,
     SafetyTick,
 )
+from tests.kits.driver.loop import DriverLoop
+from tests.kits.driver.replies import shape_of, simulated_success_replies
+from tests.kits.stopwatch import gc_disabled
 from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 

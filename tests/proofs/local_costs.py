@@ -21,7 +21,7 @@ The manual's times are with Debian's CPython 3.11.2, and for tasks with `--turns
 With --profile it runs only our side, once, and lists the functions that take the reconciler's CPU
 time, with their callees and their system calls.
 
-supervisord comes with the extra `peers`, and GNU parallel with your distribution.  Install
+supervisord comes with the group `peers`, and GNU parallel with your distribution.  Install
 Snakemake in an environment of its own, and put its command on the PATH.
 """
 
@@ -43,7 +43,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.actors.interfaces.bench.local import process_memory_bytes, process_tree
+from tests.proofs.bench.local import process_memory_bytes, process_tree
 from tests.proofs.command_line import parser_of
 
 ROWS = {
@@ -311,7 +311,7 @@ def main():
     of_tasks = {part: sides for part, sides in TASK_PARTS.items() if part in options.parts}
     needs_peers = not (options.profile or options.release)
     if of_nodes and needs_peers and not find_spec("supervisor"):
-        parser.error("supervisord is not installed; install the extra `peers`, or `supervisor`")
+        parser.error("supervisord is not installed; run `pip install --group peers`")
     for _, _, peer, command in of_tasks.values():
         if needs_peers and not shutil.which(command):
             parser.error(f"`{command}` is not on the PATH; install {peer}")

@@ -13,16 +13,15 @@ import subprocess
 import sys
 import tempfile
 import time
-import venv
 from pathlib import Path
 
 import psutil
 
 from tests.kits.cli.process_kit import Command
 from tests.kits.waiting import until
+from tests.proofs import ray_environment
 from tests.proofs.command_line import parser_of
 
-RAY = "ray==2.61.0"
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "ray.toml"
 TASKS = 20
 CONNECT = "import ray; ray.init('127.0.0.2:6379'); print('connected')"
@@ -58,12 +57,6 @@ while len(workers()) != 2 or workers() == before:
 there = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(new, soft=False)
 print("on the new worker", ray.get(square.options(scheduling_strategy=there).remote(7))[0])
 """
-
-
-def install(folder):
-    venv.create(folder, symlinks=True)
-    pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install"]
-    subprocess.run([*pip, "--quiet", "--no-compile", RAY], check=True)
 
 
 def others():
@@ -129,20 +122,20 @@ def trial(folder, programs):
 
 def main():
     parser = parser_of(".ray_example", __doc__)
-    parser.add_argument("--venv", type=Path, metavar="FOLDER", help="has Ray; default: install it")
+    ray_environment.add_option(parser)
     parser.add_argument("--inside", type=Path, help="the trial's folder, in its namespaces")
     options = parser.parse_args()
     if options.inside:
         assert os.getpid() == 1, "--inside is for the proof's own use"
         return trial(options.inside, options.venv / "bin")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # Not in TMPDIR: the paths of Ray's sockets have room for only 44 more characters.
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        if (environment := options.venv) is None:
-            install(environment := Path(folder, "venv"))
-        unshare = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
-        unshare += ["--map-root-user"] * (os.getuid() != 0)
-        words = ["-m", __spec__.name, "--inside", folder, "--venv", environment.resolve()]
+    with (
+        ray_environment.existing_or_temporary(options.venv) as venv,
+        # Not in TMPDIR: the paths of Ray's sockets have room for only 44 more characters.
+        tempfile.TemporaryDirectory(dir="/tmp") as folder,
+    ):
+        unshare = [*ray_environment.WITHOUT_NETWORK, "--pid", "--kill-child", "--mount-proc"]
+        words = ["-m", __spec__.name, "--inside", folder, "--venv", venv]
         env = {**os.environ, "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
         return subprocess.run([*unshare, sys.executable, *words], env=env, check=False).returncode
 

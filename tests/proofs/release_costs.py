@@ -5,7 +5,7 @@
 Both builds are copied into folders, so that their imports cost the same.  Each figure is the least
 of several rounds, because other programs can only add time.  The parts are:
 
-- `bench`: the figures of `cluster-reconciler bench` for 10 000 simulated nodes, with a new process
+- `bench`: the figures of the proof `bench` for 10 000 simulated nodes, with a new process
   in each round.  Converging is CPU time.  Planning is too short for that clock, and is wall time.
 - `status`: the CPU time of the command and of the reconciler, for the late sweep of `query_costs`.
   Each build has a sweep of its own, and both run at once.
@@ -40,10 +40,15 @@ GROWTH_MAX = 1.3
 OWN_ENV = "inherit_env = false\n"
 """Saves the notice that the tasks do not get PYTHONPATH."""
 BENCH = f"""
-try:
+try:  # Releases up to 0.12.0 ship a benchmark that fits their own code.
     from cluster_reconciler.actors.interfaces.bench import cycles, loop, replies, stopwatch
-except ImportError:  # Releases up to 0.11.0 have it in another place.
-    from cluster_reconciler.actors.bench import cycles, loop, replies, stopwatch
+except ImportError:
+    try:  # Releases up to 0.11.0 have it in another place.
+        from cluster_reconciler.actors.bench import cycles, loop, replies, stopwatch
+    except ImportError:
+        from tests.kits import stopwatch
+        from tests.kits.driver import loop, replies
+        from tests.proofs.bench import cycles
 cycle_cost, converge, shape_of = cycles.cycle_cost, loop.converge, replies.shape_of
 gc_disabled = getattr(stopwatch, "gc_disabled", None) or stopwatch.quiet  # `quiet` up to 0.8.0
 
@@ -70,7 +75,7 @@ def least_in_turns(rounds, measures):
 
 def bench(build):
     """Return the microseconds of planning after an event, and the seconds of converging."""
-    return json.loads(subprocess.check_output([*python_with(build), "-c", BENCH]))
+    return json.loads(subprocess.check_output([*python_with(build), "-c", BENCH], cwd=HERE))
 
 
 def cpu_seconds(pid):

@@ -17,13 +17,13 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 
-from cluster_reconciler.actors.interfaces.bench.replies import (
-    simulated_outcome,
-    simulated_session_id,
-)
 from cluster_reconciler.actors.testing.record import RecordedCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.messages import NodeLost, StartBootstrap, SwactorJoined
+from tests.kits.driver.replies import (
+    simulated_outcome,
+    simulated_session_id,
+)
 from tests.proofs.command_line import parser_of
 
 ROUNDS, TO_REPLAY_MAX = 3, 2

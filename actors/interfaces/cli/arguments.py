@@ -20,12 +20,6 @@ from cluster_reconciler.executors.support.durations import (
 lazy from cluster_reconciler.executors.providers.remote.transport import host_names
 lazy from cluster_reconciler.messages.start_mode import Mode
 
-BENCH_NODES = (1_000, 10_000, 100_000)
-BENCH_NODES_MAX = 1_000_000
-MEASURES = ("pass", "plan", "event", "converge", "actors", "repairs", "memory", "trace")
-NAMED_ONLY = ("local",)
-"""The benchmarks that run only if `--only` names them, because they start real processes."""
-
 _AddVerb = Callable[..., Parser]
 """A function that adds a subcommand with its help, example and common options."""
 _Group = argparse._ActionsContainer
@@ -193,13 +187,6 @@ class Options(argparse.Namespace):
     until: int | None
     state: bool
 
-    # Options of `bench`.
-    nodes: list[int]
-    only: list[str]
-    quick: bool
-    peers: bool
-    profile: bool
-
 
 Verb = Callable[[Options, Output], int]
 """A function that runs a subcommand, and returns its exit code."""
@@ -295,11 +282,6 @@ def make_parser(only: str | None = None) -> Parser:
     _add_offers_and_doctor(add_subcommand, data)
 
     _add_trace_subcommands(add_subcommand, data)
-    _add_bench_options(
-        add_subcommand(
-            "bench", "measure the reconciler's own overhead", "--nodes 1000 --quick", data
-        )
-    )
     add_subcommand("schema", "print the JSON schema of a shape file", "> cluster.schema.json")
     if only is None:
         parser.group_subcommands_in_help()
@@ -921,28 +903,6 @@ def _add_exec_subcommands(verb: _AddVerb, data: Parser) -> None:
     new.add_argument("names", nargs="*", metavar="NODE PORT", help=about)
 
 
-def _add_bench_options(parser: Parser) -> None:
-    add = parser.add_argument
-    about = "cluster sizes to measure; default: 1000 10000 100000"
-    add(
-        "--nodes",
-        type=_parse_bench_node_count,
-        metavar="N",
-        nargs="+",
-        default=list(BENCH_NODES),
-        help=about,
-    )
-    about = (
-        f"run only these benchmarks: {', '.join(MEASURES)}; or local, which starts 100 real nodes"
-    )
-    known = MEASURES + NAMED_ONLY
-    add("--only", choices=known, metavar="MEASURE", nargs="+", default=list(MEASURES), help=about)
-    add("--quick", action="store_true", help="repeat less often, for rough figures within seconds")
-    about = "also measure Ray's autoscaler and Dask's SpecCluster, if installed"
-    add("--peers", action="store_true", help=about)
-    add("--profile", action="store_true", help="also profile one event in the largest cluster")
-
-
 def _add_controller_option(parser: Parser, does: str) -> None:
     about = f"{does}; HOST is an SSH host"
     parser.add_argument("-H", "--controller", type=host, metavar="HOST", help=about)
@@ -1025,13 +985,4 @@ def positive(text: str) -> int:
     """Parse a positive integer."""
     if not text.isdecimal() or not int(text):
         raise ValueError
-    return int(text)
-
-
-def _parse_bench_node_count(text: str) -> int:
-    """Parse a cluster size for `bench --nodes`."""
-    if not (text.isascii() and text.isdigit()) or not 1 <= int(text) <= BENCH_NODES_MAX:
-        raise argparse.ArgumentTypeError(
-            f"expected a number from 1 to {BENCH_NODES_MAX}, found {text!r}"
-        )
     return int(text)

@@ -22,7 +22,7 @@ VERBS_BY_TASK = {
     "compare and trace results": ("results", "origin", "accept"),
     "check before you start": ("validate", "plan", "doctor", "offers", "schema"),
     "clean up": ("gc",),
-    "debug and measure": ("trace", "replay", "bench"),
+    "debug": ("trace", "replay"),
 }
 """Maps each section heading of `--help` to the subcommands listed under it."""
 VERBS = {name for names in VERBS_BY_TASK.values() for name in names}

@@ -11,10 +11,10 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of, simulated_success_replies
 from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.messages import DEFAULT_IN_FLIGHT, CreateLease, NodeLost, StartBootstrap
+from tests.kits.driver.replies import shape_of, simulated_success_replies
 from tests.kits.runtime.leaks import WARM_UP, FailingForLong, grown
 
 pytestmark = pytest.mark.usefixtures("quiet_log")

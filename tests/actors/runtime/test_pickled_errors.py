@@ -42,8 +42,8 @@ def our_exceptions():
     for part in ("actors", "decider", "executors", "messages"):
         package = import_module(f"cluster_reconciler.{part}")
         for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if ".peers_" in found.name or ".executors.node." in found.name:
-                continue  # They need other packages, or run on a node.
+            if ".executors.node." in found.name:
+                continue  # They run on a node.
             for kind in vars(import_module(found.name)).values():
                 if getattr(kind, "__module__", "") == found.name and isinstance(kind, type):
                     yield from [kind] * issubclass(kind, BaseException)

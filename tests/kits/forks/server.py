@@ -31,7 +31,7 @@ NOT_PRELOADED = (
     *("__main__", "cli.program", "front", "hydra_plugins", "executors.node"),
     "providers.ec2",
     # These are rarely needed, and would make each fork dearer.
-    *("bench", "conformance", "testing", "dashboard"),
+    *("conformance", "testing", "dashboard"),
 )
 
 

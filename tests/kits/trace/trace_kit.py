@@ -13,10 +13,6 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.interfaces.bench.replies import (
-    simulated_outcome,
-    simulated_session_id,
-)
 from cluster_reconciler.actors.interfaces.cli.main import main
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
@@ -35,6 +31,10 @@ from cluster_reconciler.messages import (
     SafetyTick,
     StartBootstrap,
     SwactorJoined,
+)
+from tests.kits.driver.replies import (
+    simulated_outcome,
+    simulated_session_id,
 )
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)

@@ -27,7 +27,7 @@ from tests.kits.waiting import DEADLINE_S
 PR_SET_CHILD_SUBREAPER = 36
 _STREAMS = ("in", "out", "err")
 _IMPORTED_EARLY = re.compile(
-    r"actors\.(?!testing|front|interfaces\.(bench|cli\.program))|decider|messages"
+    r"actors\.(?!testing|front|interfaces\.cli\.program)|decider|messages"
     r"|executors\.(kinds|redaction|providers\.(common|process))"
 )
 """The modules that the forks may need.  `cli.program` would change the handling of signals."""

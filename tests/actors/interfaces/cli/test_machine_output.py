@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from loguru import logger
 
-from cluster_reconciler.actors.interfaces.bench.report import BenchReport
 from cluster_reconciler.actors.interfaces.cli.trace.document import (
     Entry,
     HeaderEntry,
@@ -112,7 +111,6 @@ DOCUMENTS = [
     ("replay run.jsonl --node w-0", ReplayReport, 0),
     ("replay altered.jsonl", ReplayReport, 1),
     ("replay nowhere", ReplayReport, 2),
-    ("bench --nodes 20 --quick --only plan", BenchReport, 0),
     ("validate", ValidateReport, 2),
     ("plan", PlanReport, 2),
     ("trace", UsageFault, 2),
@@ -123,7 +121,7 @@ DOCUMENTS = [
     ("trace run.jsonl --attempt x", UsageFault, 2),
     ("up sound.toml --timeout soon", UsageFault, 2),
     ("replay run.jsonl --until soon", UsageFault, 2),
-    ("bench --nodes many", UsageFault, 2),
+    ("replay run.jsonl --until many", UsageFault, 2),
 ]
 STREAMS = [
     ("up slow.toml --timeout 0", EventLine | UpReport, 4),

@@ -52,13 +52,10 @@ assert up(options, Output(colour=False)) == 0
 assert [main([verb, "run"]) for verb in ("trace", "replay")] == [0] * 2
 """
 
-BENCH = "sys.exit(main('bench --quick --nodes 20'.split()))"
-
 
 @pytest.mark.process
-@pytest.mark.parametrize("program", [VERBS, BENCH], ids=["verbs", "bench"])
-def test_subcommands_work_without_linux_only_system_calls(command, program):
-    running = command(program=("-c", NO_LINUX + IMPORT_START_WITH + program))
+def test_subcommands_work_without_linux_only_system_calls(command):
+    running = command(program=("-c", NO_LINUX + IMPORT_START_WITH + VERBS))
 
     assert running.wait() == 0, running.errors
 
@@ -73,7 +70,7 @@ def test_a_terminal_that_cannot_be_polled_is_not_treated_as_closed(monkeypatch, 
     assert output.failure is None
 
 
-@pytest.mark.parametrize("verb", [[], ["up"], ["bench"], ["init"]])
+@pytest.mark.parametrize("verb", [[], ["up"], ["init"]])
 def test_the_no_color_flag_removes_colours_from_help(monkeypatch, capsys, verb):
     monkeypatch.setenv("PYTHON_COLORS", "1")
     main([*verb, "--help"])

@@ -30,8 +30,6 @@ VERBS = list(make_parser().verbs)
         ("up a --timeout=-5", "--timeout: invalid duration value: '-5'", "up", None),
         ("up a --once=3", "ignored explicit argument '3'", "up", None),
         ("up a -q -v", "not allowed with argument -q/--quiet", "up", None),
-        ("bench --only pas", "--only: invalid choice: 'pas'", "bench", "pass"),
-        ("bench --nodes 0", "--nodes: expected a number from 1 to 1000000, found '0'", "bench", None),
         ("up \x1b[31m a", "unrecognized arguments: a", "up", None),
         ("up a \x1b[31m", "unrecognized arguments: \\x1b[31m", "up", None),
     ],

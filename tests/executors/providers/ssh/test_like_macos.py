@@ -166,7 +166,7 @@ def test_on_macos_every_module_can_be_imported(mac):
     code = (
         "import importlib, pkgutil, cluster_reconciler as top\n"
         "for one in pkgutil.walk_packages(top.__path__, 'cluster_reconciler.'):\n"
-        "    if not any(word in one.name for word in ('__main__', '.bench')):\n"
+        "    if '__main__' not in one.name:\n"
         "        importlib.import_module(one.name)"
     )
     subprocess.run([sys.executable, "-c", code], env=os.environ | mac.variables, check=True)

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from cluster_reconciler.actors.driver.interfaces import StatusQuery
-from cluster_reconciler.actors.interfaces.bench.replies import simulated_session_id
 from cluster_reconciler.actors.interfaces.cli.output import Output
 from cluster_reconciler.actors.interfaces.cli.trace.document import (
     Change,
@@ -30,6 +29,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     UpdateDesired,
 )
+from tests.kits.driver.replies import simulated_session_id
 from tests.kits.trace.goldens import compare
 from tests.kits.trace.trace_kit import START, Recording, trace
 

@@ -1,26 +1,21 @@
-"""The figures that `bench` makes of what was measured.
+"""The figures that the benchmark makes of what was measured.
 
-The measures are replaced by fixed costs; they are tested in `test_measures.py`.
+The measures are replaced by fixed costs; they are tested in `test_bench_measures.py`.
 """
 
-import json
-import subprocess
-import sys
 from contextlib import nullcontext
 
 import pytest
 
-from cluster_reconciler.actors.interfaces.bench import run
-from cluster_reconciler.actors.interfaces.bench.figures import (
+from tests.kits.driver.loop import StartupCost
+from tests.proofs.bench import run
+from tests.proofs.bench.figures import (
     FIGURES,
     Measure,
     Value,
-    make_measurement,
 )
-from cluster_reconciler.actors.interfaces.bench.loop import StartupCost
-from cluster_reconciler.actors.interfaces.bench.report import ProfileLine
-from cluster_reconciler.actors.interfaces.bench.run import BenchmarkSelection, run_benchmarks
-from tests.kits.waiting import DEADLINE_S
+from tests.proofs.bench.repairs import ProfileLine
+from tests.proofs.bench.run import BenchmarkSelection, run_benchmarks
 
 USUAL = BenchmarkSelection().measures
 FOUND = {
@@ -76,54 +71,36 @@ def measured(*nodes, measures=USUAL, **options):
     ), said
 
 
-def test_bench_command_computes_each_reported_value_from_the_matching_raw_measurement():
+def test_the_benchmark_computes_each_reported_value_from_the_matching_raw_measurement():
     found, _ = measured(20)
-    assert {value.figure: value.value for value in found} == pytest.approx(FOUND)
+    assert {value.figure.name: value.value for value in found} == pytest.approx(FOUND)
     # `plan_growth` compares with a thousand nodes.
     assert {figure.name for figure in FIGURES if figure.measure in USUAL} == {*FOUND, "plan_growth"}
 
 
-def test_bench_command_runs_the_chosen_benchmarks_at_the_node_counts_that_apply_to_each():
+def test_the_benchmark_runs_the_chosen_benchmarks_at_the_node_counts_that_apply_to_each():
     found, said = measured(30, 20)
-    assert {value.nodes for value in found if value.measure is Measure.TRACE} == {20}
+    assert {value.nodes for value in found if value.figure.measure is Measure.TRACE} == {20}
     assert {line.partition(":")[0] for line in said} == {"20 nodes", "30 nodes"}
     alone, _ = measured(20, measures={Measure.PLAN})
-    assert [value.figure for value in alone] == ["plan", "full_pass_to_plan"]
+    assert [value.figure.name for value in alone] == ["plan", "full_pass_to_plan"]
 
 
-def test_bench_command_reports_the_growth_of_planning_time_relative_to_a_1000_node_cluster(
+def test_the_benchmark_reports_the_growth_of_planning_time_relative_to_a_1000_node_cluster(
     monkeypatch,
 ):
     def growth(*nodes):
         costs = iter((1.0, 2.0, 3.0))
         monkeypatch.setattr(run, "cycle_cost", lambda *_, **_often: {"plan": next(costs)})
         found, _ = measured(*nodes, measures={Measure.PLAN})
-        return [(one.nodes, one.value) for one in found if one.figure == "plan_growth"]
+        return [(one.nodes, one.value) for one in found if one.figure.name == "plan_growth"]
 
     assert growth(3_000, 1_000, 30) == [(3_000, 3.0 / 2.0)]
     assert growth(3_000) == []
 
 
-def test_bench_command_profiles_event_handling_only_for_the_largest_requested_node_count():
+def test_the_benchmark_profiles_event_handling_only_for_the_largest_requested_node_count():
     found, said = measured(30, 20, measures={Measure.PLAN}, profile=True)
     assert found[-1:] == COSTS["profile_node_losses"]
     assert [one.nodes for one in found if isinstance(one, Value)] == [20, 20, 30, 30]
     assert [line for line in said if "profile" in line] == ["30 nodes: the profile of one event"]
-
-
-def test_a_benchmark_result_keeps_its_obsolete_performance_target_fields_set_to_none():
-    found = make_measurement("full_pass", 10_000, 0.25)
-    assert (found.aim, found.aim_is, found.met) == (None, None, None)
-
-
-@pytest.mark.process
-def test_bench_command_reports_plausible_timings_when_python_runs_with_assertions_disabled():
-    done = subprocess.run(
-        [sys.executable, "-O", "-m", "cluster_reconciler.actors", "bench", "--nodes", "300",
-         "--quick", "--only", "pass", "event", "--json"],
-        capture_output=True, check=True, timeout=DEADLINE_S,
-    )  # fmt: skip
-    found = {value["figure"]: value["value"] for value in json.loads(done.stdout)["values"]}
-    # No machine looks at a node within a hundredth of a microsecond.
-    assert min(found["full_pass"], found["bare_walk"]) > 0.01
-    assert found["event_p50"] > 1

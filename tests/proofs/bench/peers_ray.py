@@ -1,4 +1,8 @@
-"""Measure the reconciler of Ray's autoscaler, version 2.
+"""Measure the reconciler of Ray's autoscaler, version 2, and print its times as JSON.
+
+    python -I peers_ray.py WARM_UP_NODES NODES IDLE_CYCLES
+
+This program runs on Ray's Python 3.14, which cannot parse our package, so it imports nothing of ours.
 
 Ray's reconciler, instance manager, storage and subscribers run unchanged.  `_SimulatedRayCloud`
 replaces the scheduler, the cloud provider, the installer and the cluster.  No part of Ray is
@@ -17,40 +21,40 @@ request, and asks the scheduler for the demand, which `_SimulatedRayCloud` answe
 reads each instance from its storage again at every step, because other programs may change it.
 """
 
+import gc
+import json
 import logging
+import sys
 import time
 from collections.abc import Iterable
-from importlib import import_module
-from types import SimpleNamespace
 from typing import Any
+
+import ray
+from ray.autoscaler.v2.instance_manager.config import AutoscalingConfig
+from ray.autoscaler.v2.instance_manager.instance_manager import InstanceManager
+from ray.autoscaler.v2.instance_manager.instance_storage import InstanceStorage
+from ray.autoscaler.v2.instance_manager.reconciler import Reconciler
+from ray.autoscaler.v2.instance_manager.storage import InMemoryStorage
+from ray.autoscaler.v2.instance_manager.subscribers.cloud_instance_updater import (
+    CloudInstanceUpdater,
+)
+from ray.autoscaler.v2.instance_manager.subscribers.cloud_resource_monitor import (
+    CloudResourceMonitor,
+)
+from ray.core.generated.autoscaler_pb2 import ClusterResourceState
+from ray.core.generated.instance_manager_pb2 import Instance, NodeKind
 
 WORKER = "worker"
 HEAD = "head"
 CYCLES_MAX = 10
 """The most planning cycles that Ray may take to start all instances.  It normally needs three."""
 
-_MODULES = {
-    "manager": "ray.autoscaler.v2.instance_manager.instance_manager",
-    "storage": "ray.autoscaler.v2.instance_manager.storage",
-    "instances": "ray.autoscaler.v2.instance_manager.instance_storage",
-    "provider": "ray.autoscaler.v2.instance_manager.node_provider",
-    "reconciler": "ray.autoscaler.v2.instance_manager.reconciler",
-    "config": "ray.autoscaler.v2.instance_manager.config",
-    "updater": "ray.autoscaler.v2.instance_manager.subscribers.cloud_instance_updater",
-    "monitor": "ray.autoscaler.v2.instance_manager.subscribers.cloud_resource_monitor",
-    "scheduler": "ray.autoscaler.v2.scheduler",
-    "state": "ray.core.generated.autoscaler_pb2",
-    "instance": "ray.core.generated.instance_manager_pb2",
-}
-
 
 class _SimulatedRayCloud:
     """Simulates the scheduler, cloud provider, installer and cluster that Ray's reconciler uses."""
 
-    def __init__(self, ray: SimpleNamespace, nodes: int) -> None:
-        self._ray = ray
+    def __init__(self, nodes: int) -> None:
         self._nodes = nodes
-        self._status = ray.instance.Instance
         self._requested: list[tuple[str, int]] = []
         self._names: dict[str, str] = {}
         """Maps the id that Ray's reconciler gives each instance to its name in the simulated cloud.
@@ -59,16 +63,16 @@ class _SimulatedRayCloud:
         self.running = 0
         """Number of instances that the reconciler reports as running."""
         self.cloud: dict[str, Any] = {}
-        self.state = ray.state.ClusterResourceState(cluster_resource_state_version=1)
-        self._create_instance(HEAD, ray.instance.NodeKind.HEAD, "")
+        self.state = ClusterResourceState(cluster_resource_state_version=1)
+        self._create_instance(HEAD, NodeKind.HEAD, "")
         self._add_running_node(HEAD, "instance-0", {"node:__internal_head__": 1.0})
 
-    def schedule(self, request: Any) -> object:  # noqa: ANN401 - a type of Ray
+    def schedule(self, request: Any) -> object:
         """Act as Ray's scheduler: return a reply that asks to launch the missing workers."""
-        reply = self._ray.scheduler.SchedulingReply()
+        reply = SchedulingReply()
         missing = self._nodes + 1 - len(request.current_instances)
         if missing > 0:
-            wanted = self._ray.instance.LaunchRequest(instance_type=WORKER, count=missing)
+            wanted = LaunchRequest(instance_type=WORKER, count=missing)
             reply.to_launch.append(wanted)
         return reply
 
@@ -83,18 +87,18 @@ class _SimulatedRayCloud:
         running.
         """
         for event in events:
-            if event.new_instance_status == self._status.ALLOCATED:
+            if event.new_instance_status == Instance.ALLOCATED:
                 self._names[event.instance_id] = event.cloud_instance_id
-            elif event.new_instance_status == self._status.RAY_INSTALLING:
+            elif event.new_instance_status == Instance.RAY_INSTALLING:
                 self._installing.append(event.instance_id)
-            elif event.new_instance_status == self._status.RAY_RUNNING:
+            elif event.new_instance_status == Instance.RAY_RUNNING:
                 self.running += 1
 
     def fulfil_requests(self) -> None:
         """Advance the simulated cloud by one step: create the instances that Ray has requested, and
         add the instances that awaited installation to the cluster.
         """
-        worker = self._ray.instance.NodeKind.WORKER
+        worker = NodeKind.WORKER
         for request_id, count in self._requested:
             for _ in range(count):
                 self._create_instance(WORKER, worker, request_id)
@@ -104,7 +108,7 @@ class _SimulatedRayCloud:
 
     def _create_instance(self, node_type: str, kind: int, request_id: str) -> None:
         name = f"instance-{len(self.cloud)}"
-        self.cloud[name] = self._ray.provider.CloudInstance(
+        self.cloud[name] = CloudInstance(
             cloud_instance_id=name,
             node_type=node_type,
             node_kind=kind,
@@ -119,7 +123,7 @@ class _SimulatedRayCloud:
             node_id=number.to_bytes(28, "big"),
             instance_id=name,
             ray_node_type_name=node_type,
-            status=self._ray.state.NodeStatus.RUNNING,
+            status=NodeStatus.RUNNING,
             total_resources=resources,
         )
 
@@ -128,20 +132,14 @@ class RayCluster:
     """Runs the reconciler of Ray's autoscaler against a simulated cloud, for benchmarking."""
 
     def __init__(self, nodes: int) -> None:
-        # Import Ray dynamically, because the type checker runs without Ray installed.
-        ray = SimpleNamespace(**{k: import_module(name) for k, name in _MODULES.items()})
         self._nodes = nodes
-        self._world = _SimulatedRayCloud(ray, nodes)
-        self._monitor = ray.monitor.CloudResourceMonitor()
-        self._config = _ray_configuration(ray, nodes)
-        self._reconcile = ray.reconciler.Reconciler.reconcile
-        self._manager = ray.manager.InstanceManager(
-            ray.instances.InstanceStorage("bench", ray.storage.InMemoryStorage()),
-            [ray.updater.CloudInstanceUpdater(self._world), self._monitor, self._world],
+        self._world = _SimulatedRayCloud(nodes)
+        self._monitor = CloudResourceMonitor()
+        self._config = _ray_configuration(nodes)
+        self._manager = InstanceManager(
+            InstanceStorage("bench", InMemoryStorage()),
+            [CloudInstanceUpdater(self._world), self._monitor, self._world],
         )
-        self._log = logging.getLogger("ray")
-        self._log_level = self._log.level
-        self._log.setLevel(logging.ERROR)
 
     def converge(self) -> float:
         """Start all simulated nodes, and return Ray's CPU seconds.  Call this only once."""
@@ -160,7 +158,7 @@ class RayCluster:
     def time_idle_cycle(self) -> float:
         """Run one cycle of Ray's reconciler, and return the CPU seconds that it took."""
         begin = time.thread_time()
-        self._reconcile(
+        Reconciler.reconcile(
             instance_manager=self._manager,
             scheduler=self._world,
             cloud_provider=self._world,
@@ -171,15 +169,11 @@ class RayCluster:
         )
         return time.thread_time() - begin
 
-    def close(self) -> None:
-        """Restore the log level of Ray."""
-        self._log.setLevel(self._log_level)
 
-
-def _ray_configuration(ray: SimpleNamespace, nodes: int) -> object:
+def _ray_configuration(nodes: int) -> object:
     """Return Ray's configuration for a cluster that may launch all `nodes` workers at once."""
     kinds = {HEAD: 0, WORKER: nodes}
-    configuration: Any = ray.config.AutoscalingConfig(
+    configuration: Any = AutoscalingConfig(
         {
             "cluster_name": "bench",
             "provider": {"type": "kuberay"},
@@ -201,3 +195,18 @@ def _ray_configuration(ray: SimpleNamespace, nodes: int) -> object:
     )
     configuration.get_max_concurrent_launches = lambda: nodes
     return configuration
+
+
+def main(warm_up_nodes: int, nodes: int, idle_cycles: int) -> None:
+    logging.getLogger("ray").setLevel(logging.ERROR)
+    gc.disable()
+    # Measure a few nodes first, and keep only the times of the second cluster.
+    for count in warm_up_nodes, nodes:
+        cluster = RayCluster(count)
+        converge = cluster.converge()
+        steady = [cluster.time_idle_cycle() for _ in range(idle_cycles)]
+    print(json.dumps({"tool": f"ray {ray.__version__}", "converge": converge, "steady": steady}))
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))

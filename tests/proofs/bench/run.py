@@ -6,21 +6,21 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.interfaces.bench import local
-from cluster_reconciler.actors.interfaces.bench.cycles import cycle_cost, measure_memory_per_node
-from cluster_reconciler.actors.interfaces.bench.figures import Measure, Value, make_measurement
-from cluster_reconciler.actors.interfaces.bench.loop import ReadyCluster, StartupCost, converge
-from cluster_reconciler.actors.interfaces.bench.production import converge_with_actors
-from cluster_reconciler.actors.interfaces.bench.repairs import (
+from cluster_reconciler.messages import ClusterShape
+from tests.kits.driver.loop import ReadyCluster, StartupCost, converge
+from tests.kits.driver.replies import shape_of
+from tests.kits.stopwatch import gc_disabled
+from tests.proofs.bench import local
+from tests.proofs.bench.cycles import cycle_cost, measure_memory_per_node
+from tests.proofs.bench.figures import Measure, Value, make_measurement
+from tests.proofs.bench.production import converge_with_actors
+from tests.proofs.bench.repairs import (
+    ProfileLine,
     measure_repairs_under_load,
     measure_single_repairs,
     profile_node_losses,
 )
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of
-from cluster_reconciler.actors.interfaces.bench.report import ProfileLine
-from cluster_reconciler.actors.interfaces.bench.stopwatch import gc_disabled
-from cluster_reconciler.actors.interfaces.bench.tracing import measure_trace_overhead
-from cluster_reconciler.messages import ClusterShape
+from tests.proofs.bench.tracing import measure_trace_overhead
 
 NODES = (1_000, 10_000, 100_000)
 TRACED_MAX = 1_000
@@ -55,7 +55,8 @@ def run_benchmarks(wanted: BenchmarkSelection, progress: Progress) -> Iterator[V
     for nodes in sizes:
         size = _BenchmarksAtOneSize(nodes, wanted, progress)
         for name, measured in size.measure_metrics():
-            if (value := make_measurement(name, nodes, measured)).measure not in wanted.measures:
+            value = make_measurement(name, nodes, measured)
+            if value.figure.measure not in wanted.measures:
                 continue
             yield value
             if name == "plan" and nodes == GROWTH_FROM:

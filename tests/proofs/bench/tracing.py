@@ -20,13 +20,13 @@ from statistics import median
 from time import process_time_ns, thread_time, thread_time_ns
 from typing import NamedTuple
 
-from cluster_reconciler.actors.interfaces.bench.production import SETTLE_TIME, DriverHarness
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of
-from cluster_reconciler.actors.interfaces.bench.stopwatch import evenly_spaced_sample, gc_disabled
 from cluster_reconciler.actors.trace.format import TraceHeader, TraceLine
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.messages import SafetyTick
+from tests.kits.driver.replies import shape_of
+from tests.kits.stopwatch import evenly_spaced_sample, gc_disabled
+from tests.proofs.bench.production import SETTLE_TIME, DriverHarness
 
 BATCH_SIZE = 10
 """How many consecutive messages the tracing benchmark times as one batch."""

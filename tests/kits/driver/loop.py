@@ -12,15 +12,15 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.carry_out import execute_driver_outputs
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.interfaces.bench.replies import (
-    POLICY,
-    StubExecutors,
-    simulated_success_replies,
-)
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.messages import AttemptIdentity, ClusterShape, PlannedEffect, SafetyTick
+from tests.kits.driver.replies import (
+    POLICY,
+    StubExecutors,
+    simulated_success_replies,
+)
 
 _NOT_CONVERGED = "every effect was replied to, and the cluster is not converged"
 

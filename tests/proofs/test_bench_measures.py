@@ -1,4 +1,4 @@
-"""What `bench` measures: that each measure does the work that it is named for.
+"""What the benchmark measures: that each measure does the work that it is named for.
 
 No time of this machine is compared with a limit: others use the machine too.
 """
@@ -11,43 +11,38 @@ import time
 import pytest
 from msgspec import Struct
 
-from cluster_reconciler.actors.interfaces.bench import cycles, production, repairs, tracing
-from cluster_reconciler.actors.interfaces.bench.cycles import (
+from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.decider import expand_shape, is_converged
+from cluster_reconciler.messages import SafetyTick
+from tests.kits.driver.loop import converge
+from tests.kits.driver.replies import shape_of
+from tests.kits.stopwatch import evenly_spaced_sample, percentile
+from tests.kits.trace.trace_kit import Recording
+from tests.proofs.bench import cycles, production, repairs, tracing
+from tests.proofs.bench.cycles import (
     count_idle_nodes,
     cycle_cost,
     deep_size_bytes,
     measure_memory_per_node,
 )
-from cluster_reconciler.actors.interfaces.bench.figures import FIGURES
-from cluster_reconciler.actors.interfaces.bench.loop import converge
-from cluster_reconciler.actors.interfaces.bench.peers import (
-    ComparedTool,
-    ReconcilerBenchCluster,
-    benchmark_against_tool,
-)
-from cluster_reconciler.actors.interfaces.bench.production import (
+from tests.proofs.bench.figures import FIGURES
+from tests.proofs.bench.production import (
     SETTLE_TIME,
     DriverHarness,
     converge_with_actors,
 )
-from cluster_reconciler.actors.interfaces.bench.repairs import (
+from tests.proofs.bench.repairs import (
     fail_node_and_await_destroy,
     measure_repairs_under_load,
     measure_single_repairs,
     profile_node_losses,
 )
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of
-from cluster_reconciler.actors.interfaces.bench.run import LARGE, QUICK, THOROUGH, repeat_counts
-from cluster_reconciler.actors.interfaces.bench.stopwatch import evenly_spaced_sample, percentile
-from cluster_reconciler.actors.interfaces.bench.tracing import (
+from tests.proofs.bench.run import LARGE, QUICK, THOROUGH, repeat_counts
+from tests.proofs.bench.tracing import (
     BatchCpuSample,
     measure_trace_overhead,
     nanoseconds_per_message,
 )
-from cluster_reconciler.actors.trace.reader import read_trace
-from cluster_reconciler.decider import expand_shape, is_converged
-from cluster_reconciler.messages import SafetyTick
-from tests.kits.trace.trace_kit import Recording
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -230,23 +225,6 @@ def test_automatic_garbage_collection_is_off_during_the_benchmark_of_tracing_ove
     assert seen == []
 
 
-def test_garbage_collection_is_disabled_while_benchmarking_against_another_library():
-    noted = []
-
-    def side(name):
-        class Side(ReconcilerBenchCluster):
-            def converge(self):
-                noted.append((name, gc.isenabled()))
-                return super().converge()
-
-        return Side
-
-    peer = ComparedTool("msgspec", "msgspec>=0", side("theirs"))
-    benchmark_against_tool(peer, 5, lambda _text: None, side("ours"))
-    turns = [("theirs", False), ("ours", False), ("ours", False), ("theirs", False)]
-    assert noted == [("theirs", True), *turns, *turns[:2]]  # The first is the trial.
-
-
 @pytest.mark.parametrize("quick", [True, False])
 def test_the_trace_replay_benchmark_includes_the_time_spent_reading_the_trace_file(
     monkeypatch, tmp_path, quick
@@ -287,7 +265,7 @@ def test_the_planning_cycle_benchmark_measures_the_requested_number_of_distinct_
     assert sorted(planned) == sorted(cluster.state.nodes)
 
 
-def test_bench_command_uses_fewer_repeats_for_large_clusters():
+def test_the_benchmark_uses_fewer_repeats_for_large_clusters():
     assert [repeat_counts(nodes, quick=False) for nodes in (10_000, 10_001)] == [THOROUGH, LARGE]
     assert repeat_counts(100_000, quick=True) == QUICK
 

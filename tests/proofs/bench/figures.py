@@ -1,4 +1,4 @@
-"""Define every figure that `bench` reports, with its name, description and unit."""
+"""Define every figure that the benchmark reports, with its name, description and unit."""
 
 from enum import StrEnum, auto
 
@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Measure(StrEnum):
-    """The names of the benchmarks that the user can select, as in `bench --only memory`."""
+    """The names of the benchmarks that `--only` selects."""
 
     PASS = auto()
     PLAN = auto()
@@ -20,7 +20,7 @@ class Measure(StrEnum):
 
 
 class Figure(Struct, frozen=True):
-    """The name, description and unit of one benchmark metric, shown as a row of `bench`'s table."""
+    """The name, description and unit of one benchmark metric, shown as a row of the table."""
 
     name: str
     measure: Measure
@@ -29,21 +29,11 @@ class Figure(Struct, frozen=True):
 
 
 class Value(Struct, frozen=True):
-    """One result of `bench`: the value measured for one metric at one cluster size."""
+    """The value measured for one metric at one cluster size."""
 
-    figure: str
-    """The name of the benchmark metric that was measured, such as `full_pass`."""
-    measure: Measure
-    words: str
-    unit: str
+    figure: Figure
     nodes: int
     value: float
-    aim: float | None = None
-    aim_is: str | None = None
-    met: bool | None = None
-    """An obsolete field that is always None, as are `aim` and `aim_is`.  All three stay in the JSON
-    output for backward compatibility.
-    """
 
 
 FIGURES = (
@@ -103,4 +93,4 @@ FIGURES = (
 def make_measurement(name: str, nodes: int, value: float) -> Value:
     """Wrap a measured `value` with the description and unit of the benchmark metric `name`."""
     figure = next(figure for figure in FIGURES if figure.name == name)
-    return Value(name, figure.measure, figure.words, figure.unit, nodes, value)
+    return Value(figure, nodes, value)

@@ -15,15 +15,9 @@ from math import gcd
 from pathlib import Path
 from time import perf_counter, perf_counter_ns, process_time, sleep, thread_time, thread_time_ns
 
-from cluster_reconciler.actors.interfaces.bench.loop import ReadyCluster
-from cluster_reconciler.actors.interfaces.bench.production import SETTLE_TIME, DriverHarness
-from cluster_reconciler.actors.interfaces.bench.report import ProfileLine
-from cluster_reconciler.actors.interfaces.bench.stopwatch import (
-    evenly_spaced_sample,
-    gc_disabled,
-    measure_cpu_microseconds,
-    percentile,
-)
+from msgspec import Struct
+
+import cluster_reconciler
 from cluster_reconciler.actors.system.timers import ThreadTimers
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import (
@@ -33,9 +27,17 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     SafetyTick,
 )
+from tests.kits.driver.loop import ReadyCluster
+from tests.kits.stopwatch import (
+    evenly_spaced_sample,
+    gc_disabled,
+    measure_cpu_microseconds,
+    percentile,
+)
+from tests.proofs.bench.production import SETTLE_TIME, DriverHarness
 
 LINES = 25
-PACKAGE = Path(__file__).parents[3]
+PACKAGE = Path(cluster_reconciler.__file__).parent
 RATE = 1_000
 """How many node failures per second the repair benchmark simulates."""
 _SHORT = timedelta(milliseconds=1)
@@ -142,7 +144,7 @@ def measure_single_repairs(ready: ReadyCluster, *, events: int) -> dict[str, flo
     with gc_disabled():
         for node in evenly_spaced_sample(ready.state.nodes, events):
             # The lambda runs at once, so it can safely use the loop variable `node`.
-            first = measure_cpu_microseconds(lambda: fail_node_and_await_destroy(production, node))  # noqa: B023
+            first = measure_cpu_microseconds(lambda: fail_node_and_await_destroy(production, node))
             dispatched.append(first)
             repaired.append(first + measure_cpu_microseconds(lambda: repair_lost_node(production)))
     assert all(node.record.ready for node in production.driver.state.nodes.values())
@@ -192,6 +194,18 @@ def _run_until_idle(production: DriverHarness) -> None:
             production.send_success_replies(effect)
 
 
+class ProfileLine(Struct, frozen=True):
+    """One function's averages for a node failure, from its report until the destroy is requested."""
+
+    function: str
+    place: str
+    """`file:line`, or empty for a function written in C."""
+    calls: float
+    own_microseconds: float
+    total_microseconds: float
+    """The time including the functions that it calls."""
+
+
 def profile_node_losses(
     ready: ReadyCluster, *, events: int, lines: int = LINES
 ) -> list[ProfileLine]:
@@ -211,7 +225,7 @@ def profile_node_losses(
             profile.disable()
             repair_lost_node(production)
     production.close()
-    stats = pstats.Stats(profile).stats  # type: ignore[attr-defined]  # missing in the type stubs
+    stats = pstats.Stats(profile).stats
     scale = 1e6 / len(nodes)
     rows = [
         ProfileLine(

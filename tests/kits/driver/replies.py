@@ -1,4 +1,4 @@
-"""The cluster shapes for the bench, a successful reply to every effect, and executors that start
+"""The cluster shapes for benchmarks, a successful reply to every effect, and executors that start
 no process and call no provider."""
 
 from collections.abc import Callable

@@ -5,16 +5,16 @@ from collections import Counter
 
 import pytest
 
-from cluster_reconciler.actors.interfaces.bench.loop import DriverLoop
-from cluster_reconciler.actors.interfaces.bench.replies import shape_of
-from cluster_reconciler.actors.interfaces.bench.stopwatch import gc_disabled
 from cluster_reconciler.messages import Trigger
+from tests.kits.driver.loop import DriverLoop
+from tests.kits.driver.replies import shape_of
+from tests.kits.stopwatch import gc_disabled
 
 NODES = 200
 
 
 class CountingLoop(DriverLoop):
-    """Counts the calls of Python and built-in functions in the part that `bench` times."""
+    """Counts the calls of Python and built-in functions in the part that the benchmark times."""
 
     def __init__(self):
         super().__init__(shape_of(NODES, in_flight=NODES))

@@ -7,16 +7,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from time import monotonic, perf_counter, sleep
-from typing import cast
 
 from cluster_reconciler.actors.driver.actor import DriverActor
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.interfaces.bench.loop import ReadyCluster
-from cluster_reconciler.actors.interfaces.bench.replies import (
-    POLICY,
-    StubExecutors,
-    simulated_success_replies,
-)
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
@@ -24,7 +17,6 @@ from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.actors.system.timers import ManualTimers, ThreadTimers, Timers
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors import Executors
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
@@ -33,6 +25,12 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     SafetyTick,
 )
+from tests.kits.driver.loop import ReadyCluster
+from tests.kits.driver.replies import (
+    POLICY,
+    StubExecutors,
+    simulated_success_replies,
+)
 
 STOP_TIMEOUT = timedelta(seconds=10)
 SETTLE_TIME = timedelta(hours=1)
@@ -40,7 +38,7 @@ SETTLE_TIME = timedelta(hours=1)
 node counts as stable.
 """
 SECONDS_MAX = 600
-"""Time limit for every wait, so that the bench cannot hang."""
+"""Time limit for every wait, so that the benchmark cannot hang."""
 
 
 class ShiftedClock(SystemClock):
@@ -99,7 +97,7 @@ class DriverHarness:
         Call this before sending the driver its first message.
         """
         self.executors = StubExecutors(submit)
-        self.host.connect(self.actor, self.driver, cast(Executors, self.executors), self.writer)
+        self.host.connect(self.actor, self.driver, self.executors, self.writer)
 
     def send_success_replies(self, effect: PlannedEffect) -> None:
         """Send the driver simulated replies which say that this provider call has succeeded."""

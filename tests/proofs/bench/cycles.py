@@ -12,13 +12,6 @@ from types import FunctionType, MethodType, ModuleType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.interfaces.bench.loop import ReadyCluster
-from cluster_reconciler.actors.interfaces.bench.replies import POLICY
-from cluster_reconciler.actors.interfaces.bench.stopwatch import (
-    evenly_spaced_sample,
-    gc_disabled,
-    measure_cpu_microseconds,
-)
 from cluster_reconciler.decider import (
     ClusterState,
     IncrementalReconciler,
@@ -27,6 +20,13 @@ from cluster_reconciler.decider import (
 )
 from cluster_reconciler.decider.folding.observe import observe
 from cluster_reconciler.messages import LogicalNodeId, NodeLost
+from tests.kits.driver.loop import ReadyCluster
+from tests.kits.driver.replies import POLICY
+from tests.kits.stopwatch import (
+    evenly_spaced_sample,
+    gc_disabled,
+    measure_cpu_microseconds,
+)
 
 _UNCOUNTED_TYPES = (type, Enum, FunctionType, MethodType, ModuleType)
 
