@@ -1,7 +1,7 @@
 """Executes the instructions that the driver returns.
 
-The runtime, the stepped clusters of tests, benchmarks and the replay of a trace all use this module,
-each with a `DriverHost` of its own.
+The runtime, the stepped clusters of tests, the benchmark and the replay of a trace all use this
+module, each with a `DriverHost` of its own.
 """
 
 from collections.abc import Callable, Sequence

@@ -33,6 +33,7 @@ import ray
 from ray.autoscaler.v2.instance_manager.config import AutoscalingConfig
 from ray.autoscaler.v2.instance_manager.instance_manager import InstanceManager
 from ray.autoscaler.v2.instance_manager.instance_storage import InstanceStorage
+from ray.autoscaler.v2.instance_manager.node_provider import CloudInstance
 from ray.autoscaler.v2.instance_manager.reconciler import Reconciler
 from ray.autoscaler.v2.instance_manager.storage import InMemoryStorage
 from ray.autoscaler.v2.instance_manager.subscribers.cloud_instance_updater import (
@@ -41,8 +42,9 @@ from ray.autoscaler.v2.instance_manager.subscribers.cloud_instance_updater impor
 from ray.autoscaler.v2.instance_manager.subscribers.cloud_resource_monitor import (
     CloudResourceMonitor,
 )
-from ray.core.generated.autoscaler_pb2 import ClusterResourceState
-from ray.core.generated.instance_manager_pb2 import Instance, NodeKind
+from ray.autoscaler.v2.scheduler import SchedulingReply
+from ray.core.generated.autoscaler_pb2 import ClusterResourceState, NodeStatus
+from ray.core.generated.instance_manager_pb2 import Instance, LaunchRequest, NodeKind
 
 WORKER = "worker"
 HEAD = "head"
