@@ -15,7 +15,7 @@ from pkgutil import resolve_name
 import pytest
 
 from tests.compat import interface, manual
-from tests.compat.breaks import BREAKS, EXCUSED
+from tests.compat.breaks import BREAKS, EXCUSED, MOVED
 from tests.kits.documents import HERE, anchor_of, read
 from tests.kits.releases import LAST_VERSION, released_build
 from tests.project.lifecycle_documents import DRAWN, json_fields
@@ -76,7 +76,7 @@ def python():
     for path, parts in released_interface()["python"].items():
         module, name = path.split(":")
         if is_shown(module, name) or is_shown(f"{module}.{name}"):
-            present = present_parts(path)
+            present = present_parts(f"{MOVED.get(module, module)}:{name}")
             shown = (label for label, words in parts.items() if is_shown(name, *words))
             found |= {path + label: label in present for label in shown}
     return found
