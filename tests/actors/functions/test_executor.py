@@ -24,7 +24,7 @@ from cluster_reconciler import (
     RequestRefused,
     RunEnded,
 )
-from cluster_reconciler.actors.functions import call_run, executor, follower, outcomes
+from cluster_reconciler.actors.functions import executor, follower, outcomes
 from cluster_reconciler.actors.functions.calls import CallPacker
 from cluster_reconciler.actors.functions.errors import UntrustedValue
 from cluster_reconciler.actors.functions.reuse import ReuseSummary
@@ -138,7 +138,7 @@ class Memory:
 def run(tmp_path, monkeypatch):
     memory = Memory(tmp_path)
     log = SimpleNamespace(warning=lambda *words: memory.warnings.append(words[-1]))
-    monkeypatch.setattr(call_run, "CallRun", lambda _: memory)
+    monkeypatch.setattr(executor, "CallRun", lambda _: memory)
     monkeypatch.setattr(executor, "read_outcome", lambda *_, **__: "value")
     monkeypatch.setattr(follower, "time", memory)
     monkeypatch.setattr(follower.CallFollower, "_wait_for_next_poll", memory.pause)

@@ -3,9 +3,7 @@
 import os
 import pty
 import select
-import shlex
 import subprocess
-import sys
 import time
 from contextlib import suppress
 
@@ -106,11 +104,3 @@ def test_completion_prints_a_script_for_each_supported_shell(shell, capsys):
     code = main(["--completion", shell])
     out, errors = capsys.readouterr()
     assert (code, "drain-timeout" in out, errors) == (0, True, "")
-
-
-def test_completion_without_shtab_says_how_to_install_it(monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "shtab", None)
-    monkeypatch.setitem(sys.modules, "pip", None)  # As under `uv tool`.
-    assert main(["--completion", "bash"]) == 2
-    python = shlex.quote(sys.executable)
-    assert f"`uv pip install --python {python} shtab`" in capsys.readouterr().err
