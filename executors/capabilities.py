@@ -43,6 +43,7 @@ from cluster_reconciler.executors.renting import (
     Rents,
     ShapeToRent,
 )
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.executors.usage import MeasuresNodes
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -161,10 +162,8 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional method that says whether a machine which its latest listing omits may
     still exist.  It must neither block nor raise.
     """
-    finishes_if_stored: bool = False
-    """Whether the provider was given neither `unattended` nor `finishes_jobs`.  A program's stored
-    run then lets its jobs finish.
-    """
+    unattended_jobs: UnattendedJobs = UnattendedJobs.TIMED
+    """What the user chose when the provider was created."""
     rental_account: RentalAccount | None = None
     """Where `gc` finds the provider's machines without a shape file, for the built-in clouds."""
     lacks_shared_disk: bool = False
@@ -184,6 +183,7 @@ class Capabilities(Struct, frozen=True):
         parts: dict[str, Any] = dict.fromkeys(_implemented_protocols(provider), provider)
         prices: Any = getattr(provider, "machine_prices", None)
         supply = getattr(provider, "machine_supply", None)
+        jobs = getattr(provider, "unattended_jobs", None)
         return Capabilities(
             **parts,
             boot_options=getattr(provider, "boot_options", ()),
@@ -200,7 +200,7 @@ class Capabilities(Struct, frozen=True):
             work_on_login=getattr(provider, "work_on_login", None),
             doubts_loss=getattr(provider, "doubts_loss", None),
             destroys_at_any_time=_declares(provider, "destroys_at_any_time"),
-            finishes_if_stored=getattr(provider, "finishes_if_stored", False) is True,
+            unattended_jobs=next((j for j in UnattendedJobs if j == jobs), UnattendedJobs.TIMED),
             rental_account=rental_account_of(provider),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),

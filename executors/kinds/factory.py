@@ -30,6 +30,7 @@ from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import with_secrets_masked
 from cluster_reconciler.executors.support.foreign_code import where_raised
 from cluster_reconciler.executors.support.text import closest_match, quoted
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 
 
 def make_provider(
@@ -38,11 +39,10 @@ def make_provider(
     file: str,
     run_name: str,
     unattended: timedelta | None,
-    finishes_jobs: bool = False,
+    unattended_jobs: UnattendedJobs,
     *,
     owner: str = "",
     names_table: bool = True,
-    is_finish_implied: bool = False,
     inherits_env: bool = False,
     cloud_variables: tuple[str, ...] = (),
 ) -> Provider:
@@ -68,8 +68,8 @@ def make_provider(
                     raise
                 unread[key] = str(error)
         arguments = _resolve_secrets(entry.arguments, "", file, secrets)
-        of_the_file = file, run_name, unattended, owner, finishes_jobs
-        defaults = is_finish_implied, inherits_env, cloud_variables
+        of_the_file = file, run_name, unattended, owner, unattended_jobs
+        defaults = inherits_env, cloud_variables
         request = ProviderRequest(
             name, entry.kind, settings, arguments, secrets, *of_the_file, unread, *defaults
         )
@@ -118,7 +118,7 @@ def load_plug_in(path: str, request: ProviderRequest) -> Provider:
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
     alone = {
         "unattended": request.unattended or timedelta(0),
-        "finishes_jobs": request.finishes_jobs,
+        "finishes_jobs": request.unattended_jobs.finishes,
     }
     for key in alone.keys() & (parameters or ()):
         arguments.setdefault(key, alone[key])

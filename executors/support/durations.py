@@ -19,7 +19,7 @@ Unattended = timedelta | Literal["finish"]
 """The type of the `unattended` setting, which says how long nodes keep running without a
 reconciler: a duration, or "finish" to let jobs run to their end.
 
-Internally it is split into a duration and the flag `finishes_jobs`.
+Internally it is split into a duration and an `UnattendedJobs`.
 """
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)\s*", re.ASCII)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.runs.control.run_dir.folder import active_run_folders
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from tests.kits.exec_kit import PIPES, PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_clock import OutageClock
@@ -318,8 +319,11 @@ def test_a_reconciler_that_leaves_because_its_reader_has_gone_gives_that_reason(
 
 
 @pytest.mark.parametrize("kind", ["process"])
-@pytest.mark.parametrize(("options", "is_default"), [((), True), (["--unattended=finish"], False)])
-def test_a_takeover_by_wait_keeps_whether_finishing_was_asked_for(night, options, is_default):
+@pytest.mark.parametrize(
+    ("options", "jobs"),
+    [((), UnattendedJobs.FINISH_BY_DEFAULT), (["--unattended=finish"], UnattendedJobs.FINISH)],
+)
+def test_a_takeover_by_wait_keeps_whether_finishing_was_asked_for(night, options, jobs):
     night.write()
     up = night.up(*options)
     up.kill()
@@ -329,10 +333,7 @@ def test_a_takeover_by_wait_keeps_whether_finishing_was_asked_for(night, options
 
     (folder,) = active_run_folders()
     assert folder.pid()
-    assert (folder.record().finishes_jobs, folder.record().finishes_by_default) == (
-        True,
-        is_default,
-    )
+    assert folder.record().unattended_jobs is jobs
 
 
 @pytest.mark.parametrize("kind", ["process"])
@@ -340,13 +341,13 @@ def test_removing_finish_from_the_file_shows_no_change_but_takes_effect(night):
     night.write(FINISH)
     night.up()
     (folder,) = active_run_folders()
-    assert not folder.record().finishes_by_default
+    assert folder.record().unattended_jobs is UnattendedJobs.FINISH
 
     night.write()
 
     assert "unattended" not in night("apply --dry-run").out
     night("apply -y")
-    assert folder.record().finishes_by_default
+    assert folder.record().unattended_jobs is UnattendedJobs.FINISH_BY_DEFAULT
 
 
 @pytest.mark.parametrize("kind", ["process"])

@@ -94,7 +94,7 @@ def _gather_switch_off_facts(
         lacks_shared_disk=bool(terms.unshared),
         awaits_passes=desired.has_passes,
         is_on_controller=is_controller(),
-        finishes_jobs=desired.finishes_jobs_unattended,
+        finishes_jobs=desired.unattended_jobs.finishes,
         other_host=_relocation_advice(desired),
         logout_remedy=logout,
         prunes=any(node.group in pruning and not node.result for node in view.nodes),

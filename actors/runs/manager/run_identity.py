@@ -32,7 +32,7 @@ from cluster_reconciler.executors.kinds import DEFAULT, VARIABLES, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ProviderKind, RunNodeGroupSpec
 
-_NOT_STORED = {"is_finish_implied", "allow", "hazards"}
+_NOT_STORED = {"resolved_jobs", "allow", "hazards"}
 """The fields of `LoadedShape` that concern only one start, and are no part of `run.json`."""
 
 
@@ -261,9 +261,7 @@ def has_same_content(stored: LoadedShape, given: LoadedShape) -> bool:
         normalize_for_storage(given), shape=shape, file=stored.file, elsewhere=stored.elsewhere
     )
     given = replace(given, unlisted=stored.unlisted)
-    if given.finishes_by_default:
-        # Jobs still finish without `unattended = "finish"`, which 0.11.0 put into generated files.
-        stored = replace(stored, finishes_jobs=False)
+    stored = stored.for_comparison_with(given)
     was, now = (json.dumps(to_json_without_webhook_urls(file)) for file in (stored, given))
     return json.loads(was) in (json.loads(now), json.loads(now, object_hook=_without_false_key))
 

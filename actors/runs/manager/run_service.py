@@ -51,6 +51,7 @@ from cluster_reconciler.executors.outages import UncheckedHost
 from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.executors.support.background import BackgroundRunner
 from cluster_reconciler.executors.support.durations import DRAIN_TIMEOUT, Unattended, in_seconds
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ShapeRefused
 from cluster_reconciler.messages.start_mode import Mode
 lazy from cluster_reconciler.actors.runs.manager.notify import notifier
@@ -240,12 +241,12 @@ class RunService:
         handler = self._handler
         assert handler is not None, "the run must be locked first"
         start = plan.to_run
-        self.desired = desired = ShapeFileApplier(
+        self.desired = ShapeFileApplier(
             cluster, self.phase, plan.file, start, run.folder, settings.unattended
         )
         providers = cluster.internals.providers
-        is_asked = start.finishes_jobs and not desired.finishes_by_default
-        if is_asked and not (settings.background or self._may_remove_nodes):
+        warns = not (settings.background or self._may_remove_nodes)
+        if warns and start.unattended_jobs is UnattendedJobs.FINISH:
             # Warn about providers that ignore `unattended = "finish"`.  A background run needs no
             # warning, because it tells the user whether the computer can be switched off.
             for kind in (p.kind for p in providers if Capabilities.of(p).finishing is None):
@@ -473,11 +474,8 @@ class RunService:
             self.machines_last = in_seconds(lasts)
         if self._run is not None:
             if desired.file.file:
-                by_default = desired.finishes_by_default
-                cluster.internals.hosts.retries_elsewhere = by_default
-                self._run.update(
-                    finishes_jobs=desired.finishes_jobs_unattended, finishes_by_default=by_default
-                )
+                cluster.internals.hosts.unattended_jobs = desired.unattended_jobs
+                self._run.update(unattended_jobs=desired.unattended_jobs)
             self._run.record_shape_file(desired.file, cluster.drain_timeout(), self.machines_last)
         self._update_notify_targets(desired)
 

@@ -107,7 +107,7 @@ def basic_run_status(
         ends_with_jobs=ends_with_jobs,
         refusal=desired.provisioning.refusal,
         is_warm=ends_with_jobs and _only_keeps_idle_machines(desired, shape, status, nodes),
-        results_wait=desired.file.where_results_wait() if desired.finishes_jobs_unattended else (),
+        results_wait=desired.file.where_results_wait() if desired.unattended_jobs.finishes else (),
         on_trial=tuple(n.node for n in nodes if n.node in status.on_trial),
     )
 

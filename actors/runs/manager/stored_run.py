@@ -56,6 +56,7 @@ from cluster_reconciler.executors.redaction.secret_words import (
     with_secrets_masked,
 )
 from cluster_reconciler.executors.support.durations import Unattended, format_duration
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import BootSpec, ClusterShape, NodeGroupId
 from cluster_reconciler.messages.addresses import natural_sort_key
 from cluster_reconciler.messages.lives import Move
@@ -139,7 +140,7 @@ class StoredRun:
         # Use the default `swarm` settings.  The run's old listen address may be taken by now, and
         # no node has to connect during a cleanup.
         loaded = replace(loaded, shape=shape, swarm=type(loaded.swarm)())
-        return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
+        return replace(loaded, unattended=unattended, resolved_jobs=self.record.unattended_jobs)
 
     def rebuild_lost_state_file(self) -> None:
         """If the run's state file is missing or damaged, write a new one from the saved copy of its
@@ -196,9 +197,9 @@ class StoredRun:
             record = replace(record, files=others)
         file, start = self._merge_with_earlier_run(given, record, stored, inform)
         limit = _unattended_time(start, unattended, background=background)
-        finishes = start.finishes_jobs_with(unattended)
+        jobs = start.resolve_jobs(unattended)
         if record is not None:
-            _report_shorter_unattended(record, start.shape, limit, inform, finishes=finishes)
+            _report_shorter_unattended(record, start.shape, limit, inform, finishes=jobs.finishes)
         self.record = RunRecord(
             VERSION,
             file.name,
@@ -220,8 +221,7 @@ class StoredRun:
             typed=typed,
             is_command=is_generated_shape_file(given.file),
             inode=projects.inode_of(Path(given.file).parent),
-            finishes_jobs=finishes,
-            finishes_by_default=unattended is None and start.finishes_by_default,
+            unattended_jobs=jobs,
             default_provider=file.default_provider,
             unused=self._unused_providers(start),
         )
@@ -239,7 +239,7 @@ class StoredRun:
             raise RequestRefused(
                 f"{self.fault}; free some disk space (`gc --disk`), or set XDG_STATE_HOME"
             )
-        return file, replace(start.with_finishing(unattended), unattended=limit)
+        return file, replace(start, unattended=limit, resolved_jobs=jobs)
 
     def _merge_with_earlier_run(
         self,
@@ -304,8 +304,7 @@ class StoredRun:
         run_id: int,
         unattended: timedelta,
         program: str,
-        *,
-        finishes_jobs: bool = False,
+        jobs: UnattendedJobs = UnattendedJobs.TIMED,
     ) -> None:
         """Write `run.json` for a run that a Python program has defined in code, without a shape
         file.
@@ -324,7 +323,7 @@ class StoredRun:
             providers={},
             directory=str(current_directory() or ""),
             program=program,
-            finishes_jobs=finishes_jobs,
+            unattended_jobs=jobs,
         )
         self.update()
 
@@ -444,7 +443,8 @@ def preview_takeover(
     start = _with_earlier_providers(start, record, stored)
     providers = {name: entry.with_pinned_defaults() for name, entry in start.providers.items()}
     limit = _unattended_time(start, unattended, background=True)
-    return replace(start.with_finishing(unattended), providers=providers, unattended=limit)
+    jobs = start.resolve_jobs(unattended)
+    return replace(start, providers=providers, unattended=limit, resolved_jobs=jobs)
 
 
 def _unattended_time(

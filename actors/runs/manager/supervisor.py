@@ -51,6 +51,7 @@ from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.support.background import NO_LIMIT, no_thread_text
 from cluster_reconciler.executors.support.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import is_pool_name
@@ -94,15 +95,16 @@ class Departure(Enum):
     FAILED = auto()
     """The reconciler has met an unexpected error."""
 
-    def leaves_jobs(self, file: LoadedShape, *, by_default: bool) -> bool:
-        """Return whether jobs that can finish without a reconciler are left running.
+    def leaves_jobs(self, file: LoadedShape, jobs: UnattendedJobs) -> bool:
+        """Return whether the jobs are left running.
 
-        `by_default` says that the user has not asked for `unattended = "finish"`.  SIGTERM then
-        ends a run whose nodes are all local, because `timeout` and CI runners rely on that.
+        If they finish only by default, SIGTERM ends a run whose nodes are all local, because
+        `timeout` and CI runners rely on that.
         """
-        entries = (file.providers[name] for name in file.shape.provider_names())
-        is_local = all(kind_of(entry.kind).runs_here(entry.settings) for entry in entries)
-        return not (self is Departure.TERMINATED and by_default and is_local)
+        if self is Departure.TERMINATED and jobs is UnattendedJobs.FINISH_BY_DEFAULT:
+            entries = (file.providers[name] for name in file.shape.provider_names())
+            return not all(kind_of(entry.kind).runs_here(entry.settings) for entry in entries)
+        return jobs.finishes
 
 
 class Supervisor:
@@ -351,13 +353,13 @@ class Supervisor:
         if self._departure is None or not self._finishes_jobs:
             return False
         desired = self._desired
-        return self._departure.leaves_jobs(desired.file, by_default=desired.finishes_by_default)
+        return self._departure.leaves_jobs(desired.file, desired.unattended_jobs)
 
     @property
     def _finishes_jobs(self) -> bool:
         """Return whether the cluster has started, and has jobs that need no reconciler to end."""
         desired = self.service.desired
-        return bool(desired and desired.finishes_jobs_unattended and has_jobs(desired.file.shape))
+        return bool(desired and desired.unattended_jobs.finishes and has_jobs(desired.file.shape))
 
     def note_departure(self, departure: Departure) -> None:
         """Note why the reconciler is about to exit.  Call this before `interrupt`."""
@@ -375,7 +377,7 @@ class Supervisor:
             return False
         if (desired := self.service.desired) is not None:
             return self._finishes_jobs and desired.ending.ends_with_jobs(desired.file.shape)
-        if not (file and file.finishes_jobs_with(settings.unattended) and has_jobs(file.shape)):
+        if not (file and file.resolve_jobs(settings.unattended).finishes and has_jobs(file.shape)):
             return False
         ending = RunEnding(lambda: file.shape, is_kept=settings.keep, is_once=settings.once)
         return ending.ends_with_jobs(file.shape)

@@ -629,9 +629,7 @@ def _run_setting_changes(old: LoadedShape, new: LoadedShape) -> tuple[SettingCha
 
     A removed provider does not count as a change.
     """
-    if new.finishes_by_default:
-        # Jobs still finish without `unattended = "finish"`, which 0.11.0 put into generated files.
-        old = replace(old, finishes_jobs=False)
+    old = old.for_comparison_with(new)
     limited = sorted(old.shape.limits | new.shape.limits)
     before, after = (
         {
@@ -655,7 +653,7 @@ def _run_setting_changes(old: LoadedShape, new: LoadedShape) -> tuple[SettingCha
         if name in old.providers and old.providers[name].kind == entry.kind
         for key in entry.live_settings()
     }
-    if new.lets_jobs_finish or (old.finishes_jobs and new.unattended is None):
+    if new.resolve_jobs().finishes or (old.finishes_jobs and new.unattended is None):
         live.add(("unattended",))
     return _diff_settings(before, after, {}, live)
 

@@ -66,6 +66,7 @@ from cluster_reconciler.executors.kinds.paths import is_file_from_python, is_fil
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.support.durations import FINISH, Unattended
 from cluster_reconciler.executors.support.text import join_first_few, printable, quoted
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import (
     NEXT_GENERATION,
     ClusterShape,
@@ -107,11 +108,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     """The hazards that `allow` does not name.  They are not saved with the run."""
     notify: tuple[NotifyTarget, ...] = ()
     finishes_jobs: bool = False
-    """Whether the shape file says `unattended = "finish"`.  The `unattended` field is then None.
-
-    In the copy from which providers are made, it is whether started jobs run to their end without
-    a reconciler, for whatever reason.
-    """
+    """Whether the shape file says `unattended = "finish"`.  The `unattended` field is then None."""
     default_provider: str = ""
     """The value of `--provider` with which the file was loaded, if any."""
     elsewhere: dict[str, dict[str, RunNodeGroupSpec]] = field(default_factory=dict)
@@ -126,8 +123,8 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     """The groups that set no `restart`, and whose results make them jobs in a new run.  It is None
     in what releases up to 0.11.0 have stored.
     """
-    is_finish_implied: bool = False
-    """Whether `finishes_jobs` is true only by default.  Only `with_finishing` sets this."""
+    resolved_jobs: UnattendedJobs | None = None
+    """What the jobs do, in the copy from which a stored run's providers are made."""
     inherits_env: bool = False
     """Whether local nodes inherit all variables, as those of `run` and of function calls do."""
 
@@ -138,27 +135,23 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         return any(entry and entry.settings.get("reconciler") for entry in entries)
 
     @property
-    def lets_jobs_finish(self) -> bool:
-        """Return whether started jobs run to their end without a reconciler, as they do unless the
-        file gives `unattended` a time.
-        """
-        return self.finishes_jobs or self.finishes_by_default
+    def unattended_jobs(self) -> UnattendedJobs:
+        """Return what the run has resolved for its jobs, or else what the file asks for."""
+        written = UnattendedJobs.chosen(self.unattended, self.finishes_jobs or None)
+        return self.resolved_jobs or written
 
-    @property
-    def finishes_by_default(self) -> bool:
-        """Return whether the file has jobs, and does not set `unattended`."""
-        is_set = self.finishes_jobs or self.unattended is not None
-        return not is_set and any(group.boot.is_job for group in self.shape.groups)
+    def resolve_jobs(self, option: Unattended | None = None) -> UnattendedJobs:
+        """Return what the jobs of a stored run do, if `--unattended` has the value `option`."""
+        if option is not None:
+            return UnattendedJobs.FINISH if option == FINISH else UnattendedJobs.TIMED
+        if self.unattended_jobs is not UnattendedJobs.UNSET:
+            return self.unattended_jobs
+        return UnattendedJobs.FINISH_BY_DEFAULT if self.shape.job_groups() else UnattendedJobs.TIMED
 
-    def finishes_jobs_with(self, option: Unattended | None) -> bool:
-        """Return whether started jobs run to their end if `--unattended` has the value `option`."""
-        return self.lets_jobs_finish if option is None else option == FINISH
-
-    def with_finishing(self, option: Unattended | None) -> "LoadedShape":
-        """Return the copy from which a stored run's providers are made, given `--unattended`."""
-        is_implied = option is None and self.finishes_by_default
-        finishes = self.finishes_jobs_with(option)
-        return replace(self, finishes_jobs=finishes, is_finish_implied=is_implied)
+    def for_comparison_with(self, new: LoadedShape) -> LoadedShape:
+        """Leave out `unattended = "finish"` if the jobs of `new` finish without that line."""
+        is_default = new.resolve_jobs() is UnattendedJobs.FINISH_BY_DEFAULT
+        return replace(self, finishes_jobs=False) if is_default else self
 
     def shown_hazards(self) -> tuple[Hazard, ...]:
         """Return the hazards, without their place in a generated file, which no user has seen."""
@@ -234,14 +227,13 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         If `names_table` is true, an error message says which provider in the file it is about.
         """
         entry = self.providers[ProviderKind(name)]
-        of_the_file = self.file, self.name, self.unattended, self.finishes_jobs
+        of_the_file = self.file, self.name, self.unattended, self.unattended_jobs
         return make_provider(
             name,
             entry,
             *of_the_file,
             owner=self.owner,
             names_table=names_table,
-            is_finish_implied=self.is_finish_implied,
             inherits_env=self.inherits_env,
             cloud_variables=tuple(v for p in self.providers.values() for v in p.key_variables()),
         )

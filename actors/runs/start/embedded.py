@@ -64,6 +64,7 @@ from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTo
 from cluster_reconciler.executors.capabilities import Capabilities, capabilities_by_kind
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
 from cluster_reconciler.messages.start_mode import Mode
 lazy from cluster_reconciler.actors.runs.manager import report, run_service, supervisor
@@ -149,7 +150,7 @@ def start_embedded(
         if store:
             keeps_work = mode.resumes or finishing.applies_to(shape)
             shape = with_run_id(shape, _run_id_for_store(store.path, keeps_work=keeps_work))
-        elif finishing.may_leave_jobs and shape.job_groups():
+        elif finishing.jobs.finishes and shape.job_groups():
             shape = with_run_id(shape, _run_id_for_program())
         takes_id = shape.run_id != DEFAULT_RUN
         # The user knows the run by the id in its shape.
@@ -313,7 +314,7 @@ class _ProgramStart:
         # Without a state file, nobody could collect a job that outlives the program.  But a cluster
         # with a state file removes all other machines of its run id, and programs share the default
         # id.  So with that id, use none.
-        needs_store = run_id != DEFAULT_RUN and self._finishing.may_leave_jobs
+        needs_store = run_id != DEFAULT_RUN and self._finishing.jobs.finishes
         was_implicit = read_program_settings(folder).is_store_implicit
         if self._store is None and not self._mode.resumes:
             self._is_store_implicit = was_implicit if folder.store.exists() else needs_store
@@ -336,7 +337,8 @@ class _ProgramStart:
         finishes = self._finishing.applies_to(self._loaded.shape) or any(
             map(finishes_jobs_unattended, self._providers)
         )
-        run.record_embedded_run(label, run_id, self._unattended, program, finishes_jobs=finishes)
+        jobs = self._finishing.jobs if finishes else UnattendedJobs.TIMED
+        run.record_embedded_run(label, run_id, self._unattended, program, jobs)
         return run, shape
 
     def _plan_shape(
@@ -392,7 +394,7 @@ class _ProgramStart:
         try:
             if self._store:
                 self._finishing.follow(cluster, run)
-                leaves_nodes = bool(self._unattended) or self._finishing.may_leave_jobs
+                leaves_nodes = bool(self._unattended) or self._finishing.jobs.finishes
                 program_run.save_program_settings(
                     folder,
                     self._loaded,

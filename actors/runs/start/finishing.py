@@ -7,6 +7,7 @@ from cluster_reconciler.actors.runs.shape_files.shape_file import LoadedShape
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.provider import FinishesJobs, Provider
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape
 
 
@@ -18,20 +19,17 @@ class DefaultFinishing:
 
     def __init__(self, providers: Sequence[Provider], file: LoadedShape | None = None) -> None:
         """`file` is the shape file as it was written, if the providers were made from one."""
-        is_file_silent = file is not None and not file.finishes_jobs and file.unattended is None
+        of_file = file.unattended_jobs if file else None
         self._providers: list[FinishesJobs] = []
-        self._is_asked = False
-        """Whether the user told a provider to finish jobs, which rules out a second copy of one."""
+        told = []
         for can in map(Capabilities.of, providers):
-            if can.finishing and (is_file_silent or can.finishes_if_stored):
+            if can.finishing and UnattendedJobs.UNSET in (can.unattended_jobs, of_file):
                 self._providers.append(can.finishing)
             elif can.finishing:
-                self._is_asked |= bool(can.finishing.finishes_jobs)
-
-    @property
-    def may_leave_jobs(self) -> bool:
-        """Return whether jobs would outlive the program, by default or at the user's request."""
-        return bool(self._providers) or self._is_asked
+                told.append(can.finishing.finishes_jobs)
+        default = UnattendedJobs.FINISH_BY_DEFAULT if self._providers else UnattendedJobs.TIMED
+        self.jobs = UnattendedJobs.FINISH if any(told) else default
+        """What the run's jobs do, once it has any.  A request to one provider counts for all."""
 
     def applies_to(self, shape: ClusterShape) -> bool:
         """Return whether `shape` has jobs, and any provider follows the default."""
@@ -51,9 +49,9 @@ class DefaultFinishing:
             if self.applies_to(shape):
                 # Write the record first, so that a kill cannot leave jobs that it does not show.
                 if run is not None:
-                    run.update(finishes_jobs=True, finishes_by_default=not self._is_asked)
+                    run.update(unattended_jobs=self.jobs)
                 self.tell_providers(shape)
-                cluster.internals.hosts.retries_elsewhere = not self._is_asked
+                cluster.internals.hosts.unattended_jobs = self.jobs
 
         update(cluster.internals.shape)
         cluster.internals.hooks.before_update.append(update)

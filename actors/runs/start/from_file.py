@@ -127,7 +127,7 @@ def _start_privately[C: RunningCluster](
     # Without a state file, turn off `unattended`, so that the nodes stop with this program.  No
     # later reconciler could take them over.
     unstored = replace(loaded, unattended=None, finishes_jobs=False)
-    alone = loaded.with_finishing(None) if has_store else unstored
+    alone = replace(loaded, resolved_jobs=loaded.resolve_jobs()) if has_store else unstored
     # A private run needs a supervisor only to send the notifications that `notify` asks for.
     with supervised_run() if loaded.notify else nullcontext() as service:
         cluster = _start_cluster(start, alone, None, serve=PrivateFileRun(loaded))

@@ -18,6 +18,7 @@ from cluster_reconciler.executors.providers.gpus.key import (
     parse_gpu_model,
 )
 from cluster_reconciler.executors.providers.vast import cuda
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE
 
@@ -152,7 +153,7 @@ class Requirements(Struct, frozen=True):
 
 
 def build_search_requirements(
-    shape: DesiredNodeShape, *, is_finish_asked: bool = False
+    shape: DesiredNodeShape, jobs: UnattendedJobs = UnattendedJobs.UNSET
 ) -> Requirements:
     """Convert a node's machine settings into conditions for a Vast.ai search.  Raises ProviderError
     for an invalid setting.
@@ -174,7 +175,7 @@ def build_search_requirements(
         model = "" if parse_gpu_model(models[0]).specifies_only_memory else ",".join(models)
         conditions = (
             *_hardware_and_price_requirements(shape, options, count, disk, len(ports), price),
-            _duration_requirement(options, is_finish_asked=is_finish_asked),
+            _duration_requirement(options, jobs),
             *_location_requirements(options),
             *_gpu_memory_requirements(models[0]),
             *_default_minimums(shape, options, model),
@@ -406,14 +407,15 @@ def _hardware_and_price_requirements(
     )
 
 
-def _duration_requirement(options: VastOptions, *, is_finish_asked: bool) -> OfferRequirement:
+def _duration_requirement(options: VastOptions, jobs: UnattendedJobs) -> OfferRequirement:
     """Return the search condition on the time until an offer's end date."""
     given = _parse_positive_setting("min_duration", options.min_duration)
     limit = parse_positive(options.pinned_time_limit) or 0
     if given and limit and given < limit + MARGIN_S:
         key = f"time_limit (the rental must last {(limit + MARGIN_S) / 3600:g}h)"
         return OfferRequirement(key, "duration", "gte", limit + MARGIN_S)
-    seconds = given or max(limit + DURATION_S, FINISH_DURATION_S if is_finish_asked else 0)
+    least = FINISH_DURATION_S if jobs is UnattendedJobs.FINISH else 0
+    seconds = given or max(limit + DURATION_S, least)
     how = "a lower min_duration" if not given and seconds > DURATION_S else ""
     return OfferRequirement(
         f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds, how

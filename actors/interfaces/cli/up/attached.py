@@ -152,11 +152,11 @@ class AttachedSession:
     def _leaves_jobs(self, run: Connection) -> bool:
         """Return whether the jobs go on after SIGTERM, or a closed terminal or stdout."""
         record = run.folder.record()
-        if not (record and record.finishes_jobs and (file := stored_shape_file(record))):
+        if not (record and (file := stored_shape_file(record))):
             return False
         is_terminated = self._signals[:1] == [signal.SIGTERM]
         departure = Departure.TERMINATED if is_terminated else Departure.UNWATCHED
-        return departure.leaves_jobs(file, by_default=record.finishes_by_default)
+        return departure.leaves_jobs(file, record.unattended_jobs)
 
 
 def _to_cluster_event(item: RunEvent | LogLine) -> ClusterEvent:

@@ -40,6 +40,7 @@ from cluster_reconciler.actors.runs.start.table import PreviousRunCondition, Sta
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.executors.support.durations import FINISH
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 
 
 @reporting.with_error_reporting
@@ -189,7 +190,8 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
         return
     output.inform_escaped("no reconciler manages the run, so a new one takes over")
     last = run_identity.stored_shape_file(record) or loaded
-    had_option = not (last.finishes_jobs or record.finishes_by_default)
+    by_default = record.unattended_jobs is UnattendedJobs.FINISH_BY_DEFAULT
+    had_option = not (last.finishes_jobs or by_default)
     words = [f"--run={folder.path.name}", *[f"--unattended={FINISH}"] * had_option]
     words += ["--only-takes-over", "--", file]
     try:

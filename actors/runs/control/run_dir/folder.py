@@ -45,6 +45,7 @@ from cluster_reconciler.executors.providers.state_dir import (
     foreign_state_refusal,
 )
 from cluster_reconciler.executors.support.synced import sync_folder, write_atomically
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 lazy from cluster_reconciler.actors.runs.control.run_dir import passes
 lazy from cluster_reconciler.actors.runs.control.run_dir.passes import SlurmQueueState
 
@@ -145,10 +146,8 @@ class RunRecord(Struct, frozen=True):
 
     The time starts when the pods stop their commands.  If groups differ, this is the shortest time.
     """
-    finishes_jobs: bool = False
-    """Whether jobs run to completion even without a reconciler."""
-    finishes_by_default: bool = False
-    """Whether they do so although the user has not asked for `unattended = "finish"`."""
+    unattended_jobs: UnattendedJobs = UnattendedJobs.TIMED
+    """What started jobs do without a reconciler.  It is stored as `_JOB_FLAGS`."""
     commands: tuple[str, ...] = ()
     """Each group's command, with secrets masked.  These are stored separately because the shape
     file's contents are erased when the run is archived.
@@ -172,6 +171,11 @@ class RunRecord(Struct, frozen=True):
         return self.name or str(self.run_id)
 
     @property
+    def finishes_jobs(self) -> bool:
+        """Return whether started jobs run to their end without a reconciler."""
+        return self.unattended_jobs.finishes
+
+    @property
     def nodes_outlive_reconciler(self) -> bool:
         """Return whether nodes may keep running after the reconciler exits."""
         return bool(self.unattended) or self.finishes_jobs
@@ -182,10 +186,33 @@ class RunRecord(Struct, frozen=True):
         return self.nodes_outlive_reconciler or self.background
 
 
+_JOB_FLAGS = "finishes_jobs", "finishes_by_default"
+"""The keys of `run.json` that say whether jobs finish, and whether they do so only by default."""
+
+
 @lru_cache(maxsize=1)
 def _parse_run_json(text: bytes) -> object:
-    """Parse `run.json`.  This is cached, because the file is read often and can be large."""
-    return json.loads(text)
+    """Parse `run.json` of any format into the fields of `RunRecord`.
+
+    This is cached, because the file is read often and can be large.
+    """
+    content = json.loads(text)
+    # Releases up to 0.11.0 nested formats 2 to 6 inside a dummy record of format 1.
+    if isinstance(content, dict) and content.get("version") == 1:
+        content = content.get("record", content)
+    if isinstance(content, dict):
+        finishes, by_default = map(content.get, _JOB_FLAGS)
+        jobs = UnattendedJobs.FINISH_BY_DEFAULT if by_default else UnattendedJobs.FINISH
+        content["unattended_jobs"] = jobs if finishes else UnattendedJobs.TIMED
+    return content
+
+
+def _encode_run_json(record: RunRecord) -> bytes:
+    """Return the content of `run.json` in the format `VERSION`."""
+    content = msgspec.to_builtins(replace(record, version=VERSION))
+    by_default = content.pop("unattended_jobs") == UnattendedJobs.FINISH_BY_DEFAULT
+    content.update(zip(_JOB_FLAGS, (record.finishes_jobs, by_default), strict=True))
+    return json.dumps(content).encode()
 
 
 class RunOwner(Struct, frozen=True):
@@ -375,11 +402,7 @@ class RunFolder:
         """Read a JSON file in the run's folder as a `kind`, or return None if that fails."""
         try:
             parse = _parse_run_json if name == "run.json" else json.loads
-            content = parse((self.path / name).read_bytes())
-            # Releases up to 0.11.0 nested formats 2 to 6 inside a dummy record of format 1.
-            if isinstance(content, dict) and content.get("version") == 1:
-                content = content.get("record", content)
-            return msgspec.convert(content, kind)
+            return msgspec.convert(parse((self.path / name).read_bytes()), kind)
         except OSError, ValueError, RecursionError, msgspec.DecodeError:
             return None
 
@@ -629,8 +652,7 @@ class RunFolder:
 
     def write_record(self, record: RunRecord) -> None:
         """Replace `run.json` atomically, and sync it to disk.  Raises OSError."""
-        content = msgspec.to_builtins(replace(record, version=VERSION))
-        self.write("run.json", json.dumps(content).encode(), durable=True)
+        self.write("run.json", _encode_run_json(record), durable=True)
 
     def write_results(self, results: RunStatus) -> None:
         """Write the final status to `results.json`, and sync it to disk.  Raises OSError."""

@@ -71,7 +71,8 @@ from cluster_reconciler.decider.outages import outage_notices
 from cluster_reconciler.executors.capabilities import capabilities_by_kind
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers import started_files
-from cluster_reconciler.executors.support.durations import FINISH, Unattended
+from cluster_reconciler.executors.support.durations import Unattended
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ShapeError, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.default_kind import is_unedited
@@ -192,18 +193,9 @@ class ShapeFileApplier:
         self.previews = RecentApplyPreviews()
 
     @property
-    def finishes_jobs_unattended(self) -> bool:
-        """Return whether the run's jobs run to completion even if the reconciler exits.
-
-        This is always False for a run whose state is not saved to disk.
-        """
-        return self._start is not None and self._start.finishes_jobs
-
-    @property
-    def finishes_by_default(self) -> bool:
-        """Return whether the jobs run to completion although nobody has asked for "finish"."""
-        is_asked = self._unattended_option == FINISH or self.file.finishes_jobs
-        return self.finishes_jobs_unattended and not is_asked
+    def unattended_jobs(self) -> UnattendedJobs:
+        """Return what jobs do without a reconciler.  Only those of a stored run can finish."""
+        return self._start.unattended_jobs if self._start else UnattendedJobs.TIMED
 
     @property
     def has_passes(self) -> bool:

@@ -16,8 +16,9 @@ from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_references import needs_resolving
-from cluster_reconciler.executors.support.durations import Unattended
+from cluster_reconciler.executors.support.durations import FINISH, Unattended
 from cluster_reconciler.executors.support.text import join_first_few
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ProviderKind
 from cluster_reconciler.messages.shape import with_their_gangs
 lazy from cluster_reconciler.executors.providers.slurm import request
@@ -55,19 +56,19 @@ def update_unattended_finish(
     The time that nodes survive without a reconciler cannot grow until the reconciler restarts.  So
     if the edit sets a longer survival time, jobs that could finish still can.
     """
-    if not new.finishes_jobs and new.unattended is None:
-        finishes = new.finishes_jobs_with(option)
-    elif (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
+    before, jobs = start.unattended_jobs, new.unattended_jobs
+    if jobs is UnattendedJobs.UNSET:
+        jobs = new.resolve_jobs(option)
+    elif (old.unattended_jobs, old.unattended) == (jobs, new.unattended):
         return start
-    else:
-        is_longer = (new.unattended or timedelta(0)) > (start.unattended or timedelta(0))
-        finishes = new.finishes_jobs or (start.finishes_jobs and is_longer)
-    if finishes != start.finishes_jobs:
+    elif before.finishes and (new.unattended or timedelta(0)) > (start.unattended or timedelta(0)):
+        jobs = UnattendedJobs.FINISH if option == FINISH else UnattendedJobs.FINISH_BY_DEFAULT
+    if jobs.finishes != before.finishes:
         for provider in capabilities_by_kind(
             cluster.internals.providers, lambda can: can.finishing
         ).values():
-            provider.finish_jobs(finishes)
-    return replace(start, finishes_jobs=finishes)
+            provider.finish_jobs(jobs.finishes)
+    return replace(start, resolved_jobs=jobs)
 
 
 def refuse_provider_move(

@@ -410,7 +410,7 @@ class _CostEstimate:
     ) -> None:
         self._budget = loaded.shape.budget or Budget()
         self._shape = loaded.shape
-        self._finishes = loaded.lets_jobs_finish
+        self._finishes = loaded.resolve_jobs().finishes
         self._providers = {provider.kind: provider for provider in providers}
         self._limited = "renting" if loaded.shape.lists_providers else "the run"
         """What stops when the total is spent."""

@@ -23,6 +23,7 @@ from cluster_reconciler import (
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
 from cluster_reconciler.executors.providers.state_dir import RENTALS, default_state_dir
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.vast_kit import project_at_vast
@@ -83,7 +84,7 @@ def test_a_job_of_a_stored_run_finishes_after_its_program_is_killed(user, start)
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("arguments", "options", "finishes", "retries_elsewhere"),
+    ("arguments", "options", "finishes", "by_default"),
     [
         ({}, {"serve": "night"}, True, True),
         ({}, {"store": Path("run.json")}, True, True),
@@ -95,7 +96,7 @@ def test_a_job_of_a_stored_run_finishes_after_its_program_is_killed(user, start)
     ],
 )
 def test_the_default_begins_with_the_first_job_and_yields_to_an_explicit_value(
-    user, arguments, options, finishes, retries_elsewhere
+    user, arguments, options, finishes, by_default
 ):
     provider, service = ProcessProvider(**arguments), Group("web", command="sleep 1000")
     with Cluster.start(ClusterShape(groups=[service]), providers=[provider], **options) as cluster:
@@ -105,7 +106,8 @@ def test_the_default_begins_with_the_first_job_and_yields_to_an_explicit_value(
         cluster.update_desired(ClusterShape(groups=[service, job]))
 
         assert provider.finishes_jobs is finishes
-        assert cluster.internals.hosts.retries_elsewhere is retries_elsewhere
+        jobs = cluster.internals.hosts.unattended_jobs
+        assert (jobs is UnattendedJobs.FINISH_BY_DEFAULT) is by_default
         assert [run.finishes_jobs for run in list_runs()] == [finishes] * ("serve" in options)
 
 

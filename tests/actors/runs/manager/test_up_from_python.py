@@ -26,6 +26,7 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import (
 from cluster_reconciler.actors.runs.manager.command_file import shape_file_for_python
 from cluster_reconciler.actors.runs.manager.python_shape import shape_file_text, to_shape_file_data
 from cluster_reconciler.executors.support.log import logger
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from tests.kits.control.customer import shop
 from tests.kits.waiting import until
 
@@ -134,7 +135,7 @@ def test_the_generated_file_describes_the_same_shape(keys):
 def test_the_tasks_of_a_matrix_without_restart_finish_unattended_like_other_jobs():
     file = loaded({"groups": {"t": {"command": "true", "matrix": {"x": [1]}}}})
 
-    assert file.finishes_by_default
+    assert file.resolve_jobs() is UnattendedJobs.FINISH_BY_DEFAULT
 
 
 def test_a_provider_comes_from_the_project_with_its_budget():

@@ -11,6 +11,7 @@ from cluster_reconciler import Cluster, StartFailed, connect, list_runs
 from cluster_reconciler.actors.runs.control.client.selection import find_run
 from cluster_reconciler.actors.runs.control.run_dir import archive, archiving
 from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder, RunRecord, runs_dir
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from tests.kits.waiting import until
 
 LAST_WORDS = "trap 'echo saved; exit' TERM; echo up; sleep 300 & wait"
@@ -87,6 +88,28 @@ def test_a_nested_record_is_read_unless_its_format_is_newer(tmp_path, version, i
 
     assert (folder.record(), folder.origin().name) == (record if is_read else None, "job")
     assert (folder.newer_format_error() is None) == is_read
+
+
+@pytest.mark.parametrize(
+    ("jobs", "finishes", "by_default"),
+    [
+        (UnattendedJobs.TIMED, False, False),
+        (UnattendedJobs.FINISH_BY_DEFAULT, True, True),
+        (UnattendedJobs.FINISH, True, False),
+    ],
+)
+def test_what_jobs_do_alone_is_stored_as_the_flags_of_format_6(
+    tmp_path, jobs, finishes, by_default
+):
+    folder, now = RunFolder(tmp_path), datetime.now(UTC)
+    record = RunRecord(6, "job", 7, "a", "a", True, 60.0, now, (), {}, {}, unattended_jobs=jobs)
+
+    folder.write_record(record)
+
+    stored = json.loads((tmp_path / "run.json").read_text())
+    assert (stored["finishes_jobs"], stored["finishes_by_default"]) == (finishes, by_default)
+    assert "unattended_jobs" not in stored
+    assert folder.record() == record
 
 
 @pytest.mark.process

@@ -225,7 +225,7 @@ def test_up_takes_the_tables_of_all_listed_providers_from_the_project():
     [group] = loaded.shape.groups
     assert group.on("process").shape.options["gpu"] == "1"
     assert group.on("lab").boot.lifecycle.setup == "prepare"
-    assert loaded.lets_jobs_finish
+    assert loaded.resolve_jobs().finishes
 
 
 def notices_of(found):
