@@ -467,8 +467,7 @@ outputs = ["result"]
 
 @files_of("eccc0e8e")
 def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(project):
-    """The run does not set `unattended`.  The new reconciler runs in the foreground, where
-    0.11.0 would end the nodes with it."""
+    """The run does not set `unattended`.  The new reconciler runs in the foreground."""
     providers = "lab", "process", "shop"
     jobs = [f"on-{provider}-0" for provider in providers]
     project.write("cluster.toml", _DEFAULTS + "".join(map(_JOB.format, providers)))
@@ -478,7 +477,7 @@ def test_the_jobs_of_an_upgraded_run_finish_after_the_new_reconciler_is_killed(p
     os.chmod("bin/ssh", 0o700)
     project.env["PATH"] = f"{project.path / 'bin'}:{os.environ['PATH']}"
     project.hold(*jobs)
-    project.ask("up -d --yes", build=project.use_release("eccc0e8e"))
+    project.ask("up -d --yes", build=project.use_release())
     await_states("defaults", dict.fromkeys(jobs, "running"))
     pids = until(lambda: len(found := project.pids()) == 3 and found, "three commands")
     project.kill(project.one("status", "status"), signal.SIGKILL)
@@ -517,10 +516,9 @@ up({"groups": {"job": job}}, name="generated")
 
 
 @files_of("eccc0e8e")
-def test_a_repeated_up_from_python_finds_the_run_with_its_generated_finish(project):
-    """0.11.0 writes `unattended = "finish"` into the file that it generates."""
+def test_a_repeated_up_from_python_finds_its_run(project):
     project.hold("job-0")
-    project.python("-c", _UP, build=project.use_release("eccc0e8e"))
+    project.python("-c", _UP, build=project.use_release())
     await_states("generated", {"job-0": "running"})
 
     project.python("-c", _UP)

@@ -3,15 +3,12 @@
 import os
 import shutil
 import signal
-import subprocess
-import sys
 
 import pytest
 
 from cluster_reconciler import connect, up
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.control.pipeline_project import SLEEP, project, states  # noqa: F401
-from tests.kits.releases import build_of_process, released_build
 from tests.kits.ssh.fixtures import lab  # noqa: F401
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_kit import write_project
@@ -209,34 +206,6 @@ def test_the_applied_results_survive_retries_and_the_removal_of_their_row(user, 
     crash(user, 1)
 
     project.await_starts({"serve-0": ["v1", "v1"]})
-    user("down")
-
-
-@pytest.mark.real_start
-def test_a_takeover_from_0_11_0_restarts_no_replica_until_apply(user, project):
-    # given a replica of that release, which has missed a second training
-    def old(line):
-        program = (
-            "import sys; from cluster_reconciler.actors.cli.main import main; sys.exit(main())"
-        )
-        env = os.environ | {"PYTHONPATH": str(released_build("eccc0e8e"))}
-        subprocess.run([sys.executable, "-c", program, *line.split()], env=env, check=True)
-
-    project.write(train=project.train, serve=project.service())
-    old("up -d --keep")
-    assert build_of_process(connect().status().run.pid)
-    project.await_starts({"serve-0": ["v1"]})
-    project.retrain("v2")
-    replica = user.commands(1)
-
-    user.kill()
-    user("up -d")
-
-    user("wait")
-    assert user.commands(1) == replica
-    assert "train has a newer result" in user("status")
-    user("apply --yes")
-    assert project.starts() == {"serve-0": ["v1", "v2"]}
     user("down")
 
 

@@ -1,7 +1,5 @@
 """Plug-ins whose name a later release has given to a built-in kind."""
 
-import os
-import signal
 from pathlib import Path
 
 import pytest
@@ -9,17 +7,13 @@ import pytest
 from cluster_reconciler.actors.runs.shape_files.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, LATER_BUILT_IN
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from tests.compat.runs import Place, until
-from tests.kits.releases import released_build
 
 PLUG_IN = """
-import os
 from cluster_reconciler import ProcessProvider
 
-def make(unattended, queue=""):
-    return ProcessProvider(state_dir=os.environ["SITE_NODES"], unattended=unattended)
+def make(queue=""):
+    return ProcessProvider()
 """
-NODE = 'command = "echo started >> $STARTS; exec sleep 300"\nenv.STARTS = "env:SITE_STARTS"\n'
 
 
 @pytest.fixture
@@ -34,9 +28,6 @@ def site(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(info.parent)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("SITE_NODES", str(tmp_path / "nodes"))
-    monkeypatch.setenv("SITE_STARTS", str(tmp_path / "starts"))
-    return info.parent
 
 
 def loading_of(text):
@@ -45,7 +36,9 @@ def loading_of(text):
 
 
 def on_kind(kind, keys=""):
-    return f'[providers.lab]\nkind = "{kind}"\n{keys}\n[groups.w]\nprovider = "lab"\n{NODE}'
+    return (
+        f'[providers.lab]\nkind = "{kind}"\n{keys}\n[groups.w]\nprovider = "lab"\ncommand = "true"'
+    )
 
 
 @pytest.mark.parametrize("kind", ["docker", "slurm"])
@@ -73,21 +66,3 @@ def test_a_saved_run_keeps_its_plug_in_when_a_release_adds_a_built_in_provider_o
     stored = ProviderEntry("free").to_stored() | {"kind": kind}
 
     assert ProviderEntry.from_stored(ProviderEntry, stored).kind == f"plug-in:{kind}"
-
-
-@pytest.mark.process
-@pytest.mark.real_start
-def test_down_ends_a_run_that_0_11_0_has_started_on_such_a_plug_in(site, tmp_path):
-    with Place(tmp_path / "project") as place:
-        # given a run on the plug-in `slurm` whose reconciler was killed
-        place.write("cluster.toml", on_kind("slurm", 'queue = "long"'))
-        old = f"{released_build('eccc0e8e')}:{site}"
-        place.ask("up -d", build=old)
-        until((tmp_path / "starts").exists, "the node's start")
-        os.kill(place.one("status", "status", build=site)["run"]["pid"], signal.SIGKILL)
-        until(lambda: place.one("ps", "runs")["runs"][0]["pid"] is None, "the reconciler's end")
-        assert [*(tmp_path / "nodes").rglob("identity.json")]
-
-        place.ask("down", build=site)
-
-        assert [*(tmp_path / "nodes").rglob("identity.json")] == []

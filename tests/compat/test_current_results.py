@@ -1,4 +1,4 @@
-"""The stricter defaults for jobs restart nothing, and make no result stale, after a takeover."""
+"""A takeover repeats no job and makes no result stale, whichever files a job gets and leaves."""
 
 import signal
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.process, pytest.mark.real_start]
 TASK = """
 echo "$CLUSTER_RECONCILER_NODE" >>@PLACE@/ran
 while [ -e "@PLACE@/$n.waits" ]; do sleep 0.1; done
-[ "$1" = forgetful ] && [ "${n%-*}" != queued ] || echo "$n" >model.pt
+echo "$n" >model.pt
 echo '{"loss": 1}' >"loss-$n.json"
 echo "$CLUSTER_RECONCILER_NODE" >>@PLACE@/ended
 """
@@ -19,8 +19,6 @@ TIMES = ("early", "between", "late", "queued-1", "queued-2")
 """When each task of a group ends: before the kill, without a reconciler, or after the takeover."""
 COPY = 'copy = "app"\nparallel = 2\n'
 GROUPS = {
-    "forgetful": f'{COPY}command = "sh task.sh forgetful"\noutputs = ["model.pt"]',
-    "piped": f'{COPY}command = "[ ${{n%-*}} = queued ] | cat; sh task.sh | cat"\noutputs = ["model.pt"]',
     "unlisted": f'{COPY}command = "sh task.sh"',
     "prepared": f'{COPY}setup = "sh prepare.sh"\ncommand = "sh task.sh"\noutputs = ["*.pt"]',
     "inplace": 'workdir = "shared"\nparallel = 2\ncommand = "sh task.sh"\noutputs = ["loss-$n.json"]',
@@ -42,8 +40,8 @@ def place(tmp_path):
 
 
 def test_finished_running_and_queued_jobs_each_run_once_and_stay_current(place):
-    # given a run of 0.11.0, where each group has finished, running and queued jobs
-    old, groups = place.use_release("eccc0e8e"), len(GROUPS)
+    # given a run of the last release, where each group has finished, running and queued jobs
+    old, groups = place.use_release(), len(GROUPS)
     place.hold("between", "late")
     place.ask("up -d", build=old)
 

@@ -1,8 +1,7 @@
-"""Runs of 0.11.0 whose files are in an encoding that it read, and that is now refused."""
+"""A run outlasts a table, host file or env file that can no longer be read."""
 
 import os
 import signal
-import sys
 
 import pytest
 
@@ -11,12 +10,11 @@ from tests.kits.releases import released_build
 
 pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
-SECRET, PASSWORD = "made-up-token", "made-up-password"
+SECRET = "made-up-token"
 TEXTS = {
     "rows.csv": "n,word\na,é\nb,ü\nc,ß\n",
     "hosts": "lab slots=2  # café\n",
     ".env": f"TOKEN={SECRET}\nPLACE=café\n",
-    "requirements.txt": f"--no-index  # café\n--extra-index-url https://me:{PASSWORD}@127.0.0.1:9\n",
 }
 JOB = """
 [groups.w]
@@ -25,16 +23,12 @@ echo "$n $word" >> @PLACE@/ran
 echo "before $TOKEN"
 until [ -e @PLACE@/$n.ends ]; do sleep 0.1; done
 echo "after $TOKEN"
-[ ! -e @PLACE@/installs ] || tr -d '\\000' < @PLACE@/requirements.txt | tail -n 2
 '''
 matrix = "rows.csv"
 parallel = 1
 env_file = ".env"
 """
-MORE_KEYS = {
-    "hosts": 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts_file = "hosts"\n',
-    "requirements.txt": 'requirements = "requirements.txt"\n',
-}
+ON_HOSTS = 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts_file = "hosts"\n'
 SSH = """#!/bin/sh
 # Connects nowhere: the host is this machine with another state directory.
 for word; do
@@ -51,25 +45,24 @@ def place(tmp_path):
         yield place
 
 
-def interrupt_old_run(place, file, encoding):
-    """Leave a run of 0.11.0 without its reconciler: a has succeeded, b runs and c is queued."""
+def interrupt_and_spoil(place, file):
+    """Leave a run of the last release without its reconciler, and then save `file` as UTF-16.
+
+    The task a has succeeded, b runs and c is queued.
+    """
     for name, text in TEXTS.items():
-        (place.path / name).write_text(text, encoding if name == file else "utf-8")
-    place.write("cluster.toml", f'name = "sweep"\n{JOB}{MORE_KEYS.get(file, "")}')
+        place.write(name, text)
+    place.write("cluster.toml", f'name = "sweep"\n{JOB}{ON_HOSTS * (file == "hosts")}')
     place.write("a.ends", "")
-    if file == "requirements.txt":
-        place.write("installs", "")  # The job then prints the URL with the password.
     place.write("bin/ssh", SSH)
     (place.path / "bin/ssh").chmod(0o700)
-    # Offer uv, which builds an environment much faster than pip.
-    programs = os.path.dirname(sys.executable)
-    place.env["PATH"] = f"{place.path / 'bin'}:{programs}:{os.environ['PATH']}"
-    old = released_build("eccc0e8e")
-    place.ask("up -d", build=old)
+    place.env["PATH"] = f"{place.path / 'bin'}:{os.environ['PATH']}"
+    place.ask("up -d", build=released_build())
     until(lambda: ("w-1", "before ***") in place.said(), "the start of b")
     until(lambda: states(place) == ["succeeded", "running", "queued"], "b to run")
     os.kill(place.one("status", "status")["run"]["pid"], signal.SIGTERM)
     until(lambda: place.one("ps", "runs")["runs"][0]["pid"] is None, "the reconciler's end")
+    (place.path / file).write_text(TEXTS[file], "utf-16")
 
 
 def states(place):
@@ -93,22 +86,13 @@ def finish(place):
 def assert_no_secret_is_shown(place):
     stored = (file.read_bytes() for file in place.state.rglob("*") if file.is_file())
     shown = b"".join([command(place, "logs").encode(), *stored])
-    assert (SECRET.encode() in shown, PASSWORD.encode() in shown) == (False, False)
+    assert SECRET.encode() not in shown
     assert ("w-1", "after ***") in place.said()
 
 
-@pytest.mark.parametrize(
-    ("file", "encoding"),
-    [
-        ("rows.csv", "utf-16"),
-        ("rows.csv", "cp1252"),
-        ("hosts", "utf-16"),
-        ("requirements.txt", "utf-16"),
-        ("requirements.txt", "cp1252"),
-    ],
-)
-def test_a_takeover_goes_on_with_what_the_run_has_read(place, file, encoding):
-    interrupt_old_run(place, file, encoding)
+@pytest.mark.parametrize("file", ["rows.csv", "hosts"])
+def test_a_takeover_goes_on_with_what_the_run_has_read(place, file):
+    interrupt_and_spoil(place, file)
 
     said = command(place, "up", "-d")
     finish(place)
@@ -121,19 +105,13 @@ def test_a_takeover_goes_on_with_what_the_run_has_read(place, file, encoding):
 
     place.write(file, TEXTS[file])
 
-    # The digest of `requirements` is that of their bytes.
-    if file == "requirements.txt":
-        assert command(place, "logs", "w-2").count("https://me:***@") == 1
-        assert command(place, "results").count("stale: the requirements have changed") == 3
-    else:
-        place.ask("up --stale --once")
-        assert place.lines("ran") == EACH_ROW_ONCE
+    place.ask("up --stale --once")
+    assert place.lines("ran") == EACH_ROW_ONCE
 
 
-@pytest.mark.parametrize(("file", "line"), [("rows.csv", "d,à\n"), ("requirements.txt", "six\n")])
-def test_an_edit_in_a_refused_encoding_does_not_pass_for_unchanged(place, file, line):
-    interrupt_old_run(place, file, "utf-16")
-    (place.path / file).write_text(TEXTS[file] + line, "utf-16")
+def test_an_edit_in_a_refused_encoding_does_not_pass_for_unchanged(place):
+    interrupt_and_spoil(place, "rows.csv")
+    (place.path / "rows.csv").write_text(TEXTS["rows.csv"] + "d,à\n", "utf-16")
 
     refusal = command(place, "up", "-d", "--stale", code=2)
 
@@ -142,7 +120,7 @@ def test_an_edit_in_a_refused_encoding_does_not_pass_for_unchanged(place, file, 
 
 
 def test_a_job_runs_on_until_its_env_file_is_saved_again(place):
-    interrupt_old_run(place, ".env", "utf-16")
+    interrupt_and_spoil(place, ".env")
 
     # Without the file's secrets, the reconciler could not mask the output of b.
     refusal = command(place, "up", "-d", code=2)
@@ -159,7 +137,7 @@ def test_a_job_runs_on_until_its_env_file_is_saved_again(place):
 
 @pytest.mark.parametrize("file", TEXTS)
 def test_a_run_can_be_inspected_and_ended_without_a_takeover(place, file):
-    interrupt_old_run(place, file, "utf-16")
+    interrupt_and_spoil(place, file)
 
     assert "1 of 3 jobs succeeded" in command(place, "status", code=1)
     assert "no reconciler manages run sweep" in command(place, "wait", code=1)

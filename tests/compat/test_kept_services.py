@@ -1,5 +1,9 @@
-"""A group with outputs and no `restart` was a service in 0.11.0, and stays one until it is edited."""
+"""A stored service with outputs and no `restart` stays a service until it is edited.
 
+0.12.0 stores such a group for a run that it has taken over.  In a new run, the group is a job.
+"""
+
+import json
 import os
 import signal
 
@@ -12,11 +16,8 @@ pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 COMMAND = "echo first >> @PLACE@/ran; echo > log; until [ -e @PLACE@/ends ]; do sleep 0.1; done"
 SHAPE = f'name = "old"\nunattended = "1h"\n[groups.w]\ncommand = "{COMMAND}"\noutputs = ["log"]\n'
-GROUP = f'Group("w", command="{COMMAND}", outputs=["log"])'
-UP = f"""
-from cluster_reconciler import Group, up
-up({{"groups": [{GROUP}], "unattended": "1h"}}, name="old")
-"""
+AS_SERVICE = 'restart = "always"\n'
+GROUP = f'Group("w", command="{COMMAND}", outputs=["log"], @KEYS@)'
 PROGRAM = f"""
 import os, time
 from datetime import timedelta
@@ -43,13 +44,19 @@ os._exit(0)
 @pytest.fixture
 def place(tmp_path):
     with Place(tmp_path) as place:
-        place.write("cluster.toml", SHAPE)
         yield place
 
 
-@pytest.fixture
-def old():
-    return released_build("eccc0e8e")
+def start_kept_service(place):
+    """Let the last release store the group as a service whose `restart` is a default."""
+    place.write("cluster.toml", SHAPE + AS_SERVICE)
+    place.ask("up -d", build=released_build())
+    kill_the_reconciler(place)
+    [path] = place.state.glob("runs/*/run.json")
+    record = json.loads(path.read_text())
+    record["files"][record["file"]]["default_kinds"] = ["w"]
+    path.write_text(json.dumps(record))
+    place.write("cluster.toml", SHAPE)
 
 
 def kill_the_reconciler(place):
@@ -65,12 +72,13 @@ def restart_in(place):
     return place.python("-c", program).strip()
 
 
-def test_a_service_goes_on_through_takeovers_and_becomes_a_job_when_it_is_edited(place, old):
-    place.ask("up -d", build=old)
-    for _ in range(2):
-        kill_the_reconciler(place)
-        place.ask("up -d")
-        assert not place.one("apply --dry-run", "plan")["changed"]
+def test_a_service_goes_on_through_takeovers_and_becomes_a_job_when_it_is_edited(place):
+    start_kept_service(place)
+    place.ask("up -d")
+    assert not place.one("apply --dry-run", "plan")["changed"]
+    kill_the_reconciler(place)
+    place.ask("up -d")
+    assert not place.one("apply --dry-run", "plan")["changed"]
     place.write("cluster.toml", SHAPE + '[groups.other]\ncommand = "exec sleep 600"\n')
     place.ask("apply --yes")
     assert (place.lines("ran"), restart_in(place)) == (["first"], "always")
@@ -84,8 +92,8 @@ def test_a_service_goes_on_through_takeovers_and_becomes_a_job_when_it_is_edited
     assert place.lines("ran") == ["first", "second"]
 
 
-def test_the_next_run_of_the_same_file_has_a_job(place, old):
-    place.ask("up -d", build=old)
+def test_the_next_run_of_the_same_file_has_a_job(place):
+    start_kept_service(place)
     assert restart_in(place) == "always"
 
     place.ask("down")
@@ -94,26 +102,12 @@ def test_the_next_run_of_the_same_file_has_a_job(place, old):
 
 
 def test_removing_an_explicit_restart_is_an_edit(place):
-    place.write("cluster.toml", SHAPE + 'restart = "always"\n')
+    place.write("cluster.toml", SHAPE + AS_SERVICE)
     place.ask("up -d")
 
     place.write("cluster.toml", SHAPE)
 
     assert restart_in(place) == "on-failure"
-
-
-def test_a_script_that_calls_up_again_restarts_nothing(place, old):
-    (place.path / "cluster.toml").unlink()
-    place.write("script.py", UP)
-    place.python("script.py", build=old)
-    kill_the_reconciler(place)
-
-    place.python("script.py")
-
-    until(lambda: place.one("status old", "status")["run"]["running"], "the node")
-    assert place.one("status old", "status")["run"]["jobs"] == 0
-    assert place.lines("ran") == ["first"]
-    place.ask("down old")
 
 
 @pytest.mark.parametrize(
@@ -125,12 +119,16 @@ def test_a_script_that_calls_up_again_restarts_nothing(place, old):
         'Cluster.from_file("cluster.toml", store=store); shape = load_shape("cluster.toml").shape',
     ],
 )
-def test_a_program_takes_its_service_over(place, old, start):
-    place.write("program.py", PROGRAM.replace("@START@", start))
+def test_a_program_takes_its_service_over(place, start):
+    program = PROGRAM.replace("@START@", start)
+    place.write("cluster.toml", SHAPE + AS_SERVICE)
+    place.write("program.py", program.replace("@KEYS@", AS_SERVICE))
     place.write("leaves", "")
-    assert place.python("program.py", build=old) == "always\n"
+    assert place.python("program.py", build=released_build()) == "always\n"
     until(lambda: place.lines("ran"), "the command")
     (place.path / "leaves").unlink()
+    place.write("cluster.toml", SHAPE)
+    place.write("program.py", program.replace("@KEYS@", ""))
 
     assert place.python("program.py") == "always\n"
 
