@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.messages.addresses import address_references_in, group_of
 from cluster_reconciler.messages.group import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import RestartPolicy
+from cluster_reconciler.messages.unedited import unedited_groups
 
 Groups = tuple[RunNodeGroupSpec, ...]
 
@@ -52,20 +53,9 @@ def addressed_among(groups: Groups) -> set[str]:
     return {group_of(node) for env in envs for _, node in address_references_in(env)}
 
 
-def is_unedited(stored: Groups, groups: Groups) -> bool:
-    """Return whether `groups` equal the `stored` ones, which may lack today's defaults."""
-    return stored in (groups, tuple(group.without_new_defaults() for group in groups))
-
-
 def unedited_services(groups: Groups, earlier: Iterable[RunNodeGroupSpec]) -> frozenset[str]:
     """Return the groups that are services in `earlier`, and differ at most in kind and count."""
-    services = {group.group_id: group for group in earlier if not group.boot.is_job}
-    return frozenset(
-        group.group_id
-        for group in groups
-        if (was := services.get(group.group_id))
-        and is_unedited((was,), (replace(_as_service(group), count=was.count, run_id=was.run_id),))
-    )
+    return unedited_groups(earlier, map(_as_service, groups))
 
 
 def with_services(groups: Groups, names: Container[str]) -> Groups:

@@ -4,7 +4,6 @@ import shlex
 from collections.abc import Callable, Container, Iterator, Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.runs.shape_files.faults import Hazard, ShapeFileError
 from cluster_reconciler.actors.runs.shape_files.hazards import (
@@ -19,11 +18,12 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.support.log import logger
 from cluster_reconciler.executors.support.shell_code import IN_BACKGROUND, ends_in_background
 from cluster_reconciler.executors.support.text import quoted
-from cluster_reconciler.messages import ClusterShape, RunId, RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.default_kind import default_jobs_among
-from cluster_reconciler.messages.spec_changes import COPY, NEXT_RENTAL_OPTIONS
+from cluster_reconciler.messages.spec_changes import COPY
 from cluster_reconciler.messages.turns import checkpoint_conflict, parallel_conflict
+from cluster_reconciler.messages.unedited import unedited_groups
 lazy from cluster_reconciler.actors.runs.shape_files.checks import uploaded_secrets
 
 
@@ -49,8 +49,7 @@ class HazardGate(Struct, frozen=True):
             return
         present = running()
         shape = with_kept_services(given.canonical(), default_jobs_among(given.groups), present)
-        same = [*map(_comparable, present)]
-        edited = {group.group_id for group in shape.groups if _comparable(group) not in same}
+        edited = {group.group_id for group in shape.groups} - unedited_groups(present, shape.groups)
         if new := dict.fromkeys(hazard for name, hazard in hazards if name in edited):
             # Only a hazard of a shape file has a line.
             is_in_file = all(each.line for each in new)
@@ -100,21 +99,3 @@ def _evident_hazards(group: RunNodeGroupSpec) -> Iterator[Hazard]:
             yield Hazard(place, "; ".join(IN_BACKGROUND), name=HazardName.HIDDEN_FAILURE)
     if why := parallel_conflict(group) or checkpoint_conflict(group):
         yield Hazard(place, "; ".join(why), name=HazardName.SHARED_RESOURCE)
-
-
-def _comparable(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Leave out the size, and what a stored group may have in another form without an edit."""
-
-    def as_in_old_stores(alone: RunNodeGroupSpec) -> RunNodeGroupSpec:
-        # Up to 0.11.0, neither `require_outputs = false` nor `require_verified = false` was stored.
-        job = alone.boot.lifecycle and replace(alone.boot.lifecycle, require_outputs=None)
-        options = {
-            k: text for k, text in alone.shape.options.items() if k not in NEXT_RENTAL_OPTIONS
-        }
-        boot, shape = replace(alone.boot, lifecycle=job), replace(alone.shape, options=options)
-        return replace(alone, boot=boot, shape=shape)
-
-    group = group.without_new_defaults().changed_on_each_provider(as_in_old_stores)
-    return replace(
-        group, count=0, run_id=RunId(0), matrix=() if group.open_matrix else group.matrix
-    )

@@ -30,10 +30,13 @@ from cluster_reconciler.actors.runs.shape_files.shape_file import LoadedShape
 from cluster_reconciler.actors.runs.shape_files.syntax.reading import Opener
 from cluster_reconciler.executors.kinds import DEFAULT, VARIABLES, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.messages import ProviderKind, RunNodeGroupSpec
+from cluster_reconciler.messages import NEXT_GENERATION, ProviderKind
+from cluster_reconciler.messages.unedited import is_unedited
 
 _NOT_STORED = {"resolved_jobs", "allow", "hazards"}
 """The fields of `LoadedShape` that concern only one start, and are no part of `run.json`."""
+_NOT_COMPARED = {"file", "elsewhere", "unlisted", "default_kinds", "inherits_env"}
+"""The stored fields of `LoadedShape` that may differ without an edit of what the run does."""
 
 
 def run_folder_of_file(loaded: LoadedShape) -> RunFolder:
@@ -241,40 +244,21 @@ def to_json_without_webhook_urls(value: object) -> dict[str, Any]:
 def is_stored_unedited(record: RunRecord | None, loaded: LoadedShape) -> bool:
     """Return whether the run has been given this shape file before, with its present content."""
     stored = (stored_shape_file(record, file) for file in (record.files if record else ()))
-    return any(file is not None and has_same_content(file, loaded) for file in stored)
+    return any(file is not None and is_unedited_file(file, loaded) for file in stored)
 
 
-def _without_new_defaults(loaded: LoadedShape) -> LoadedShape:
-    """Return the shape file as 0.11.0 stored it."""
-    groups = tuple(group.without_new_defaults() for group in loaded.shape.groups)
-    groups = tuple(group.changed_on_each_provider(_without_unverified) for group in groups)
-    return replace(loaded, shape=replace(loaded.shape, groups=groups))
+def is_unedited_file(stored: LoadedShape, given: LoadedShape) -> bool:
+    """Return whether `given` has the groups and the settings of `stored`, at whatever path."""
+    if not is_unedited(stored.shape.groups, given.shape.groups):
+        return False
+    return _run_settings(stored.for_comparison_with(given)) == _run_settings(given)
 
 
-def has_same_content(stored: LoadedShape, given: LoadedShape) -> bool:
-    """Return whether two shape files have the same content, ignoring path and generation."""
-    if stored.default_kinds is None:
-        stored, given = map(_without_new_defaults, (stored, given))
-    stored = replace(stored, default_kinds=given.default_kinds, inherits_env=given.inherits_env)
-    shape = replace(given.shape, generation=stored.shape.generation)
-    given = replace(
-        normalize_for_storage(given), shape=shape, file=stored.file, elsewhere=stored.elsewhere
-    )
-    given = replace(given, unlisted=stored.unlisted)
-    stored = stored.for_comparison_with(given)
-    was, now = (json.dumps(to_json_without_webhook_urls(file)) for file in (stored, given))
-    return json.loads(was) in (json.loads(now), json.loads(now, object_hook=_without_false_key))
-
-
-def _without_unverified(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Leave out the option for `require_verified = false`, which 0.11.0 did not store."""
-    options = {key: text for key, text in group.shape.options.items() if key != "rent_unverified"}
-    return replace(group, shape=replace(group.shape, options=options))
-
-
-def _without_false_key(table: dict[str, Any]) -> dict[str, Any]:
-    """Leave out `require_outputs = false`, as 0.11.0 did when it stored a shape file."""
-    return {key: item for key, item in table.items() if (key, item) != ("require_outputs", False)}
+def _run_settings(loaded: LoadedShape) -> object:
+    """Return what `run.json` stores of a shape file, without its groups, path and generation."""
+    shape = replace(loaded.shape, groups=(), generation=NEXT_GENERATION)
+    data = to_json_without_webhook_urls(replace(normalize_for_storage(loaded), shape=shape))
+    return json.loads(json.dumps({key: data[key] for key in data.keys() - _NOT_COMPARED}))
 
 
 def has_other_provider_option(loaded: LoadedShape, folder: RunFolder) -> bool:

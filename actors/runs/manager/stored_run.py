@@ -523,7 +523,7 @@ def _merge_user_changes(
     file = given
     before = run_identity.stored_shape_file(record, given.file)
     if last.file != given.file and before is not None:
-        if run_identity.has_same_content(before, given):
+        if run_identity.is_unedited_file(before, given):
             file = last
             inform(
                 f"{last.file} was applied to this run and is still in effect; "

@@ -298,7 +298,7 @@ def _has_other_shape(last: LastRun) -> bool:
     """Return whether the requested shape differs from the run's, and may not be applied to it."""
     if last.request.applies:
         return False
-    return last.last_applied_shape is None or not run_identity.has_same_content(
+    return last.last_applied_shape is None or not run_identity.is_unedited_file(
         last.last_applied_shape, last.loaded
     )
 

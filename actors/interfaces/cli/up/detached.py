@@ -181,7 +181,7 @@ def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> No
     file = record.first_file
     loaded = load(file, provider=record.default_provider, advises=False).loaded
     before = run_identity.stored_shape_file(record, file)
-    if loaded is None or before is None or not run_identity.has_same_content(before, loaded):
+    if loaded is None or before is None or not run_identity.is_unedited_file(before, loaded):
         output.inform(
             printable(
                 f"{file} has changed since the run started, so `wait` does not take over the run"

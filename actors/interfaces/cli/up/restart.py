@@ -47,7 +47,7 @@ def restart_reconciler(options: Options, output: Output) -> int:
     ask = partial(confirm_price, options=options, output=output)
     if quote is not None:
         ask(quote)
-    if not run_identity.has_same_content(
+    if not run_identity.is_unedited_file(
         run_identity.normalize_for_storage(loaded), _load_valid_shape(loaded.file, provider)
     ):
         raise RequestRefused(f"{loaded.file} has changed since it was checked; repeat the command")

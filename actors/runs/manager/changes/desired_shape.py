@@ -75,7 +75,7 @@ from cluster_reconciler.executors.support.durations import Unattended
 from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ShapeError, WaitKind
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.default_kind import is_unedited
+from cluster_reconciler.messages.unedited import is_unedited
 
 _NodeChanges = tuple[PlanReport, dict[str, CodeOrImageChange], list[str]]
 """A revised plan, the edits of each group's code, and the lines that describe both to the user."""

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.runs.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runs.control.run_dir.projects import declared_keys
 from cluster_reconciler.actors.runs.manager.changes.desired_shape import ShapeFileApplier
 from cluster_reconciler.actors.runs.manager.run_identity import (
-    has_same_content,
+    is_unedited_file,
     normalize_for_storage,
     stored_shape_file,
 )
@@ -303,7 +303,7 @@ def _describe_file_change(
     """Return a message if the reloaded shape file, `loading`, is invalid or differs from `file`."""
     if (now := loading.loaded) is None:
         return ("the file is missing, or has errors",)
-    if not has_same_content(file, now):
+    if not is_unedited_file(file, now):
         return (f"it {_CHANGED}; {hint(folder, 'apply', anywhere=True)} shows the plan",)
     return ()
 
@@ -314,4 +314,4 @@ def _load_if_edited(desired: ShapeFileApplier) -> Loading | None:
         return None
     file = normalize_for_storage(desired.file)
     loading = load(file.file, provider=file.default_provider)
-    return loading if loading.loaded and not has_same_content(file, loading.loaded) else None
+    return loading if loading.loaded and not is_unedited_file(file, loading.loaded) else None

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import ShapeFileError, load_shape
 from cluster_reconciler.actors.runs.manager import run_identity
@@ -33,21 +34,35 @@ def test_warnings_from_loading_a_shape_file_are_returned_but_not_stored_with_the
 
     assert [each.path for each in loaded.warnings] == ["groups.w.env.DATA"]
     assert not run_identity.normalize_for_storage(loaded).warnings
-    assert run_identity.has_same_content(
+    assert run_identity.is_unedited_file(
         run_identity.normalize_for_storage(load(str(file)).loaded), loaded
     )
 
 
-def test_a_file_that_requires_no_outputs_equals_the_copy_that_0_11_0_stored_without_that_key(file):
+def test_each_value_of_require_outputs_is_an_edit(file):
     def loaded(keys=""):
         file.write_text(f'[groups.w]\ncommand = "true"\noutputs = ["a"]\n{keys}')
         return run_identity.normalize_for_storage(load_shape(file))
 
     plain, lenient = loaded(), loaded("require_outputs = false")
 
-    assert run_identity.has_same_content(plain, lenient)
-    assert not run_identity.has_same_content(lenient, plain)
-    assert not run_identity.has_same_content(plain, loaded("require_outputs = true"))
+    assert not run_identity.is_unedited_file(plain, lenient)
+    assert not run_identity.is_unedited_file(lenient, plain)
+    assert not run_identity.is_unedited_file(plain, loaded("require_outputs = true"))
+
+
+def test_a_file_is_unedited_for_a_run_that_was_stored_without_the_newer_defaults(file):
+    (file.parent / "app").mkdir()
+    job = '[groups.job]\ncommand = "true"\nrestart = "never"\ncopy = "app"\n'
+    file.write_text(f'{job}[groups.web]\ncommand = "sleep 9"\n')
+    given = run_identity.normalize_for_storage(load_shape(file))
+    old = tuple(group.without_new_defaults() for group in given.shape.groups)
+    assert not any(group in given.shape.groups for group in old)
+
+    for groups in old, tuple(group.with_default_pace() for group in old):
+        stored = replace(given, shape=replace(given.shape, groups=groups), default_kinds=None)
+        assert run_identity.is_unedited_file(stored, given)
+        assert not run_identity.is_unedited_file(given, stored)
 
 
 @pytest.mark.process

@@ -1,11 +1,10 @@
 """A group says what it needs, and the provider chooses.  No machine is started."""
 
 import pytest
-from msgspec.structs import replace
 
 from cluster_reconciler import DesiredNodeShape, Group, ProviderError, ShapeFileError
 from cluster_reconciler.actors.runs.manager.run_identity import (
-    has_same_content,
+    is_unedited_file,
     normalize_for_storage,
 )
 from cluster_reconciler.executors.machines import Throttled
@@ -112,14 +111,12 @@ def test_with_only_unverified_hosts_the_error_says_how_to_accept_them(fake):
     assert machines_of(fake).offers(group(require_verified=False).shape)
 
 
-@pytest.mark.parametrize("is_of_0_11_0", [True, False])
-def test_a_written_false_is_no_edit_for_a_run_that_could_not_store_it(is_of_0_11_0):
+def test_accepting_unverified_hosts_is_an_edit():
     stored, given = (
         read(file(f"command = 'a'\n{key}")).loaded for key in ("", "require_verified = false")
     )
-    stored = replace(stored, default_kinds=None) if is_of_0_11_0 else stored
 
-    assert has_same_content(normalize_for_storage(stored), given) == is_of_0_11_0
+    assert not is_unedited_file(normalize_for_storage(stored), given)
 
 
 def test_accepting_unverified_hosts_keeps_the_machine_and_its_command():
