@@ -46,6 +46,10 @@ BREAKS = [
         ),
     ),
     Break(
+        "A provider sets `unattended_jobs` in place of `finishes_if_stored`.",
+        "docs/upgrading.md#from-0120",
+    ),
+    Break(
         "The subcommand `bench` is gone.",
         "docs/upgrading.md#from-0120",
         tuple(prefix + name for prefix, names in _OF_BENCH.items() for name in names.split()),
