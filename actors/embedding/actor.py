@@ -49,7 +49,7 @@ class ClusterActor(pykka.ThreadingActor):
 
     use_daemon_thread = True
 
-    def __init__(self, cluster: "ClusterLike", *, drain: bool = True) -> None:
+    def __init__(self, cluster: ClusterLike, *, drain: bool = True) -> None:
         """Become the owner of a started cluster.  Without `drain`, a stop leaves the machines.
 
         Raises ValueError for any other object, and ClusterClosed or DriverDied if it has ended.

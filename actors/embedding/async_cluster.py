@@ -77,7 +77,7 @@ class AsyncCluster:
     @classmethod
     def start(
         cls, shape: ClusterShape, *, providers: Iterable[Provider], **options: Unpack[StartOptions]
-    ) -> "Starting":
+    ) -> Starting:
         """Start a cluster like `Cluster.start`.  Use the result with `await` or `async with`."""
         return Starting(
             cls._start_in_thread(partial(Cluster.start, shape, providers=providers, **options))
@@ -91,7 +91,7 @@ class AsyncCluster:
         serve: bool = False,
         provider: str | None = None,
         **options: Unpack[FileOptions],
-    ) -> "Starting":
+    ) -> Starting:
         """Start a cluster from a shape file.  Use the result with `await` or `async with`."""
         return Starting(
             cls._start_in_thread(
@@ -165,7 +165,7 @@ class AsyncCluster:
         columns: str | Sequence[str] = (),
         mean_over: str | Sequence[str] = (),
         top: int | None = None,
-    ) -> "ResultTable":
+    ) -> ResultTable:
         """Return the jobs' table of results, even after `close`."""
         return await _in_thread(
             lambda: self.sync.results(
@@ -186,7 +186,7 @@ class AsyncCluster:
         all: bool = False,  # noqa: A002 - as on the command line
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
-    ) -> "AsyncIterator[LogLine]":
+    ) -> AsyncIterator[LogLine]:
         """Iterate over the nodes' output with `async for`, even after `close`."""
         run = await _in_thread(lambda: run_reader_of(self.sync))
         lines = await _in_thread(

@@ -25,7 +25,7 @@ lazy from cluster_reconciler.actors.runs.manager.step_table import build_results
 
 def start_without_state_file(
     launch: PreparedStart,
-) -> tuple[RunningCluster, Callable[[], "OwnRunFiles"]]:
+) -> tuple[RunningCluster, Callable[[], OwnRunFiles]]:
     """Start a cluster that has no state file and does not answer the command line.
 
     Return the cluster, and a function that opens its results and logs.
@@ -39,7 +39,7 @@ def start_without_state_file(
     LogWriter(cluster, logs)
 
     @cache
-    def open_files() -> "OwnRunFiles":
+    def open_files() -> OwnRunFiles:
         """Return the object through which this cluster's results and logs are read."""
         return files_of_unsaved_run(cluster, launch.shape, project, logs)
 

@@ -84,7 +84,7 @@ class _ProcessKind(Kind):
     is_one_computer = True
     unread = "a process provider does not read this key: its nodes run directly on this machine"
 
-    def make(self, request: ProviderRequest) -> "Provider":
+    def make(self, request: ProviderRequest) -> Provider:
         containment = request.settings.get("containment")
         return ProcessProvider(
             _state_dir(request.name, request.settings),

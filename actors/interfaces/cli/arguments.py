@@ -335,7 +335,7 @@ def _add_resume_options(group: _Group, does: str) -> None:
     add("--rerun", action="append", default=[], metavar="JOB", help=about)
 
 
-def start_mode_from_options(options: Options) -> "Mode":
+def start_mode_from_options(options: Options) -> Mode:
     """Translate `--resume`, `--stale` and similar options into the rule for which jobs to run."""
     if options.stale:
         return Mode.STALE

@@ -28,7 +28,7 @@ class JobEventCondenser:
         self._last_seen: dict[str, datetime] = {}
         self._last_printed = ""
 
-    def condense(self, event: "ClusterEvent | RunEvent", kind: str, line: str) -> str | None:
+    def condense(self, event: ClusterEvent | RunEvent, kind: str, line: str) -> str | None:
         """Return what to print in place of the event's `line`, or None to omit the event."""
         if event.node is None or not self._is_job(group_of(event.node)):
             return line

@@ -92,7 +92,7 @@ def result_lines(
     status: RunStatus,
     *,
     condensed: bool = True,
-    numbers: Mapping[str, "JobRow"] | None = None,
+    numbers: Mapping[str, JobRow] | None = None,
     width: int | None = None,
     others: Sequence[NodeView] = (),
 ) -> Iterator[str]:
@@ -194,7 +194,7 @@ def _table_fitted_to_terminal(
     metrics: _Metrics,
     width: int,
     others: Sequence[NodeView],
-) -> "FittedTable":
+) -> FittedTable:
     """Build the job table with its metrics and settings, hiding columns that exceed `width`."""
     roles = {"OUTPUTS": ColumnRole.NOTE} if len(rows) == 1 else {}
     settings = [*map(_matrix_values_of_row, rows)]
@@ -284,7 +284,7 @@ def _package_and_pruning_notes(status: RunStatus) -> tuple[str, ...]:
     return *recorded.mixed_software_lines(files, jobs), *pruning
 
 
-def _job_metrics(status: RunStatus) -> dict[str, "JobRow"]:
+def _job_metrics(status: RunStatus) -> dict[str, JobRow]:
     """Read the final metrics and notes of the run's jobs, and return them by node name."""
     if not (any(group.has_metrics for group in status.groups) or may_share_outputs_folder(status)):
         return {}
@@ -298,7 +298,7 @@ def _job_metrics(status: RunStatus) -> dict[str, "JobRow"]:
     return {row.node: row for row in rows if row.age is None}
 
 
-def values_by_metric(numbers: Mapping[str, "JobRow"]) -> dict[str, dict[str, float]]:
+def values_by_metric(numbers: Mapping[str, JobRow]) -> dict[str, dict[str, float]]:
     """Regroup the jobs' metrics as `{metric: {node: value}}`.
 
     Skip values that are not numbers, and metrics with the same name as a matrix variable.
@@ -320,7 +320,7 @@ def range_text(values: Iterable[float], *, keeps_integers: bool = False) -> str:
     return " to ".join(dict.fromkeys(texts)) or "-"
 
 
-def _metric_notes(jobs: Sequence[NodeView], numbers: Mapping[str, "JobRow"]) -> Iterator[str]:
+def _metric_notes(jobs: Sequence[NodeView], numbers: Mapping[str, JobRow]) -> Iterator[str]:
     """Yield a line for each distinct reason why metrics are missing or inexact."""
     nodes: dict[str, list[str]] = {}
     for job in (job for job in jobs if job.node in numbers):

@@ -288,7 +288,7 @@ class Journal:
         if may_wait and len(self._events) >= PENDING_MAX:
             self._write_events_and_output({})
 
-    def add_output(self, event: "ClusterEvent") -> None:
+    def add_output(self, event: ClusterEvent) -> None:
         """Buffer a line of output until the next `flush`.  This never waits for the disk."""
         if event.node is None or event.attempt is None or (line := event.line) is None:
             return

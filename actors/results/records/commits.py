@@ -97,7 +97,7 @@ def _save_untracked(folder: str, snapshot: str, secrets: Iterable[str]) -> None:
     write_atomically(_sidecar_path(snapshot, _UNTRACKED), names)
 
 
-def _untracked_paths(folder: str) -> "UntrackedPaths | None":
+def _untracked_paths(folder: str) -> UntrackedPaths | None:
     """Return the folder's untracked paths, including those that Git ignores, or None if unknown."""
     with suppress(OSError, ValueError, subprocess.SubprocessError):
         if Path(folder, MIRRORED_COMMIT).exists():
@@ -181,7 +181,7 @@ def gitignore_untracked_patches(file: Path) -> None:
         write_atomically(ignore, f"{pattern}\n".encode())
 
 
-def read_untracked(name: str | None, results: str) -> "UntrackedFiles | None":
+def read_untracked(name: str | None, results: str) -> UntrackedFiles | None:
     """Read a job's list of files outside Git, or return None if it is unknown or damaged."""
     if name == "":
         return UntrackedFiles(0, {})

@@ -55,7 +55,7 @@ class RunLocation(Struct, frozen=True, kw_only=True):
     """The run's folders that the user's computer and a controller exchange."""
 
     @classmethod
-    def of(cls, note: StartRecord) -> "RunLocation":
+    def of(cls, note: StartRecord) -> RunLocation:
         """Return the location that a run's note gives by itself."""
         return cls(
             project=note.project, run=note.run, is_named=note.is_named, file=note.file, notes=[note]
@@ -284,7 +284,7 @@ def searched_folders(project: str) -> list[str]:
     return [project, *below, *_folders_without_outputs(project)]
 
 
-def record_file_names(shape: "ClusterShape", project: str) -> list[str]:
+def record_file_names(shape: ClusterShape, project: str) -> list[str]:
     """List the names of the files that may record earlier starts of the shape.  None is read."""
     homes = {f"{project}/{OUTPUTS_TO}", *_folders_without_outputs(project)}
     with suppress(ProviderError):

@@ -22,7 +22,7 @@ def results_folders(homes: Iterable[str]) -> list[str]:
     return [f"{home}/{RESULTS}" for home in homes]
 
 
-def record_folders_of_shape(shape: "ClusterShape", project: str) -> dict[str, str]:
+def record_folders_of_shape(shape: ClusterShape, project: str) -> dict[str, str]:
     """Map each group of jobs to the folder that keeps its records.  Raises ProviderError."""
     outputs_to: dict[str, str] = {
         group.group_id: lifecycle.outputs_to if lifecycle.outputs else ""

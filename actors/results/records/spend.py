@@ -45,7 +45,7 @@ def exhausted_budget_total(starts: Sequence[RecordedStart]) -> float:
     return 0.0
 
 
-def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
+def with_recorded_spend(stored: Stored, start: StartRecord) -> Stored:
     """Return the data recovered from a damaged state file, with at least the recorded spend.
 
     `start` describes the run's current `up`, as `read_start_record` returns it.

@@ -23,7 +23,7 @@ class NoAnswer(ControlError):
 class NotReady(ControlError):
     """A wait has timed out, or nodes keep failing.  The reconciler keeps running."""
 
-    def __init__(self, text: str, status: "RunStatus") -> None:
+    def __init__(self, text: str, status: RunStatus) -> None:
         super().__init__(text)
         self.status = status
 
@@ -53,7 +53,7 @@ class NodeConnectionLost(NodeError):
 class CommandFailed(ControlError):
     """Raised when a command that `Run.exec` ran on a node fails or times out."""
 
-    def __init__(self, text: str, result: "ExecResult") -> None:
+    def __init__(self, text: str, result: ExecResult) -> None:
         super().__init__(text)
         self.result = result
 

@@ -451,7 +451,7 @@ class Supervisor:
         with self.service.background.timed("`--watch`") as deadline:
             watcher.run(self._desired, applied, deadline)
 
-    def _pass_scheduler_for(self, folder: RunFolder) -> "SlurmPassScheduler":
+    def _pass_scheduler_for(self, folder: RunFolder) -> SlurmPassScheduler:
         """Return the object that queues the reconciler's Slurm jobs, creating it on first use."""
         is_job = self._settings.is_slurm_job
         self._passes = self._passes or SlurmPassScheduler(folder, self.service.warn, is_job=is_job)

@@ -74,7 +74,7 @@ class _StalenessBatch(Struct, frozen=True):
 
 def with_staleness(
     status: RunStatus,
-    cluster: "RunningCluster",
+    cluster: RunningCluster,
     fingerprinter: Fingerprinter,
     file: LoadedShape,
     nodes: Mapping[Any, ManagedNode] = frozendict(),
@@ -252,7 +252,7 @@ def _mark_all_stale_jobs(
 
 
 def _with_new_input_warnings(
-    status: RunStatus, assessment: FreshnessAssessment, edits: Iterable["TableEdit"]
+    status: RunStatus, assessment: FreshnessAssessment, edits: Iterable[TableEdit]
 ) -> RunStatus:
     """Return the status with warnings about newly added files and new rows in matrix CSV files."""
     notices = new_file_notices(assessment) + [
@@ -261,7 +261,7 @@ def _with_new_input_warnings(
     return replace(status, warnings=(*status.warnings, *notices))
 
 
-def _matrix_csv_edits(shape: ClusterShape) -> tuple[list["TableEdit"], list[str]]:
+def _matrix_csv_edits(shape: ClusterShape) -> tuple[list[TableEdit], list[str]]:
     """Return the changes to each matrix's CSV file since the shape was applied, and a warning for
     each such file that cannot be read.
     """
@@ -412,7 +412,7 @@ def mark_listed_stale_jobs(status: RunStatus, assessment: FreshnessAssessment) -
 
 
 def jobs_outdated_by_rerun(
-    cluster: "RunningCluster", shape: ClusterShape, repeated: Collection[str]
+    cluster: RunningCluster, shape: ClusterShape, repeated: Collection[str]
 ) -> list[str]:
     """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
     wanted = wanted_tasks(shape)

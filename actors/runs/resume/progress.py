@@ -106,7 +106,7 @@ class ResumeProgress(Struct, frozen=True):
     past_false_starts: frozenset[TaskKey] = frozenset()
     """The tasks whose success counts although later tries have failed."""
 
-    def with_rerun(self, words: Sequence[str]) -> "ResumeProgress":
+    def with_rerun(self, words: Sequence[str]) -> ResumeProgress:
         """Return a copy in which the jobs selected by `words` are marked to run again.
 
         Later pipeline steps are marked too.  Raises RequestRefused.
@@ -121,7 +121,7 @@ class ResumeProgress(Struct, frozen=True):
             )
         return replace(self, rerun=rerun)
 
-    def for_takeover(self) -> "ResumeProgress":
+    def for_takeover(self) -> ResumeProgress:
         """Return a copy that treats the started jobs as still running, as a takeover does."""
         started = (task for task, job in self.records.items() if job.outcome == "started")
         return replace(self, under_way=frozenset(started))

@@ -208,7 +208,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
             if where
         )
 
-    def make_providers(self) -> list["Provider"]:
+    def make_providers(self) -> list[Provider]:
         """Create all providers that the file defines or uses, for `Cluster.start`.
 
         Raises:
@@ -221,7 +221,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
             opened.pop_all()
         return made
 
-    def make_provider(self, name: str, *, names_table: bool = True) -> "Provider":
+    def make_provider(self, name: str, *, names_table: bool = True) -> Provider:
         """Create the provider that the shape file calls `name`.  Raises ProviderError.
 
         If `names_table` is true, an error message says which provider in the file it is about.
@@ -506,7 +506,7 @@ def _set_up_slurm_reconciler(document: Document, loaded: LoadedShape) -> LoadedS
     return None if document.faults else replace(loaded, finishes_jobs=True)
 
 
-def _find_state_files(file: keys.ShapeFile) -> list["Path"]:
+def _find_state_files(file: keys.ShapeFile) -> list[Path]:
     """Find the state file of each run that has the shape file's run id.
 
     The folder layout is duplicated from `control.run_dir.folder`, because this package may not

@@ -462,7 +462,7 @@ def _is_moved_store(old: str, new: str) -> bool:
 
 
 @contextmanager
-def supervised_run(mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()) -> Iterator["RunService"]:
+def supervised_run(mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()) -> Iterator[RunService]:
     """Hand the run that the block starts to a `Supervisor`, which watches the run and ends it.
 
     The block must attach its cluster to the `RunService`, which connects the cluster to the run's

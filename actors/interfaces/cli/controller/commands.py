@@ -156,7 +156,7 @@ def of_runs(words: list[str], runs: list[RemoteRun], options: Options, output: O
 def _send_files_and_secrets(
     link: ControllerLink,
     command: ForwardedCommand,
-    project: "ProjectFiles | None",
+    project: ProjectFiles | None,
     options: Options,
     output: Output,
 ) -> tuple[list[RemoteRun], str]:
@@ -217,7 +217,7 @@ def _forward_while_downloading(
 
 def _load_project_if_applied_here(
     file: str, run: RemoteRun, options: Options
-) -> "ProjectFiles | None":
+) -> ProjectFiles | None:
     """Load the local shape file `file`, which the controller host says the run now uses.
 
     A controller must not be able to make this machine upload arbitrary files.  So `file` is loaded
@@ -275,7 +275,7 @@ def _recover_run_settings(
         return run, f"{error}\n{kept}; fix the error, then run `fetch` to download the outputs"
 
 
-def _load_project_for_upload(file: str, run: RemoteRun, options: Options) -> "ProjectFiles | None":
+def _load_project_for_upload(file: str, run: RemoteRun, options: Options) -> ProjectFiles | None:
     """Load the local shape `file`, so that the project can be uploaded before a subcommand such as
     `scale` changes the remote run.
 
@@ -374,7 +374,7 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _upload_and_run_on_controller(
-    project: "ProjectFiles", verb: requests.Verb, options: Options, output: Output
+    project: ProjectFiles, verb: requests.Verb, options: Options, output: Output
 ) -> int:
     """Upload the project to the controller host, run the subcommand `verb` there, and return its
     exit code.
@@ -436,7 +436,7 @@ def _upload_and_run_on_controller(
         return _download_outputs(link, [run], options, output, code)
 
 
-def _refuse_hazards(project: "ProjectFiles") -> None:
+def _refuse_hazards(project: ProjectFiles) -> None:
     """Raise RequestRefused if the project's shape file has hazards."""
     if project.hazards:
         raise RequestRefused("\n".join(project.hazards))
@@ -462,7 +462,7 @@ def _refuse_unless_started_here(run: RemoteRun) -> None:
 
 def _load_project(
     file: str, earlier: RemoteRun | None, provider: str, *, starts: bool
-) -> "ProjectFiles":
+) -> ProjectFiles:
     """Load a shape file, and work out which files and secrets to send to its controller host.
 
     `earlier` holds the run's saved settings, if any.  With `starts`, raise RequestRefused if the
@@ -562,7 +562,7 @@ def ps(runs: list[RemoteRun], options: Options, output: Output) -> int:
     # Collect the messages to print below the table, in the order in which the controllers answer.
     notes: list[str] = []
 
-    def controller_ps_rows(host: str) -> "list[RunInfo]":
+    def controller_ps_rows(host: str) -> list[RunInfo]:
         """Return the `ps` rows of one controller's runs, and add its messages to `notes`."""
         found = _query_controller_runs(host, runs, options, output)
         notes.extend(found.footer_messages())
@@ -579,7 +579,7 @@ def ps(runs: list[RemoteRun], options: Options, output: Output) -> int:
 
 def _query_controller_runs(
     host: str, runs: list[RemoteRun], options: Options, output: Output
-) -> "ControllerRuns":
+) -> ControllerRuns:
     """Ask the controller `host` for its runs, so that `ps` can list them.
 
     An error is stored in the result, or is raised if the user gave `--controller`.

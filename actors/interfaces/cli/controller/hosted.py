@@ -204,7 +204,7 @@ def _up_and_follow(options: Options, output: Output) -> int:
     return code
 
 
-def _follow_run(run: "Run", options: Options, output: Output) -> int:
+def _follow_run(run: Run, options: Options, output: Output) -> int:
     """Print the run's output as `logs` does, and then its outcome as `wait` does."""
     has_no_end = options.logs and not (options.once or run.status(details=False).run.jobs)
     follower = RunFollower(run, has_output=options.logs, timeout=options.timeout)

@@ -48,8 +48,8 @@ def print_metrics_url(
 
 
 def serve_metrics(
-    address: MetricsAddress, screen: "RunListener", cleanup: ExitStack, *, is_ending: bool
-) -> "MetricsCollector | None":
+    address: MetricsAddress, screen: RunListener, cleanup: ExitStack, *, is_ending: bool
+) -> MetricsCollector | None:
     """Start serving Prometheus metrics and return their collector, or raise ClusterError.
 
     Set `is_ending` if the run is being shut down.  A failure then only prints a warning and returns

@@ -89,7 +89,7 @@ class RunReader:
         self.source = source
 
     @cached_property
-    def _metrics_reader(self) -> "JobMetricsReader":
+    def _metrics_reader(self) -> JobMetricsReader:
         return summaries.JobMetricsReader()
 
     def mark_stale_results(self, status: RunStatus) -> StatusWithStaleness:

@@ -314,7 +314,7 @@ class _LockHolder(Struct, frozen=True):
     """The id of the Slurm job that was submitted to run this process, if any."""
 
     @classmethod
-    def read(cls, descriptor: int) -> "_LockHolder":
+    def read(cls, descriptor: int) -> _LockHolder:
         data = os.pread(descriptor, 512, 0)
         pid = data[:_PID_BYTES].strip()
         words = data[_PID_BYTES:].decode(errors="replace").split("\n")
@@ -466,7 +466,7 @@ class RunFolder:
         record = self.record()
         return bool(record and record.pass_name) and self.path.parent.name != ENDED_RUNS
 
-    def slurm_queue(self) -> "SlurmQueueState | None":
+    def slurm_queue(self) -> SlurmQueueState | None:
         """Return the state of the run's Slurm jobs, or None if no reconciler job will run."""
         if not (self.has_passes() and (record := self.record())):
             return None

@@ -36,7 +36,7 @@ def as_folder(files: RunFiles) -> RunFolder:
     return files if isinstance(files, RunFolder) else RunFolder(files.path)
 
 
-def saved_status_source(files: RunFiles) -> "StoredSource | RecordedSource":
+def saved_status_source(files: RunFiles) -> StoredSource | RecordedSource:
     """Return an object that reads the run's status from disk, without asking a reconciler."""
     return StoredSource(files) if isinstance(files, RunFolder) else files
 
