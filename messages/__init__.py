@@ -12,36 +12,6 @@ That takes 0.03 µs; an `isinstance` or a `case` that does not match takes 0.18 
 
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, BootSpec, ProviderMount, ReadyCheck
 from cluster_reconciler.messages.codes import Refusal, Step, WaitCause, WaitKind
-from cluster_reconciler.messages.commands import (
-    BootstrapConvergenceObserved,
-    BootstrapSessionSpec,
-    CancelBootstrap,
-    CreateLease,
-    DestroyLease,
-    FetchOutputs,
-    LookupEndpoint,
-    NodeManagerCommand,
-    OperationKind,
-    PlannedEffect,
-    StartBootstrap,
-    StopCommand,
-    is_adopt_only,
-    kind_of,
-)
-from cluster_reconciler.messages.control import (
-    DeadlineDue,
-    Drain,
-    DriverMessage,
-    GetStatus,
-    NodeObserved,
-    OrderNodes,
-    Room,
-    RoomSeen,
-    RunPass,
-    SafetyTick,
-    Trigger,
-    UpdateDesired,
-)
 from cluster_reconciler.messages.facts import (
     BootstrapFacts,
     BootstrapStage,
@@ -82,40 +52,6 @@ from cluster_reconciler.messages.lives import (
     NotFetched,
 )
 from cluster_reconciler.messages.money import Budget, Spend
-from cluster_reconciler.messages.observations import (
-    BootstrapClosed,
-    BootstrapFailed,
-    BootstrapObserved,
-    CheckObserved,
-    CleanupUnblocked,
-    CommandEnded,
-    MachineGone,
-    NodeLost,
-    NodeMissing,
-    NodeObservation,
-    OperationFailed,
-    OperationSucceeded,
-    OutputsAbandoned,
-    RateObserved,
-    Saved,
-    SessionObservation,
-    SwactorJoined,
-)
-from cluster_reconciler.messages.outcomes import (
-    BootstrapAbsent,
-    BootstrapCancelled,
-    BootstrapConvergenceAccepted,
-    BootstrapStarted,
-    CreateDeferred,
-    Disposition,
-    EffectError,
-    EndpointLookup,
-    ExecutorResult,
-    LeaseAbsent,
-    LeaseCreated,
-    LeaseDestroyed,
-    OperationOutcome,
-)
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 from cluster_reconciler.messages.shape import (
     DEFAULT_IN_FLIGHT,
@@ -134,6 +70,70 @@ from cluster_reconciler.messages.shape import (
     SwarmJoinSpec,
     SwarmJoinTemplate,
     expand_node_group,
+)
+lazy from cluster_reconciler.messages.commands import (
+    BootstrapConvergenceObserved,
+    BootstrapSessionSpec,
+    CancelBootstrap,
+    CreateLease,
+    DestroyLease,
+    FetchOutputs,
+    LookupEndpoint,
+    NodeManagerCommand,
+    OperationKind,
+    PlannedEffect,
+    StartBootstrap,
+    StopCommand,
+    is_adopt_only,
+    kind_of,
+)
+lazy from cluster_reconciler.messages.control import (
+    DeadlineDue,
+    Drain,
+    DriverMessage,
+    GetStatus,
+    NodeObserved,
+    OrderNodes,
+    Room,
+    RoomSeen,
+    RunPass,
+    SafetyTick,
+    Trigger,
+    UpdateDesired,
+)
+lazy from cluster_reconciler.messages.observations import (
+    BootstrapClosed,
+    BootstrapFailed,
+    BootstrapObserved,
+    CheckObserved,
+    CleanupUnblocked,
+    CommandEnded,
+    MachineGone,
+    NodeLost,
+    NodeMissing,
+    NodeObservation,
+    OperationFailed,
+    OperationSucceeded,
+    OutputsAbandoned,
+    RateObserved,
+    Saved,
+    SessionObservation,
+    SwactorJoined,
+)
+lazy from cluster_reconciler.messages.outcomes import (
+    BootstrapAbsent,
+    BootstrapCancelled,
+    BootstrapConvergenceAccepted,
+    BootstrapStarted,
+    CreateDeferred,
+    Disposition,
+    EffectError,
+    EndpointLookup,
+    ExecutorResult,
+    LeaseAbsent,
+    LeaseCreated,
+    LeaseDestroyed,
+    OperationOutcome,
 )
 
 __all__ = [

@@ -12,7 +12,6 @@ from typing import Any, cast
 from cluster_reconciler.executors.kinds import DEFAULT, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.kind import ProviderRequest
-from cluster_reconciler.executors.kinds.login import GROUP_KEYS, SETTINGS, provider_from_machines
 from cluster_reconciler.executors.kinds.paths import (
     shape_file_base_folder,
     with_absolute_file_reference,
@@ -31,6 +30,11 @@ from cluster_reconciler.executors.redaction.secret_words import with_secrets_mas
 from cluster_reconciler.executors.support.foreign_code import where_raised
 from cluster_reconciler.executors.support.text import closest_match, quoted
 from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
+lazy from cluster_reconciler.executors.kinds.login import (
+    GROUP_KEYS,
+    SETTINGS,
+    provider_from_machines,
+)
 
 
 def make_provider(

@@ -17,14 +17,14 @@ from cluster_reconciler.actors.interfaces.cli.output import (
     open_missing_std_streams,
 )
 from cluster_reconciler.actors.interfaces.cli.usage import PROGRAM, VERBS, WrongUsage
-from cluster_reconciler.actors.runs.control.errors import RequestRefused
-from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
 lazy from cluster_reconciler.actors.interfaces.cli.controller.route import (
     forwarding_handler,
     report_startup_error,
 )
 lazy from cluster_reconciler.actors.runs.control.client import launch, standby
+lazy from cluster_reconciler.actors.runs.control.errors import RequestRefused
 lazy from cluster_reconciler.executors.providers import extras
+lazy from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
 lazy from cluster_reconciler.executors.redaction import secret_words
 
 _MODULES = {

@@ -14,10 +14,8 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.results.records import left_out_files
 from cluster_reconciler.actors.results.records.groups import portable_command_digest
 from cluster_reconciler.actors.results.records.homes import results_folders
-from cluster_reconciler.actors.results.records.own_results import paths_written_by_groups
 from cluster_reconciler.executors.made_from import (
     WAIT_S,
     Fingerprinter,
@@ -58,6 +56,8 @@ from cluster_reconciler.messages.records import (
     TaskKey,
 )
 from cluster_reconciler.messages.verdicts import REMOVED, CodeGaps, FolderDiff
+lazy from cluster_reconciler.actors.results.records import left_out_files
+lazy from cluster_reconciler.actors.results.records.own_results import paths_written_by_groups
 
 CLOCK_STEP_S = 0.02
 """How far the times of files may differ from the clock."""

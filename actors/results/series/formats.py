@@ -1,6 +1,5 @@
 """Parses the formats of logs that grow: JSON Lines, CSV and TensorBoard's event files."""
 
-import csv
 import re
 import struct
 from abc import ABC, abstractmethod
@@ -9,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, BinaryIO
+lazy import csv
 
 from cluster_reconciler.actors.results.series.rows import (
     JSON,

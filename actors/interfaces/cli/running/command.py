@@ -59,7 +59,6 @@ from cluster_reconciler.actors.runs.control.client import selection
 from cluster_reconciler.actors.runs.control.client.live import LookUp, create_run_reader
 from cluster_reconciler.actors.runs.control.client.run import Run, connection_of
 from cluster_reconciler.actors.runs.control.client.tables import all_results, needed_columns
-from cluster_reconciler.actors.runs.control.client.teardown import cleanup_retry_advice
 from cluster_reconciler.actors.runs.control.client.waiting import (
     unfetched_output_lines,
     why_jobs_cannot_finish,
@@ -86,6 +85,7 @@ lazy from cluster_reconciler.actors.interfaces.cli.up.consent import confirm_pri
 lazy from cluster_reconciler.actors.interfaces.cli.up.detached import take_over_to_wait
 lazy from cluster_reconciler.actors.interfaces.cli.up.restart import restart_reconciler
 lazy from cluster_reconciler.actors.runs.control.client.all_runs import list_runs
+lazy from cluster_reconciler.actors.runs.control.client.teardown import cleanup_retry_advice
 lazy from cluster_reconciler.actors.runs.control.run_dir.found import trusted_opener
 lazy from cluster_reconciler.actors.runs.manager.chosen_provider import load_shape_with_provider
 lazy from cluster_reconciler.actors.runs.manager.given_up import clean_up_abandoned_nodes

@@ -34,7 +34,6 @@ from cluster_reconciler.actors.runs.control.run_dir.stored import (
     as_folder,
     saved_status_source,
 )
-from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.executors.support.durations import format_duration
 from cluster_reconciler.executors.support.text import join_first_few
@@ -42,6 +41,7 @@ from cluster_reconciler.messages.money import ALONE_MAX
 from cluster_reconciler.messages.uncoded import is_unknown_request_error
 lazy from cluster_reconciler.actors.runs.control.client.launch import ReconcilerLaunch
 lazy from cluster_reconciler.actors.runs.control.run_dir import passes
+lazy from cluster_reconciler.executors.providers import ssh_agents
 
 HELLO_TIMEOUT_S, ANSWER_TIMEOUT_S = 5.0, 75.0
 """The timeouts for the reconciler's greeting and for its answer, in seconds.

@@ -28,7 +28,7 @@ from cluster_reconciler.actors.runs.control.api.reports import (
 )
 from cluster_reconciler.actors.runs.control.api.result_table import ResultTable
 from cluster_reconciler.actors.runs.control.api.variables import Variables
-from cluster_reconciler.actors.runs.control.client import hosts, teardown, waiting
+from cluster_reconciler.actors.runs.control.client import hosts, waiting
 from cluster_reconciler.actors.runs.control.client.connection import Connection
 from cluster_reconciler.actors.runs.control.client.exec import (
     PIECE_BYTES,
@@ -62,7 +62,7 @@ from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.support.durations import checked_timeout
 from cluster_reconciler.messages.codes import Step
 from cluster_reconciler.messages.matrix import normalize_rows
-lazy from cluster_reconciler.actors.runs.control.client import cancellations
+lazy from cluster_reconciler.actors.runs.control.client import cancellations, teardown
 lazy from cluster_reconciler.executors.support.log import logger
 
 Span = timedelta | float

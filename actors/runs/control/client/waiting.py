@@ -33,10 +33,6 @@ from cluster_reconciler.actors.runs.control.api.reports import (
 from cluster_reconciler.actors.runs.control.api.short_status import unlisted_tasks
 from cluster_reconciler.actors.runs.control.client.connection import POLL_S, Connection
 from cluster_reconciler.actors.runs.control.client.live import create_run_reader
-from cluster_reconciler.actors.runs.control.client.teardown import (
-    complete_teardown,
-    failed_shutdown_advice,
-)
 from cluster_reconciler.actors.runs.control.client.trials import (
     TrialWatcher,
     trial_message,
@@ -60,6 +56,10 @@ from cluster_reconciler.messages.boot import ready_check_timeout, verify_command
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
 lazy from cluster_reconciler.actors.runs.control.client.repeated_failures import (
     RepeatedFailureCounter,
+)
+lazy from cluster_reconciler.actors.runs.control.client.teardown import (
+    complete_teardown,
+    failed_shutdown_advice,
 )
 lazy from cluster_reconciler.executors.providers.remote.transport import host_names
 
