@@ -5,6 +5,8 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.group import RunNodeGroupSpec
+from cluster_reconciler.messages.ids import RunId
+from cluster_reconciler.messages.money import NEXT_RENTAL_OPTIONS
 
 
 def is_unedited(stored: Sequence[RunNodeGroupSpec], given: Sequence[RunNodeGroupSpec]) -> bool:
@@ -18,16 +20,22 @@ def is_unedited(stored: Sequence[RunNodeGroupSpec], given: Sequence[RunNodeGroup
 def unedited_groups(
     stored: Iterable[RunNodeGroupSpec], given: Iterable[RunNodeGroupSpec]
 ) -> frozenset[str]:
-    """Return the names of the `given` groups that are unedited, apart from their size."""
-    by_name = {group.group_id: group for group in stored}
+    """Return the names of the `given` groups whose running nodes no edit concerns."""
+    by_name = {group.group_id: _as_its_nodes_run(group) for group in stored}
     return frozenset(
         group.group_id
         for group in given
-        if (was := by_name.get(group.group_id)) and is_unedited([was], [_sized_like(was, group)])
+        if (was := by_name.get(group.group_id)) and is_unedited([was], [_as_its_nodes_run(group)])
     )
 
 
-def _sized_like(stored: RunNodeGroupSpec, group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Return the group with what its run decides: its id, its count and any added rows."""
-    matrix = stored.matrix if group.open_matrix else group.matrix
-    return replace(group, run_id=stored.run_id, count=stored.count, matrix=matrix)
+def _as_its_nodes_run(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
+    """Leave out the run's id, the group's size, and the options that concern only new rentals."""
+
+    def without_rental_options(alone: RunNodeGroupSpec) -> RunNodeGroupSpec:
+        options = {k: v for k, v in alone.shape.options.items() if k not in NEXT_RENTAL_OPTIONS}
+        return replace(alone, shape=replace(alone.shape, options=options))
+
+    group = group.changed_on_each_provider(without_rental_options)
+    matrix = () if group.open_matrix else group.matrix
+    return replace(group, run_id=RunId(0), count=0, matrix=matrix)

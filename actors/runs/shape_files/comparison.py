@@ -42,9 +42,9 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
+from cluster_reconciler.messages.money import NEXT_RENTAL_OPTIONS
 from cluster_reconciler.messages.shape import first_node
 from cluster_reconciler.messages.spec_changes import (
-    NEXT_RENTAL_OPTIONS,
     SpecChange,
     classify_spec_change,
     is_same_work,

@@ -19,8 +19,8 @@ from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, declared_keys
 from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.money import NEXT_RENTAL_OPTIONS
 from cluster_reconciler.messages.settings import SETTINGS, Edit
-from cluster_reconciler.messages.spec_changes import NEXT_RENTAL_OPTIONS
 from tests.kits.cli.shape_file_kit import read, told
 
 
