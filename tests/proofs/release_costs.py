@@ -9,10 +9,12 @@ of several rounds, because other programs can only add time.  The parts are:
   in each round.  Converging is CPU time.  Planning is too short for that clock, and is wall time.
 - `status`: the CPU time of the command and of the reconciler, for the late sweep of `query_costs`.
   Each build has a sweep of its own, and both run at once.
+- `commands`: the CPU time of `--version`, `validate`, `run -- true`, and `status` of an ended job.
 - `rows`: the figure of `replaced_rows`, which compares this build with itself.
 """
 
 import json
+import os
 import resource
 import shutil
 import signal
@@ -32,7 +34,7 @@ from tests.proofs.command_line import parser_of
 from tests.proofs.query_costs import running_sweep
 
 RELEASE = "70417f11"
-PARTS = ("bench", "status", "rows")
+PARTS = ("bench", "status", "commands", "rows")
 NODES = 10_000
 TASKS = 20_000
 TO_RELEASE_MAX = 1.05
@@ -106,6 +108,19 @@ def status_costs(builds, rounds):
         return least_in_turns(rounds, measures)
 
 
+def command_milliseconds(build, line):
+    """Return the CPU time of a command in a project of one job, which belongs to this build."""
+    project = build.with_suffix(".project")
+    project.mkdir(exist_ok=True)
+    (project / "cluster.toml").write_text('[groups.w]\ncommand = "true"\nrestart = "never"\n')
+    command = [*python_with(build), "-m", "cluster_reconciler", *line.split()]
+    env = os.environ | {"XDG_STATE_HOME": str(build.with_suffix(".state"))}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run(command, cwd=project, env=env, capture_output=True, check=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return [(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1000]
+
+
 def report(name, cost, base, unit, ratio_max=TO_RELEASE_MAX):
     """Print a row of the table, and return whether its ratio is within the limit."""
     is_met = cost / base <= ratio_max
@@ -123,6 +138,13 @@ def rows_of_table(builds, parts, rounds):
     if "status" in parts:
         [ours], [theirs] = status_costs(builds, 3 * rounds)
         yield report(f"`status` of {TASKS} tasks", ours, theirs, "ms")
+    if "commands" in parts:
+        for build in builds:
+            command_milliseconds(build, "up")
+        for line in "--version", "validate", "status", "run -- true":
+            measures = [partial(command_milliseconds, build, line) for build in builds]
+            [ours], [theirs] = least_in_turns(3 * rounds, measures)
+            yield report(f"`{line}`", ours, theirs, "ms")
     if "rows" in parts:
         few, many = replaced_rows.costs(is_simulated=False)
         name = f"a task after {replaced_rows.MANY} replaced rows : after {replaced_rows.FEW}"
@@ -133,7 +155,7 @@ def main():
     parser = parser_of(".release_costs", __doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=", ".join(PARTS))
     parser.add_argument("--against", default=RELEASE, metavar="COMMIT", help=f"({RELEASE})")
-    parser.add_argument("--rounds", type=int, default=5, help="`status` gets 3 times as many (5)")
+    parser.add_argument("--rounds", type=int, default=5, help="commands get 3 times as many (5)")
     asked = parser.parse_args()
     if unknown := set(asked.parts) - set(PARTS):
         parser.error(f"no such part: {min(unknown)}; there are {', '.join(PARTS)}")
