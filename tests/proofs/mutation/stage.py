@@ -72,7 +72,8 @@ def _enumerations():
     """The members of every enumeration that a mutant may exchange, read from what is not mutated."""
     from cluster_reconciler import messages
 
-    kinds = (one for one in vars(messages).values() if isinstance(one, enum.EnumMeta))
+    exported = (getattr(messages, name) for name in messages.__all__)
+    kinds = (one for one in exported if isinstance(one, enum.EnumMeta))
     members = {one.__name__: tuple(one.__members__) for one in kinds}
     return {**members, "ProgressWait": ("ENDPOINT", "JOIN")}
 
