@@ -3,8 +3,11 @@
 import gc
 import weakref
 
+import pytest
+
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.plug_in_proxy import wrap_plug_in
+from cluster_reconciler.executors.support.unattended_jobs import UnattendedJobs
 
 
 class Locking:
@@ -60,3 +63,13 @@ def test_a_plug_in_does_not_enable_an_internal_feature_by_defining_a_method_of_t
     proxy = wrap_plug_in(PlugIn(), "mine", [])
 
     assert Capabilities.of(proxy) == Capabilities(locks=proxy)
+
+
+@pytest.mark.parametrize(
+    ("attributes", "jobs"),
+    [({"unattended_jobs": "unset"}, UnattendedJobs.UNSET), ({}, UnattendedJobs.TIMED)],
+)
+def test_a_provider_can_leave_it_to_the_run_whether_its_jobs_finish(attributes, jobs):
+    provider = type("Own", (), attributes)()
+
+    assert Capabilities.of(provider).unattended_jobs is jobs

@@ -37,7 +37,7 @@ def run() -> int:
     _fork_if_pid_one()
     # Turn garbage collection off to speed up the imports, which make little garbage.
     gc.disable()
-    # Speed up `status` by logging in to the run's controller while the imports below run.  The SSH
+    # Speed up `status` by logging in to the run's controller while `main` is imported.  The SSH
     # login works only if stdin, stdout and stderr are all open.
     if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:
         start_early_login()

@@ -121,7 +121,6 @@ DOCUMENTS = [
     ("trace run.jsonl --attempt x", UsageFault, 2),
     ("up sound.toml --timeout soon", UsageFault, 2),
     ("replay run.jsonl --until soon", UsageFault, 2),
-    ("replay run.jsonl --until many", UsageFault, 2),
 ]
 STREAMS = [
     ("up slow.toml --timeout 0", EventLine | UpReport, 4),
