@@ -283,3 +283,9 @@ def test_operation_ids_are_ordered_and_encode_as_plain_json():
     early, late = OperationId(1, 9), OperationId(2, 0)
     assert early < late
     assert msgspec.json.encode(late) == b'{"attempt":2,"sequence":0}'
+
+
+def test_a_host_program_can_make_a_json_schema_of_a_shape():
+    schema = msgspec.json.schema(cluster_reconciler.messages.ClusterShape)
+
+    assert "count" in schema["$defs"]["RunNodeGroupSpec"]["properties"]

@@ -111,11 +111,11 @@ class MetricsCollector:
     def _remove_closed_clusters(self) -> None:
         self._runs = {name: run for name, run in self._runs.items() if not run[0].host.news.closed}
 
-    def describe(self) -> list[Metric]:
+    def describe(self) -> "list[Metric]":
         """Return all metrics without samples, as the Prometheus registry requires."""
         return [Metric(PREFIX + name, text, kind) for name, (kind, text) in METRICS.items()]
 
-    def collect(self) -> list[Metric]:
+    def collect(self) -> "list[Metric]":
         """Return the current metrics of all open clusters.  A busy cluster does not block this
         call.
         """
