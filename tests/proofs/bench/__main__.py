@@ -14,7 +14,6 @@ import platform
 import signal
 import sys
 from functools import partial
-from importlib.util import find_spec
 
 from loguru import logger
 
@@ -121,8 +120,6 @@ def main(arguments=None):
     options = parser.parse_args(arguments)
     if min(options.nodes) < 1:
         parser.error("--nodes must be 1 or more")
-    if "dask" in options.only and not find_spec("distributed"):
-        parser.error("Dask is not installed; run `pip install --group peers`")
     python = f"{platform.python_implementation()} {platform.python_version()}"
     print(f"{os.process_cpu_count()} cores, {python}, load {os.getloadavg()[0]:.2f}", flush=True)
     results = []

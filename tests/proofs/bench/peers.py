@@ -17,6 +17,7 @@ describe the differences.
 import json
 import subprocess
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 
@@ -74,6 +75,8 @@ def time_ours(nodes):
 
 
 def time_dask(nodes):
+    if not find_spec("distributed"):
+        raise SystemExit("Dask is not installed; run `pip install --group peers`")
     peers_dask.time_cluster(WARM_UP_NODES, STEADY_CYCLES)
     with gc_disabled():
         times = peers_dask.time_cluster(nodes, STEADY_CYCLES)
